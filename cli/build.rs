@@ -1,5 +1,5 @@
-//! Build script: records the git commit, and links the binary of the built-in image statically so that it runs in an
-//! empty root filesystem.
+//! Build script. It records the git commit. It also links the binary of the built-in `hello` container image
+//! statically, so that the binary runs in an empty root filesystem.
 
 use std::path::Path;
 use std::process::Command;

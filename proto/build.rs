@@ -16,7 +16,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .compile_fds(descriptors)?;
-    // Compile the plugin APIs separately, so that gRPC reflection on Trireme's API lists only Trireme's own services.
+    // Compile the CSI and kubelet plugin APIs separately from Trireme's own `.proto` files, so that gRPC reflection on
+    // Trireme's API lists only Trireme's services.
     let plugins = [
         "csi/node.proto",
         "kubelet/deviceplugin.proto",

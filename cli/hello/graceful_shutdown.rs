@@ -14,10 +14,11 @@ unsafe extern "C" {
 }
 
 const SIGTERM: i32 = 15;
-/// How long new requests can still arrive after SIGTERM. This is the time that nodes and proxies need to learn that the
-/// pod is terminating.
+/// How long new requests can still arrive after SIGTERM. Nodes and proxies need this time to learn that the pod is
+/// terminating and to stop sending it requests.
 const DRAIN_DELAY: Duration = Duration::from_millis(500);
-/// Interval between checks for in-flight requests. The kubelet's grace period bounds the total wait.
+/// Interval at which shutdown checks whether requests are still in flight. The kubelet's termination grace period
+/// bounds the total wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 static SIGNAL_PIPE: AtomicI32 = AtomicI32::new(-1);

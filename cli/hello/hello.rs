@@ -20,7 +20,7 @@ use std::time::Duration;
 /// Maximum number of open connections; further connections are closed immediately. Each connection uses a thread with a
 /// 64 KiB stack.
 const MAX_CONNECTIONS: usize = 512;
-/// Maximum delay that a request can specify.
+/// Maximum response delay that a client can request through the `/delay/MS` path.
 const MAX_DELAY_MS: u64 = 60_000;
 /// Maximum size of a request line and its headers.
 const MAX_HEAD_BYTES: u64 = 16 * 1024;
@@ -53,7 +53,8 @@ fn number<T: std::str::FromStr>(name: &str, otherwise: T) -> T {
     })
 }
 
-/// Placeholder for a missing name. A pod only knows its node if the manifest sets `NODE_NAME`.
+/// Placeholder that the server reports if the pod name or node name is not available. A pod only knows its node if the
+/// manifest sets `NODE_NAME`.
 const UNKNOWN: &str = "unknown";
 
 fn main() {

@@ -168,7 +168,7 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
             };
             match found {
                 Ok(Some(address)) => return Ok(address),
-                // The name does not exist, so there is no point in trying other servers.
+                // The DNS server reported no address for this name, so do not query the other DNS servers for it.
                 Ok(None) => break,
                 Err(error) => failure = error,
             }

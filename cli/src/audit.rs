@@ -59,7 +59,8 @@ impl Audit {
         }))
     }
 
-    /// Returns the command-line arguments for the named server. Each server on a machine gets its own log file.
+    /// Returns the audit logging flags to pass to the server named `server`. The log file name is prefixed with that
+    /// name, so that each server on a machine gets its own file.
     pub fn arguments(&self, server: &str) -> Vec<String> {
         let mut arguments = Vec::new();
         let mut add = |option: &str, value: String| arguments.extend([option.to_owned(), value]);

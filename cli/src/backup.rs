@@ -149,7 +149,8 @@ async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<
 /// The gRPC status code `UNIMPLEMENTED`.
 pub const UNIMPLEMENTED: i32 = 12;
 
-/// Reads the entire backup to verify it, and returns a description.
+/// Reads the entire backup file to verify it. Returns a one-line summary with the backup's revision, origin, record
+/// count and size.
 fn read(file: &Path) -> Result<String> {
     let read = || -> io::Result<String> {
         let backup = Backup::open(file)?;

@@ -1,8 +1,9 @@
 //! `trireme balance`: a client-side load balancer for the API servers, like the one in k3s agents.
 //!
-//! This TCP relay tries the servers in order, starting with the most recently used server, and avoids unhealthy servers
-//! ([`health`]). It tracks the cluster's members ([`members`]). The relay has no credentials and does not terminate
-//! TLS, so its clients authenticate the API server themselves.
+//! The load balancer is a TCP relay. It tries the servers in order, starting with the most recently used server, and
+//! avoids unhealthy servers ([`health`]). It updates its server list when servers join or leave the cluster
+//! ([`members`]). The relay has no credentials and does not terminate TLS, so its clients authenticate the API server
+//! themselves.
 
 mod health;
 mod members;
@@ -144,7 +145,7 @@ async fn relay(
         // Messages are small in both directions, so disable Nagle's algorithm. A failure only costs latency.
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
         tokio::select! {
-            // The client and the server handle connection errors themselves.
+            // Ignore errors on the relayed connection. The client and the server at its two ends handle them.
             _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
             () = wait_for_failover(servers, &backend) => {}
         }
@@ -208,9 +209,9 @@ mod tests {
             Ok(client)
         };
         let mut client = connect().await?;
-        // Keep the connection open without responding.
+        // Simulate a suspended server, which accepts the connection and keeps it open but never responds.
         let _silent = stopped.accept().await?;
-        // The healthy server joins after the connection was made.
+        // A healthy server joins the cluster while the client is still connected to the unresponsive server.
         let joined = backends([healthy.local_addr()?]);
         members.send_modify(|members| members.extend(joined));
         members.borrow()[0].server.set_unhealthy(true);

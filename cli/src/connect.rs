@@ -46,7 +46,7 @@ struct Environment {
     kubeconfig: Option<OsString>,
     home: Option<PathBuf>,
     in_cluster: fn() -> Result<Option<ClusterAccess>, kubeconfig::KubeconfigError>,
-    /// Data directories in which to look for a cluster on this machine, in order.
+    /// Data directories that are searched, in order, for a cluster that runs on this machine.
     directories: Vec<PathBuf>,
 }
 
@@ -71,7 +71,8 @@ impl ClusterFlags {
         self.connect()?.client()
     }
 
-    /// Selects the cluster. Call it once per command, so that every request goes to the same cluster.
+    /// Selects the cluster to act on, based on the flags and the environment. Call this once per command, so that every
+    /// request goes to the same cluster.
     pub fn connect(&self) -> Result<Connection> {
         self.connect_in(&Environment::from_process([UP_DIRECTORY, SERVER_DIRECTORY]))
     }
@@ -98,7 +99,7 @@ impl ClusterFlags {
             let config = Kubeconfig::merge(&files)?;
             ensure!(
                 !config.files().is_empty(),
-                "no file in KUBECONFIG {list:?} exists; correct the variable, or unset it"
+                "none of the files listed in KUBECONFIG ({list:?}) exists; correct the variable, or unset it"
             );
             return Connection::new(config.select(context)?);
         }
@@ -131,8 +132,8 @@ impl ClusterFlags {
     }
 }
 
-/// Selects the cluster in a data directory, even if kubectl has changed `current-context` in the directory's kubeconfig
-/// to another cluster.
+/// Selects the cluster that runs from the data directory `data`. This ignores `current-context` in the directory's
+/// kubeconfig, which kubectl may have changed to another cluster.
 fn connect_to_directory(data: &Path, context: Option<&str>) -> Result<Connection> {
     let file = data.join("kubeconfig");
     refresh(&file)?;
@@ -165,7 +166,8 @@ fn up_state_for(file: &Path) -> Result<Option<State>> {
     }
 }
 
-/// Copies renewed certificates into `file` if it is the kubeconfig of a cluster of `trireme up`.
+/// If `file` is the kubeconfig that `trireme up` generated, updates it with the renewed certificates from a server's
+/// own kubeconfig.
 fn refresh(file: &Path) -> Result<()> {
     if file.ends_with("kubeconfig")
         && let Some(state) = up_state_for(file)?
@@ -187,19 +189,19 @@ pub fn local_up(data: Option<&Path>) -> Result<Option<State>> {
     State::load(data.unwrap_or(Path::new(UP_DIRECTORY)))
 }
 
-/// The selected cluster and user.
+/// The cluster that a command acts on, and the credentials that the command uses.
 pub struct Connection {
     pub access: ClusterAccess,
     pub config: ClientConfig,
-    /// Set if the selected cluster is one that `trireme up` runs on this machine.
+    /// State of the local `trireme up` cluster, if that is the cluster that the command acts on.
     pub up: Option<State>,
 }
 
 impl Connection {
     fn new(access: ClusterAccess) -> Result<Connection> {
         let mut config = access.config(FIELD_MANAGER);
-        // A kubeconfig in the directory of `trireme up` may have been edited to point to another cluster, so compare
-        // the addresses.
+        // The user may have edited the kubeconfig of `trireme up` to point to another cluster. Use the local cluster's
+        // state only if the kubeconfig still has that cluster's API address.
         let up = up_state_for(access.cluster_file())?;
         let up = up.filter(|state| access.address() == up::kubeconfig::address(state.api_port));
         // Connect directly to the servers of `trireme up`, so that commands work while its load balancer is down. Skip
@@ -239,8 +241,8 @@ impl Connection {
         }
     }
 
-    /// Opens a TLS connection for HTTP/1.1 to `server`. The caller must get the request's headers from the credentials
-    /// before calling this.
+    /// Opens a TLS connection for HTTP/1.1 to `server`. The caller must first get the request's authentication headers
+    /// from this connection's credentials.
     pub async fn open_http1(&self, server: &str) -> Result<TlsStream<Box<dyn Stream>>> {
         let mut tls = rustls::ClientConfig::clone(&self.config.tls);
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -311,7 +313,9 @@ clusters:
         assert_eq!(selected(&flags, &environment), "generated-server:1");
 
         environment.kubeconfig = Some(path("listed").into());
-        assert!(selected(&flags, &environment).starts_with("no file in KUBECONFIG"));
+        assert!(
+            selected(&flags, &environment).starts_with("none of the files listed in KUBECONFIG")
+        );
         write(&path("listed"), "listed");
         assert_eq!(selected(&flags, &environment), "listed:1");
 

@@ -29,7 +29,7 @@ use crate::connect::{ClusterFlags, Connection};
 
 /// Maximum number of connections. A browser uses six connections, plus one for each open pod terminal.
 const MAX_CONNECTIONS: usize = 256;
-/// Time after which the next server is tried.
+/// Timeout for connecting to one API server. When it expires, the proxy tries the next server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Prefix of the WebSocket subprotocol that carries a bearer token.
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
@@ -61,7 +61,8 @@ pub async fn run(options: Options) -> Result<()> {
     let client = connection.client()?;
     match client.cluster_status().await {
         Err(error) if error.is_transient() => return Err(error.into()),
-        // Any other response shows that a server is reachable.
+        // This request only checks connectivity. A success or a non-transient error both show that a server is
+        // reachable.
         _ => {}
     }
     let relay = Arc::new(Relay {
@@ -125,7 +126,8 @@ fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
 }
 
 impl Relay {
-    /// Returns true if the request presents the secret. Removes the secret from the headers.
+    /// Returns true if the request carries the secret token from the dashboard link. Removes the token from the
+    /// headers, so that it is not forwarded to the API server.
     fn authenticate(&self, headers: &mut HeaderMap) -> bool {
         if let Some(presented) = headers.remove(header::AUTHORIZATION) {
             return constant_time_eq(
@@ -157,7 +159,8 @@ impl Relay {
         if !self.authenticate(request.headers_mut()) {
             return Ok(error_response(&Status::unauthorized()));
         }
-        // The `Origin` header names this proxy, which the servers would treat as cross-origin.
+        // Remove the `Origin` header. It contains this proxy's address, so the API server would treat the request as
+        // cross-origin.
         request.headers_mut().remove(header::ORIGIN);
         let result = self.forward(request).await;
         Ok(result
@@ -214,7 +217,8 @@ impl Relay {
     async fn connect(&self, address: &str) -> Result<SendRequest<Incoming>> {
         let stream = self.connection.open_http1(address).await?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-        // The task exits after the single response.
+        // The spawned task drives the HTTP connection. The connection carries one request, so the task exits after the
+        // response.
         tokio::spawn(connection.with_upgrades());
         Ok(sender)
     }

@@ -21,8 +21,8 @@ pub struct Options {
     accept_data_loss: bool,
 }
 
-/// Without `--force-new-cluster`, only reports the server's revision, so that the operator can choose the most
-/// up-to-date survivor.
+/// Runs `trireme recover`. Without `--force-new-cluster`, it only reports the server's revision, so that the operator
+/// can choose the most up-to-date of the surviving servers.
 pub fn run(options: &Options) -> Result<()> {
     let data = options.data.display();
     let (identity, found) = match options.force_new_cluster {
@@ -37,7 +37,7 @@ pub fn run(options: &Options) -> Result<()> {
         }
     };
     println!(
-        "{} (members: {}) has all data up to revision {}{unapplied}",
+        "server {} (cluster members: {}) has all data up to revision {}{unapplied}",
         identity.name,
         members.join(", "),
         found.revision,

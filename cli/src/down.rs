@@ -54,12 +54,14 @@ pub fn run(options: Options) -> Result<()> {
         ),
         false => data.display().to_string(),
     };
-    println!("removed: processes, namespaces, mounts, cgroups, links, rules and {files}");
+    println!(
+        "removed the cluster's processes, namespaces, mounts, cgroups, network interfaces, firewall rules and {files}"
+    );
     Ok(())
 }
 
-/// Returns the state of the cluster in `data`. If the cluster's files were deleted, falls back to the copy of the state
-/// in the host-wide record of clusters.
+/// Returns the state of the `trireme up` cluster in `data`. If the cluster's files were deleted, falls back to the copy
+/// that `trireme up` keeps in its list of all clusters on this host.
 fn load_state(data: &Path) -> Result<Option<State>> {
     Ok(State::load(data)?.or_else(|| record::of(data)))
 }
@@ -114,20 +116,22 @@ pub fn remove(data: &Path) -> Result<()> {
     for file in ["kubeconfig", "up.json"] {
         remove_file(&data.join(file))?;
     }
-    // Remove the host-wide record last. Removing it releases the cluster number, which a new cluster can take
-    // immediately.
+    // Remove the cluster from the host's list of clusters last. This releases the cluster's number, which a new cluster
+    // can take immediately.
     if owns_network {
         record::remove(&state);
     }
-    // This fails, and keeps the directory, if it contains files that do not belong to the cluster.
+    // Remove the data directory only if it is now empty. If it contains files that do not belong to the cluster, the
+    // call fails and the error is ignored.
     let _ = std::fs::remove_dir(data);
-    // `trireme up` creates this directory, but a server or another cluster may also use the directory, so remove it
+    // `trireme up` creates `/var/lib/trireme`. A server or another cluster may also use that directory, so remove it
     // only if it is empty.
     let _ = std::fs::remove_dir(HOME);
     Ok(())
 }
 
-/// Returns true if `state` describes a cluster that still exists in a directory other than `data`.
+/// Returns true if `data` is a copy of another cluster's data directory. In that case, `state` refers to the original
+/// directory, which still exists.
 fn is_copy(state: &State, data: &Path) -> bool {
     let file = |directory: &Path| {
         let metadata = std::fs::metadata(directory).ok()?;
@@ -175,12 +179,12 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
     Ok(has_state)
 }
 
-/// Kills all processes inside the machines and removes their cgroups.
+/// Kills all processes of the servers and nodes that `trireme up` started, and removes the nodes' cgroups.
 fn stop_machines(state: &State) -> Result<()> {
     for node in state.nodes() {
         trireme_container::Cgroup::new(cgroup_root(state, &node.name)).kill();
     }
-    // Kill shims and any other processes left in a machine.
+    // Kill container shims and any other processes that remain in the network namespace of a server or node.
     for machine in &state.machines {
         terminate_all(processes_in_namespace(&machine.namespace));
     }
@@ -201,7 +205,8 @@ pub fn cgroup_root(state: &State, node: &str) -> String {
     format!("{CGROUP_PARENT}/{}-{node}", state.id)
 }
 
-/// Removes the parent cgroup from every hierarchy, unless another cluster's nodes still use it.
+/// Removes the parent cgroup of all nodes (`/trireme`) from every cgroup hierarchy, unless another cluster's nodes
+/// still use it.
 pub fn remove_empty_parents() {
     let Ok(hierarchies) = std::fs::read_dir("/sys/fs/cgroup") else {
         return;

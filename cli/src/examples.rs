@@ -2,7 +2,8 @@
 
 use clap::Command;
 
-/// One example: the command's path below `trireme`, a description, and the arguments that follow the path.
+/// A usage example for `--help`, as a tuple of the subcommand (such as `server`), a description, and the subcommand's
+/// arguments.
 type Example = (&'static str, &'static str, &'static str);
 
 #[rustfmt::skip]

@@ -94,7 +94,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     }
     tokio::select! {
         result = execute(options.command, &stores) => result,
-        () = shutdown.cancelled() => bail!("interrupted; run the same command again to resume"),
+        () = shutdown.cancelled() => bail!("the image command was interrupted; run the same command again to resume"),
     }
 }
 

@@ -148,8 +148,8 @@ fn remove_state(data: &Path) -> Result<()> {
         let _ = std::fs::remove_dir(driver);
     }
     let _ = std::fs::remove_dir(plugins);
-    // Every `trireme image` command creates this store. If it has no index, it never contained an image and can be
-    // deleted.
+    // Every `trireme image` command creates the image store in `built`. If the store has no `images.json` index, it
+    // never contained an image and can be deleted.
     if !data.join("built/images.json").exists() {
         crate::image::remove_store(&data.join("built"))?;
     }
@@ -187,7 +187,8 @@ fn volumes(data: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Lists what remains in `data` and how to delete it.
+/// Returns a message for the user that lists the files that `trireme leave` kept in `data`, and explains how to delete
+/// them.
 fn describe_kept(data: &Path) -> Result<String> {
     let lines = |paths: &[PathBuf]| -> String {
         let lines = paths.iter().map(|path| format!("  {}\n", path.display()));

@@ -115,7 +115,8 @@ fn main() -> ExitCode {
         let code = trireme_container::shim_main(&rest);
         return ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
-    // The proxy creates its own Tokio runtimes, one per worker thread.
+    // Start `trireme proxy` before this process creates a Tokio runtime. The mesh proxy creates its own runtimes, one
+    // per worker thread.
     let mut args = std::env::args().skip(1);
     if args.next().as_deref() == Some("proxy") {
         return trireme_proxy::main(args);
@@ -153,8 +154,9 @@ const SERVER_TRIM_THRESHOLD_BYTES: i32 = 16 << 20;
 /// gain.
 const MAX_WORKERS: usize = 4;
 
-/// Returns the number of runtime workers: half of the cores, which leaves the rest to the store's threads. Waking
-/// another worker for every message costs more than the parallelism gains.
+/// Returns the number of Tokio worker threads: half of the CPU cores, up to `MAX_WORKERS`. The other cores are left to
+/// the threads of the server's datastore. With more workers, waking one for every message costs more than the
+/// parallelism gains.
 fn workers() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (cores / 2).clamp(1, MAX_WORKERS)
@@ -162,7 +164,8 @@ fn workers() -> usize {
 
 fn run(command: Command) -> Result<()> {
     if matches!(command, Command::Up(_)) {
-        // The servers and nodes that `up` starts inherit the environment.
+        // The servers and nodes that `trireme up` starts inherit its environment, so validate their path variables
+        // before starting them.
         let program = Arguments::command();
         program
             .get_subcommands()
@@ -178,9 +181,9 @@ fn run(command: Command) -> Result<()> {
         libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_threshold);
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_threshold);
     }
-    // With a single worker, use the current-thread runtime, which needs no shared queue and runs tasks in the order in
-    // which they were woken. A task that writes to a connection therefore runs after the tasks that were already ready
-    // when the writer was woken, and sends the output of those tasks in one batch.
+    // With a single worker, use Tokio's current-thread runtime. It needs no shared queue and runs tasks in the order in
+    // which they were woken. A task that writes to a connection therefore runs after all tasks that were woken before
+    // it, and can send their output in one batch.
     let mut builder = match workers() {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -188,7 +191,8 @@ fn run(command: Command) -> Result<()> {
     let runtime = builder.worker_threads(workers()).enable_all().build()?;
     let result = runtime.block_on(async {
         let shutdown = CancellationToken::new();
-        // Other commands keep the default signal handling.
+        // Only the commands listed here shut down gracefully on a signal. All other commands keep the default signal
+        // handling.
         let handles_signals = matches!(
             command,
             Command::Server(_)

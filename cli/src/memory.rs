@@ -8,8 +8,8 @@ use std::time::Duration;
 /// Interval at which a node agent releases memory that was only needed at startup or during a burst of activity.
 /// Releasing the memory takes about a millisecond.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between memory releases on a server, after the first release. A release also drops the process's code
-/// pages. A server immediately faults most of those pages back in, and the store stalls during the page faults, so the
+/// Interval at which a server returns unused memory to the kernel, after the first time. Doing so also drops the
+/// process's code pages. A server immediately faults most of those pages back in, which stalls its datastore, so the
 /// interval is long.
 const SERVER_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -26,9 +26,10 @@ pub async fn release_periodically() {
     }
 }
 
-/// The global allocator, which delegates to either the mesh proxy's allocator or the system allocator. Servers use the
-/// mesh proxy's allocator, because they constantly allocate small objects: it reduces the CPU time to bind a pod by a
-/// third. All other commands use the system allocator, which keeps a node agent's heap smaller.
+/// The global allocator, which delegates to either the mesh proxy's allocator or the system allocator. Servers
+/// constantly allocate small objects, so they use the mesh proxy's allocator. That reduces a server's CPU time for
+/// binding a pod to a node by a third. All other commands use the system allocator, which keeps a node agent's heap
+/// smaller.
 struct Allocator;
 
 #[global_allocator]
@@ -68,7 +69,8 @@ macro_rules! chosen {
     };
 }
 
-// SAFETY: both delegates implement `GlobalAlloc`, and a process uses only one of them.
+// SAFETY: the mesh proxy's allocator and the system allocator both implement `GlobalAlloc`, and a process uses only one
+// of them.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         chosen!(alloc(layout))

@@ -95,13 +95,14 @@ struct Joined {
     cluster_cidr: String,
     cluster_domain: String,
     cluster_dns: String,
-    /// The node's address in the secondary IP family. Unlike the primary address, it can change.
+    /// The node's address in the secondary IP family of a dual-stack cluster. Unlike the primary address, it can change
+    /// after the node has joined.
     #[serde(default, rename = "ipv6")]
     second: Option<IpAddr>,
 }
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
-    // This only fails if the same provider is already installed.
+    // Ignore the error, which only means that this rustls crypto provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let labels = options
         .labels
@@ -243,7 +244,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     (config.shim_binary, config.shim_args) = shim::program(&executable);
     match trireme_node::proxy_image(&executable) {
         Ok(image) => config.builtin_images.push(image),
-        // Not fatal: only the service mesh needs the proxy image.
+        // Start the node agent anyway, because only the service mesh needs the built-in proxy image.
         Err(error) => tracing::error!(%error, "failed to create the proxy image"),
     }
     config.ready = notify::ready();
@@ -307,7 +308,8 @@ fn check_address(address: IpAddr) -> Result<()> {
         IpAddr::V4(_) => Some(interface.address?.as_sockaddr_in()?.ip().into()),
         IpAddr::V6(_) => {
             let local = interface.address?.as_sockaddr_in6()?.ip();
-            // A link-local address is unreachable without an interface name.
+            // Skip link-local IPv6 addresses, because other machines cannot reach one without also specifying an
+            // interface.
             (!local.is_unicast_link_local()).then_some(local.into())
         }
     });
@@ -353,7 +355,7 @@ async fn join(
         }
         tokio::select! {
             () = tokio::time::sleep(backoff) => {}
-            () = shutdown.cancelled() => bail!("stopped before joining the cluster"),
+            () = shutdown.cancelled() => bail!("the node was stopped before joining the cluster"),
         }
         backoff = (backoff * 2).min(MAX_BACKOFF);
     };

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-/// Returns a `Notify` that the service triggers when it is ready. The readiness notification is then forwarded to
-/// systemd. If the process does not run under systemd, triggering the `Notify` has no effect.
+/// Returns a `Notify` that the server or node agent triggers when it is ready. A background task then sends `READY=1`
+/// to systemd. If the process does not run under systemd, triggering the `Notify` has no effect.
 pub fn ready() -> Arc<Notify> {
     let is_ready = Arc::new(Notify::new());
     if let Some(socket) = std::env::var("NOTIFY_SOCKET")

@@ -9,7 +9,8 @@ use clap::{Arg, Command};
 
 const PAGE: &str = "docs/reference/flags-and-environment.md";
 
-/// Environment variables that do not belong to a flag: name, the component that reads it, and its meaning.
+/// Environment variables that have no corresponding flag. Each tuple has the variable's name, the component that reads
+/// it, and a description.
 #[rustfmt::skip]
 const VARIABLES: &[(&str, &str, &str)] = &[
     ("RUST_LOG", "`trireme`", "Log filter, for example `debug` or `info,trireme_raft=debug`."),
@@ -187,7 +188,7 @@ fn every_variable_that_the_product_reads_by_name_is_listed() {
                     .split(call)
                     .skip(1)
                     .filter_map(|rest| rest.split('"').next());
-                // `UPDATE_GOLDEN` is read by tests only.
+                // Skip `UPDATE_GOLDEN`. Only tests read that variable, so the reference page does not list it.
                 for name in
                     names.filter(|name| *name == name.to_uppercase() && *name != "UPDATE_GOLDEN")
                 {

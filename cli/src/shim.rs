@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 /// File name of the standalone shim, which is installed next to this binary.
 const SHIM_BINARY: &str = "trireme-shim";
 
-/// Returns the path and leading arguments that start a shim: `trireme-shim` next to `executable`, or this binary if
-/// `trireme-shim` is missing.
+/// Returns the program path and the initial arguments for starting a container shim. The program is `trireme-shim` in
+/// the directory of `executable`. If that file is missing, it is this binary with the argument `shim`.
 ///
-/// The shim file stays open for the life of the process and is executed through its file descriptor. A running agent
-/// therefore keeps using the shim of its own release after an upgrade replaces the file.
+/// The shim file stays open for the life of the process and is executed through its file descriptor. A running node
+/// agent therefore keeps using the shim of its own release after an upgrade replaces the file.
 pub fn program(executable: &Path) -> (PathBuf, Vec<String>) {
     match File::open(executable.with_file_name(SHIM_BINARY)) {
         Ok(file) => {

@@ -40,7 +40,7 @@ pub struct Options {
     output: Format,
 }
 
-/// The JSON output. Scripts rely on its field names.
+/// The JSON output of `trireme status`. Scripts rely on its field names.
 #[derive(Debug, Serialize)]
 pub struct Status {
     pub servers: Vec<Server>,
@@ -178,7 +178,7 @@ async fn list(client: &Client, kind: &Kind, forbidden: &mut Vec<String>) -> Resu
             forbidden.push(kind.plural().to_owned());
             Ok(Vec::new())
         }
-        // A server of an older release serves fewer kinds.
+        // Treat a kind that the API server does not serve as empty. This happens if the server runs an older release.
         Err(error) if error.is_not_found() => Ok(Vec::new()),
         listed => Ok(listed?.items),
     }
@@ -237,7 +237,8 @@ async fn workloads(client: &Client, forbidden: &mut Vec<String>) -> Result<Vec<W
         kinds::REPLICATION_CONTROLLER,
     ] {
         let listed = list(client, kind, forbidden).await?;
-        // Skip objects that have a controller, such as a Deployment's ReplicaSets: the controller is listed instead.
+        // Skip objects that have a controller owner reference, such as a Deployment's ReplicaSets. The controller is
+        // listed instead.
         let top_level = listed.iter().filter(|it| meta::controller_of(it).is_none());
         workloads.extend(top_level.map(|object| workload(kind, object)));
     }
@@ -375,7 +376,9 @@ pub fn text(status: &Status) -> String {
     let omitted = match status.forbidden.join(", ") {
         resources if resources.is_empty() => resources,
         resources => {
-            format!("Not counted, because you are not allowed to list them: {resources}\n")
+            format!(
+                "These resources are not counted because you are not allowed to list them: {resources}\n"
+            )
         }
     };
     format!(

@@ -2,7 +2,7 @@
 //! requires recompiling only this crate.
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// Set by `build.rs`; empty for a build outside a git checkout.
+/// Git commit hash of this build, set by `build.rs`. It is empty for a build outside a git checkout.
 const COMMIT: &str = env!("TRIREME_COMMIT");
 
 /// Returns the version with the commit as SemVer build metadata: `1.2.3+0123456789ab`.

@@ -51,7 +51,7 @@ impl ApiResponse {
         text.and_then(|text| text.parse().ok())
     }
 
-    /// Returns the status code and error message as one line, for the history.
+    /// Returns the HTTP status code and the error message as one line, to be recorded in the test's operation history.
     pub fn error_message(&self) -> String {
         let message = self.body["message"].as_str().unwrap_or_default();
         format!("{} {message}", self.code)
@@ -68,7 +68,8 @@ impl ApiResponse {
 pub enum RequestError {
     /// The request never reached a server.
     NotSent(String),
-    /// The request may be executed at any later time, or never.
+    /// The request may have reached the server, but no response arrived. The server may execute the request at any
+    /// later time, or never.
     Unknown(String),
 }
 
@@ -112,7 +113,8 @@ impl Client {
         let stream = connector.connect(name, stream).await?;
         let (sender, connection) =
             http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-        // Connection errors surface on the next request.
+        // Drive the HTTP/2 connection in the background. Its result is ignored, because the next request reports any
+        // connection error.
         tokio::spawn(connection);
         Ok(sender)
     }
@@ -232,7 +234,8 @@ impl Client {
     }
 }
 
-/// Number of create attempts. A cluster needs time to recover after a fault is healed.
+/// Maximum number of attempts to create an object. It is high because a cluster needs time to recover after an injected
+/// fault ends.
 const MAX_ATTEMPTS: usize = 100;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -13,7 +13,8 @@ use trireme_client::kubeconfig::Credentials;
 
 use crate::api::Server;
 
-/// One entry for each live `Server` that came from a kubeconfig.
+/// Credentials and TLS server name of each live `Server` that was built from a kubeconfig. The key is a weak reference
+/// to the server's TLS configuration.
 static REGISTERED: Mutex<Vec<(Weak<ClientConfig>, Authentication)>> = Mutex::new(Vec::new());
 
 #[derive(Clone)]
@@ -37,7 +38,8 @@ pub(crate) fn register(
     registered.push((Arc::downgrade(&server.tls), authentication));
 }
 
-/// Returns the settings of a server that came from a kubeconfig.
+/// Returns the credentials and TLS server name that were registered for `server`, or `None` if it was not built from a
+/// kubeconfig.
 pub(crate) fn lookup(server: &Server) -> Option<Authentication> {
     let registered = REGISTERED.lock().unwrap_or_else(PoisonError::into_inner);
     let key = Arc::downgrade(&server.tls);

@@ -16,8 +16,8 @@ use crate::fault::disk::Disks;
 /// How long the servers keep old revisions, in seconds. The period is short, so that watches encounter compaction
 /// during a test round.
 const HISTORY_RETENTION_SECONDS: &str = "10";
-/// Delay in seconds before an upgrade is finalized, so that the new cluster version takes effect during a run instead
-/// of after an hour.
+/// Seconds that the servers wait after a rolling upgrade before they finalize it. The default is an hour; this shorter
+/// delay lets the new cluster version take effect during a test run.
 const UPGRADE_FINALIZE_SECONDS: &str = "30";
 
 /// A local cluster whose machines are subject to fault injection.
@@ -34,8 +34,8 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Starts a cluster. If `to_be_upgraded` is set and the binary of the previous release is available, the cluster
-    /// starts with that binary.
+    /// Starts a local test cluster. If `to_be_upgraded` is set and the binary of an earlier release is available, the
+    /// cluster starts with that binary, so that a rolling upgrade can be tested.
     pub fn start(servers: usize, nodes: usize, to_be_upgraded: bool) -> Result<Self> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-jepsen-")
@@ -106,8 +106,8 @@ impl Machines {
     }
 }
 
-/// Returns the servers at `addresses` with the credentials of the kubeconfig's current context. If `addresses` is
-/// empty, returns that context's server. The `_scratch` argument is ignored.
+/// Returns the API servers at `addresses`, to be accessed with the credentials of the kubeconfig's current context. If
+/// `addresses` is empty, returns that context's server. The `_scratch` argument is ignored.
 pub fn targets(kubeconfig: &Path, addresses: &[String], _scratch: &Path) -> Result<Vec<Server>> {
     targets_of(&Kubeconfig::load(kubeconfig)?.select(None)?, addresses)
 }

@@ -20,7 +20,7 @@ type Heal = Box<dyn FnOnce(&Machines) -> Result<()>>;
 
 /// A fault that has been injected and not yet healed.
 pub struct ActiveFault {
-    /// Description of the fault's target, for the report.
+    /// Describes the machines that the fault was injected into, for the test report.
     pub what: String,
     heal: Heal,
 }
@@ -44,7 +44,8 @@ type InjectFn = fn(&Machines, &mut ChaCha8Rng) -> Result<Option<ActiveFault>>;
 pub struct Fault {
     pub name: &'static str,
     pub about: &'static str,
-    /// True if a quorum survives the fault, so that the cluster must remain available.
+    /// True if a quorum of servers stays available during this fault. The test then requires the cluster to keep
+    /// accepting writes.
     pub is_survived: bool,
     pub begin: InjectFn,
     pub lasts: Duration,
@@ -161,7 +162,7 @@ pub const ALL: &[Fault] = &[
         true,
         node::lose,
     )
-    // The fault lasts long enough for the node's pods to be rescheduled.
+    // Keep the node down for 25 seconds, which is long enough for its pods to be rescheduled.
     .with_duration(25),
     fault(
         "cut-off-node",
@@ -169,7 +170,7 @@ pub const ALL: &[Fault] = &[
         true,
         network::cut_off_node,
     )
-    // The fault lasts long enough for the node's pods to be rescheduled.
+    // Keep the node partitioned for 25 seconds, which is long enough for its pods to be rescheduled.
     .with_duration(25),
 ];
 
@@ -209,7 +210,7 @@ fn random_machine(names: &[String], random: &mut ChaCha8Rng) -> Result<String> {
         .context("no machine to choose from")
 }
 
-/// Returns the name of a random follower.
+/// Returns the name of a random server that is not the Raft leader.
 fn follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<String> {
     random_machine(&machines.members.leader_first()?[1..], random)
 }

@@ -19,7 +19,8 @@ pub enum Type {
     Ok,
     /// The operation definitely did not take effect.
     Fail,
-    /// The outcome is unknown. Also used for fault events.
+    /// The outcome of the operation is unknown. This type also marks the events that record the start and end of an
+    /// injected fault.
     Info,
 }
 
@@ -27,12 +28,13 @@ pub enum Type {
 pub struct Event {
     /// Nanoseconds since the start of the history.
     pub time_ns: u64,
-    /// The client process, or `None` for a fault event.
+    /// Number of the logical client (a Jepsen process) that ran the operation, or `None` if the event records an
+    /// injected fault.
     pub process: Option<u64>,
     #[serde(rename = "type")]
     pub kind: Type,
     pub f: String,
-    /// The object that the operation targets. Histories of different keys are independent.
+    /// The object that the operation reads or writes. The histories of different keys are independent of each other.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
     #[serde(default)]
@@ -141,15 +143,15 @@ impl Process {
         self.push(Type::Fail, f, key, value, error);
     }
 
-    /// Records an unknown outcome. The operation may still take effect, so the client continues under a new process
-    /// number, as Jepsen's checkers expect.
+    /// Records that the outcome of an operation is unknown. The operation may still take effect, so the client
+    /// continues under a new Jepsen process number, as Jepsen's checkers expect.
     pub fn info(&mut self, f: &str, key: &str, value: Value, error: String) {
         self.push(Type::Info, f, key, value, error);
         self.number = self.recorder.0.processes.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// An invocation paired with its completion.
+/// One client operation in the test history, built from its invocation event and its completion event.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Operation {
     pub f: String,

@@ -2,10 +2,10 @@
 //! are checked for consistency.
 //!
 //! These tests complement the deterministic simulator. They explore fewer executions per hour, but they exercise the
-//! shipped binary on real kernel networking and disks. The tests and the simulator use the same checkers.
+//! shipped binary on real kernel networking and disks. The tests and the simulator use the same consistency checkers.
 //!
 //! The target is a local cluster started by `trireme up`, or any other cluster given by its addresses and a kubeconfig.
-//! The output is one verdict per line, each history as JSON and EDN, and an HTML timeline.
+//! A run prints one verdict per line. It also saves each history as JSON and EDN, and writes an HTML timeline.
 //!
 //! - [`workload`]: client workloads and their consistency checks. To use them from another crate, pass your servers and
 //!   workloads to [`round::run`] and inject your own faults in its callback
@@ -14,8 +14,8 @@
 //! - [`api`], [`history`]: a client that tracks indeterminate outcomes, and the history that it records
 //! - [`page`]: HTML reports
 //!
-//! Invariants: every fault is healed and every process is stopped, even after an error or an interrupt. A checker that
-//! gives up reports "unknown". Runs are not reproducible: the seed determines the faults and client choices, but not
+//! Every fault is healed and every process is stopped, even after an error or an interrupt. A checker that cannot reach
+//! a verdict reports "unknown". Runs are not reproducible: the seed determines the faults and client choices, but not
 //! process timing. Use the simulator for deterministic replay.
 
 pub mod api;

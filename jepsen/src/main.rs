@@ -187,7 +187,7 @@ fn ensure_trireme_binary() -> Result<()> {
     Err(error).context("failed to re-execute jepsen")
 }
 
-/// Collects, prints and saves the results of each round.
+/// Collects, prints and saves the results of each test round. A round runs all workloads under one fault.
 struct Report<'a> {
     output: &'a Path,
     rounds: Vec<(String, String)>,
@@ -195,7 +195,8 @@ struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Prints a round's verdicts and saves its report. Also saves the machines' logs if a verdict is invalid.
+    /// Prints the consistency verdicts of a test round and saves its HTML report. If a check found a violation, also
+    /// saves the logs of the servers and nodes.
     fn add(&mut self, round: Round, logs: Option<&Path>) -> Result<()> {
         for results in &round.tried {
             println!(
@@ -319,7 +320,8 @@ fn run_on_local_cluster(
         if end.is_none() {
             break;
         }
-        // A cluster can be upgraded only once.
+        // Drop the `upgrade` fault after the first pass through the faults, because the cluster already runs the
+        // current release.
         faults.retain(|fault| fault.name != "upgrade");
         faults.shuffle(random);
     }

@@ -156,7 +156,7 @@ pub fn write_round(output: &Path, number: usize, round: &Round) -> Result<String
 /// # Errors
 /// Fails if a log cannot be copied.
 pub fn write_logs(folder: &Path, logs: &Path) -> Result<()> {
-    /// Maximum number of bytes saved per machine.
+    /// Maximum number of bytes that are copied from the end of each server's or node's log.
     const MAX_LOG_BYTES: u64 = 8 << 20;
     let to = folder.join("logs");
     std::fs::create_dir_all(&to).with_context(|| format!("failed to create {}", to.display()))?;
@@ -186,7 +186,7 @@ pub fn write_index(output: &Path, rounds: &[(String, String)]) -> Result<()> {
         .with_context(|| format!("failed to write {}", path.display()))
 }
 
-/// Renders a round's table rows for the index page.
+/// Renders the HTML table rows of one test round for the index page, with one row for each workload's verdict.
 pub fn rows(folder: &str, round: &Round) -> String {
     let rows = round.tried.iter().enumerate().map(|(index, result)| {
         let fault = if index == 0 {

@@ -62,15 +62,15 @@ pub struct WorkloadResult {
 
 pub struct Round {
     pub fault: &'static str,
-    /// Description of the fault's target.
+    /// Describes the machines that this round's fault was injected into.
     pub what: String,
     pub tried: Vec<WorkloadResult>,
 }
 
-/// Runs workloads against `servers` while `meanwhile` executes.
+/// Runs workloads against `servers` until the callback `meanwhile` returns.
 ///
-/// `meanwhile` receives a function that records fault events in the histories, and returns a description of what it
-/// did.
+/// `meanwhile` is where the caller injects faults. Its argument is a function that records a fault event in every
+/// workload's history. `meanwhile` returns a description of the faults that it injected.
 ///
 /// # Errors
 /// Fails if a workload cannot be prepared or `meanwhile` fails.
@@ -111,7 +111,8 @@ pub fn run(
             is_local,
         }
     };
-    // Start all histories together, after every workload is prepared.
+    // Start the clients only after every workload is prepared, so that the recorded histories all begin at the same
+    // time.
     let mut running = Vec::new();
     for (workload, namespace) in prepared {
         let (recorder, mut clients) = (Recorder::default(), JoinSet::new());
@@ -254,7 +255,8 @@ fn check_recovery(runtime: &Runtime, servers: &[Server]) -> Verdict {
     ))
 }
 
-/// Checks the longest gap between successful writes during the fault.
+/// Checks that the cluster stayed available during the fault: the longest gap between successful writes must not exceed
+/// `MAX_WRITE_GAP`.
 fn check_availability(events: &[Event]) -> Verdict {
     let fault = |f: &str| {
         let found = events

@@ -33,7 +33,7 @@ const MEAN_PAUSE: Duration = Duration::from_millis(40);
 pub enum Verdict {
     /// The history is consistent. Contains a summary of what was checked.
     Valid(String),
-    /// The checker gave up, or there was nothing to check.
+    /// The consistency check was inconclusive: the checker gave up, or the history contained nothing to check.
     Unknown(String),
     Invalid(String),
 }
@@ -118,7 +118,8 @@ pub trait Workload: Send + Sync {
     /// Runs one client until the workload is stopped.
     async fn work(&self, worker: Worker);
 
-    /// Performs the final reads, after all faults are healed.
+    /// Performs the workload's last reads, which record the final state of its objects. Called after all injected
+    /// faults have been healed.
     async fn finish(&self, _worker: Worker) {}
 
     fn judge(&self, events: &[Event]) -> Verdict;
@@ -144,7 +145,7 @@ pub async fn prepare(workload: &dyn Workload, client: &mut Client, namespace: &s
     workload.prepare(client, namespace).await
 }
 
-/// Returns a summary of operation outcomes for the verdict.
+/// Returns the number of successful, failed and indeterminate operations, as text for the workload's verdict line.
 fn summarize(events: &[Event]) -> String {
     use crate::history::Type;
     let count = |kind| events.iter().filter(|event| event.kind == kind).count();

@@ -21,13 +21,13 @@ const TYPES: [&str; 3] = [
     "src/schema/apiextensions.txt",
     "src/schema/apiregistration.txt",
 ];
-/// The `Patch` type. It is the only API type without an entry in [`TYPES`], because a patch body has no fixed
-/// structure.
+/// OpenAPI definition name of the `Patch` type. It is the only extracted API type that the files in [`TYPES`] do not
+/// list, because a patch body has no fixed structure.
 const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 
 fn main() -> Outcome<()> {
-    // k8s-openapi declares the `links` manifest key, so cargo also reruns this script when the version of k8s-openapi
-    // changes.
+    // No `rerun-if-changed` line is needed for k8s-openapi. That crate declares the `links` manifest key, so Cargo
+    // reruns this script whenever its version changes.
     println!("cargo:rerun-if-changed=build.rs");
     let mut types = String::new();
     for file in TYPES {
@@ -135,12 +135,12 @@ impl Sources {
     }
 }
 
-/// Parser for the argument of `json_schema!`. The argument is JSON, except that it can have trailing commas and that a
-/// reference to another schema is written as Rust code.
+/// Parser for the argument of the `json_schema!` macro calls in the k8s-openapi sources. The argument is JSON with two
+/// differences. It can have trailing commas, and references to other schemas are written as Rust code.
 struct Schema<'a, 'o> {
     rest: &'a str,
     names: &'a BTreeMap<String, String>,
-    /// Referenced definitions that remain to be processed.
+    /// Names of the OpenAPI definitions that the parsed schemas refer to, and that still have to be extracted.
     pending: &'o mut Vec<&'a str>,
 }
 
@@ -226,7 +226,8 @@ impl<'a> Schema<'a, '_> {
         Ok(format!("\"{}\"", text.replace("\\'", "'")))
     }
 
-    /// Parses `subschema_for::<Type>()`, optionally inside a block that adds a description.
+    /// Converts a reference to another schema in the k8s-openapi sources, `subschema_for::<Type>()`, into a JSON
+    /// `$ref`. The call may be wrapped in a block that adds a description.
     fn reference(&mut self) -> Outcome<String> {
         let block = self.rest.starts_with("({");
         let bracketed = self.rest.starts_with('(');
@@ -240,14 +241,14 @@ impl<'a> Schema<'a, '_> {
         let name = self
             .names
             .get(kind)
-            .ok_or_else(|| format!("{kind} has no schema"))?;
+            .ok_or_else(|| format!("no schema was found for type {kind}"))?;
         self.pending.push(name);
         self.rest = rest;
         let mut description = String::new();
         if block {
             let (_, rest) = rest
                 .split_once("insert(\"description\".into(), ")
-                .ok_or("expected a description in the block")?;
+                .ok_or("failed to parse the k8s-openapi source: expected a description in the schema block")?;
             self.rest = rest;
             description = format!(",\"description\":{}", self.string()?);
             self.rest = self.rest.split_once("})").ok_or("unterminated block")?.1;

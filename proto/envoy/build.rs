@@ -33,7 +33,8 @@ fn main() -> BuildResult<()> {
     Ok(())
 }
 
-/// A message, enum or service, with the lines of its body.
+/// A protobuf message, enum or service from the schema files `envoy.txt` and `others.txt`, with the unparsed lines of
+/// its body.
 struct Definition<'a> {
     package: &'a str,
     kind: &'a str,
@@ -42,7 +43,8 @@ struct Definition<'a> {
 }
 
 struct Table<'a> {
-    /// All definitions. A containing message precedes its nested types.
+    /// All protobuf messages, enums and services in the schema files. A message comes before the types that are nested
+    /// in it.
     definitions: Vec<Definition<'a>>,
     messages: BTreeSet<String>,
     enums: BTreeSet<String>,
@@ -84,7 +86,7 @@ impl<'a> Table<'a> {
         })
     }
 
-    /// Builds one file descriptor per package, each importing all the others.
+    /// Builds one protobuf file descriptor for each package in the schema files. Each file imports all the others.
     fn descriptors(&self) -> BuildResult<FileDescriptorSet> {
         let mut files: BTreeMap<&str, FileDescriptorProto> = BTreeMap::new();
         for definition in &self.definitions {
@@ -150,8 +152,8 @@ impl<'a> Table<'a> {
             if let ["of", oneof, ..] = modifiers {
                 field.oneof_index = Some(oneof_index(&mut message, oneof)?);
             } else if field.label() == Label::Optional && self.is_opaque(definition.package, kind) {
-                // This field has a message type, but is represented as bytes. Mark the field as optional, so that an
-                // empty message can still be distinguished from an absent message.
+                // The field's message type is not defined in the schema files, so the field is generated as `bytes`.
+                // Mark it as optional, so that an empty message can still be distinguished from an absent one.
                 field.proto3_optional = Some(true);
                 field.oneof_index = Some(oneof_index(&mut message, &format!("_{name}"))?);
             }
@@ -160,8 +162,8 @@ impl<'a> Table<'a> {
         Ok(message)
     }
 
-    /// Returns true if `kind` is a message type that the schema tables do not define. A field of such a type is
-    /// represented as `bytes`, which has the same wire format as a message.
+    /// Returns true if the protobuf type `kind` is a message that neither `envoy.txt` nor `others.txt` defines. A field
+    /// of such a type is generated as `bytes`, which has the same wire format as a message.
     fn is_opaque(&self, package: &str, kind: &str) -> bool {
         let full = qualified_name(package, kind);
         kind.contains(|letter: char| letter == '.' || letter.is_ascii_uppercase())
@@ -211,7 +213,8 @@ fn oneof_index(message: &mut DescriptorProto, name: &str) -> BuildResult<i32> {
     Ok(i32::try_from(known.unwrap_or(oneofs.len() - 1))?)
 }
 
-/// Returns the synthetic entry message of a map field with string keys.
+/// Returns the nested key-value message that protobuf descriptors use to represent the map field `name`. The map's keys
+/// are strings.
 fn map_entry(name: &str, value: FieldDescriptorProto) -> DescriptorProto {
     let words = name.split('_').map(|word| {
         let (first, rest) = word.split_at(word.len().min(1));
@@ -303,7 +306,8 @@ fn find_message<'m>(
     }
 }
 
-/// Returns the fully qualified name of a type. A name that starts with a capital letter is in the same package.
+/// Returns the fully qualified protobuf name of the type `kind`. If `kind` starts with a capital letter, it is relative
+/// to `package`. Otherwise it already includes its package.
 fn qualified_name(package: &str, kind: &str) -> String {
     if kind.starts_with(|first: char| first.is_ascii_uppercase()) {
         format!(".{package}.{kind}")

@@ -44,7 +44,7 @@ pub mod dra {
         tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
     }
 
-    /// The `v1beta1` service, for older drivers.
+    /// Version `v1beta1` of the kubelet's DRA plugin gRPC service, which older DRA drivers implement.
     pub mod v1beta1 {
         tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1beta1");
     }

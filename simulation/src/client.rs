@@ -1,9 +1,9 @@
 //! A simulated client that performs reads and compare-and-swaps, one at a time. It operates on ConfigMaps through the
-//! API, and on raw keys through transactions.
+//! Kubernetes API, and on raw storage keys through transactions.
 //!
 //! Each value is written at most once, so a value corresponds to one revision, and comparing revisions is equivalent to
-//! comparing values. The client periodically switches to new keys, so that no key accumulates a long history or many
-//! operations with unknown outcomes.
+//! comparing values. The client periodically switches to new keys. This keeps each key's history short, and limits the
+//! number of operations with unknown outcomes on one key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 const RETRY_BACKOFF_MS: u64 = 50;
 /// How long one set of keys is used before the client switches to a new set.
 const KEY_ROTATION_MS: u64 = 3_000;
-/// Number of keys in use at a time for each kind of key (ConfigMaps and raw keys).
+/// The simulated client works on this many ConfigMaps at a time, and on the same number of raw storage keys.
 const KEYS: u64 = 3;
 
 pub struct Client {
@@ -46,7 +46,8 @@ pub struct Client {
 /// The last observed value and revision of each key, or `None` if the key was absent.
 type ObservedValues = BTreeMap<String, Option<(u64, u64)>>;
 
-/// The result of an operation, and what it revealed about the key.
+/// The result of one read or compare-and-swap by the simulated client, including the key's value and revision if the
+/// response revealed them.
 struct OperationResponse {
     outcome: Outcome,
     revision: Option<u64>,
@@ -183,8 +184,8 @@ async fn raw_operation(
             })
         }
         (409, _) => OperationResponse::only(Outcome::Mismatch),
-        // Status 503 is the server's guarantee that the operation had no effect. The history checker verifies that
-        // guarantee.
+        // With status 503, the server guarantees that the operation had no effect, so record it as failed. The checker
+        // that analyzes the recorded operations after the run verifies that guarantee.
         (503, _) => OperationResponse {
             disk_full: body.starts_with("disk full"),
             ..OperationResponse::only(Outcome::Failed)

@@ -55,6 +55,8 @@ fn entropy() -> u64 {
     z ^ (z >> 31)
 }
 
+/// Fills `buffer` with pseudorandom bytes that are derived from the simulation's seed.
+///
 /// # Safety
 /// `buffer` must be writable for `length` bytes.
 unsafe fn fill(buffer: *mut c_void, length: usize) {

@@ -1,8 +1,8 @@
-//! A simulated disk. Writes are volatile until synced, and a crash keeps a prefix of the unsynced writes. The disk can
-//! stall, slow down or fill up. On a full disk, a write that does not fit fails.
+//! A simulated disk. Writes are volatile until they are synced, and a crash keeps only a prefix of the unsynced writes.
+//! The disk can stall, slow down or fill up. On a full disk, a write that does not fit fails.
 //!
-//! The disk also maintains an incremental hash of the state column. The hash is cheap enough to compare between servers
-//! after every applied batch.
+//! The disk also maintains an incremental hash of the state machine's data (the `State` column). The hash is cheap
+//! enough that the simulator can compare it between servers each time a batch of log entries has been applied.
 
 mod checkpoint;
 
@@ -135,7 +135,8 @@ pub struct Disk {
 struct Inner {
     current: Contents,
     durable: Contents,
-    /// Batches written on top of `durable`, in order.
+    /// The write batches that have not been synced yet, oldest first. Applying them to `durable` gives `current`. A
+    /// crash keeps only a prefix of them.
     unsynced: Vec<Vec<Write>>,
     /// Total number of batches that have been synced.
     synced: u64,
@@ -170,7 +171,8 @@ impl Inner {
         }
     }
 
-    /// Allocates space for a write, and fails with `ENOSPC` if it does not fit.
+    /// Deducts `bytes` from the free space while a disk-full fault is active, and fails with `ENOSPC` if they do not
+    /// fit. Always succeeds when no such fault is active.
     fn allocate(&mut self, bytes: u64) -> io::Result<()> {
         if determinism::elapsed_ns() >= self.filled_until_ns {
             return Ok(());
@@ -308,12 +310,14 @@ impl Disk {
         self.inner().installed
     }
 
-    /// Returns the hash of the current state, including unsynced writes.
+    /// Returns the hash of the state machine's data on this disk, including unsynced writes. The simulator compares it
+    /// between servers to detect divergence.
     pub fn state_hash(&self) -> u64 {
         self.inner().current.state_hash
     }
 
-    /// Reads the state directly from the disk, for the final check without a server.
+    /// Calls `read` with the state machine's data on this disk. The check at the end of a simulation uses this to read
+    /// the data without going through a server.
     pub fn with_state(&self, read: &mut dyn FnMut(&dyn View)) {
         read(&StateView(&self.inner().current.state));
     }
@@ -374,7 +378,8 @@ impl Disk {
 
 #[derive(Debug, thiserror::Error)]
 pub enum EngineOpenError {
-    /// The store requires this cluster version, which the release does not support.
+    /// The store cannot be opened, because it requires the given cluster version and the server's release does not
+    /// support that version.
     #[error("the store requires cluster version {0}")]
     Newer(ClusterVersion),
     #[error(transparent)]
@@ -395,10 +400,12 @@ struct Queue {
 
 #[derive(Default)]
 struct Pending {
-    /// The queued writes. A call to the engine's `write` method, which does not sync, also drains this list. Some
-    /// callbacks in `done` may therefore belong to writes that are no longer in the list.
+    /// The writes that are queued for the next sync. Both the writer task and the engine's `write` method, which does
+    /// not sync, take writes from this list. Some callbacks in `done` may therefore belong to writes that have already
+    /// left the list and only await the sync.
     writes: Vec<Write>,
-    /// The error from a `write` call that drained the queue but failed to write the queued writes.
+    /// Set if a call to the engine's `write` method took the queued writes but failed to write them. The writer task
+    /// then passes this error to the callbacks of those writes.
     failed: Option<io::Error>,
     done: Vec<Done>,
 }
@@ -412,8 +419,9 @@ impl Queue {
 }
 
 impl SimulatedEngine {
-    /// Opens the engine. This function must be called on the server's runtime. Like RocksDB, the engine first syncs the
-    /// unsynced writes of the previous process.
+    /// Opens the storage engine on a simulated disk. It must be called on the simulated server's async runtime, because
+    /// it spawns the writer task there. Like RocksDB, the engine first syncs any writes that the previous server
+    /// process left unsynced.
     pub fn open(
         disk: Arc<Disk>,
         version: ClusterVersion,

@@ -15,7 +15,8 @@ use crate::machine::{Machines, name};
 use crate::record::Record;
 use crate::sim::Sim;
 
-/// How long a crash-during-snapshot fault waits for its target server to start receiving or installing a snapshot.
+/// One injected fault crashes a server while it receives or installs a Raft snapshot. This is how long that fault waits
+/// for the server to start doing so before it gives up.
 const SNAPSHOT_CRASH_WINDOW_MS: u64 = 8_000;
 /// Delay before a server that exited is restarted, as systemd would do.
 const RESTART_MS: u64 = 700;
@@ -24,27 +25,29 @@ const UPGRADE_DOWNTIME_MS: u64 = 300;
 /// The name of the power loss fault. A power loss differs from a process crash in that the kernel does not close the
 /// server's connections.
 const POWER_CUT: &str = "power cut";
-/// The amounts of free space that a disk-full fault can leave, in descending order. With 40 MiB free, the replica
-/// rejects proposals. With 10 MiB free, it also rejects log entries. With 64 KiB free, the disk has room to store only
-/// a few votes. With no free space, every write fails.
+/// The amounts of free space that an injected disk-full fault can leave, in descending order. Each exercises a
+/// different behaviour. With 40 MiB free, the Raft replica rejects proposals. With 10 MiB free, it also rejects log
+/// entries. With 64 KiB free, it can only store a few Raft votes. With no free space, every write fails.
 const FREE_SPACE_CHOICES: [u64; 4] = [40 << 20, 10 << 20, 64 << 10, 0];
 
 /// Relative probability of each kind of fault.
 #[derive(Clone, Copy, Debug)]
 pub struct Weights {
     pub crash: u32,
-    /// Stall the leader's disk, then crash the leader and restart it immediately.
+    /// The weight of the fault that stalls the leader's disk, then crashes the leader and restarts it immediately.
     pub stall_and_crash_leader: u32,
     pub isolate: u32,
     pub isolate_one_way: u32,
     pub cut_link: u32,
     pub delay: u32,
     pub stall: u32,
-    /// Multiply a disk's sync latency.
+    /// The weight of the fault that temporarily multiplies a disk's sync latency.
     pub slow: u32,
-    /// Fill either one disk, or so many disks that the servers with free space no longer form a quorum.
+    /// The weight of the disk-full fault. It fills either one disk, or so many disks that the servers with free space
+    /// no longer form a quorum.
     pub full: u32,
-    /// Keep a follower down until it needs a snapshot, then crash it during the transfer or the install.
+    /// The weight of the fault that keeps a follower down until it needs a Raft snapshot, and then crashes it while it
+    /// receives or installs that snapshot.
     pub crash_in_snapshot: u32,
 }
 
@@ -89,7 +92,7 @@ enum Scheduled {
     Restart {
         server: u64,
     },
-    /// Start waiting for the server to receive or install a snapshot.
+    /// From this time on, crash the server as soon as it receives or installs a Raft snapshot.
     ArmSnapshotCrash {
         server: u64,
         snapshot_crash: SnapshotCrash,
@@ -114,22 +117,24 @@ struct SnapshotCrash {
 pub struct Faults {
     /// Base seed. Each fault's random number generator is seeded from this seed and the fault's number.
     pub seed: u64,
-    /// Generator for the start times of faults.
+    /// The random number generator that chooses when each fault starts.
     pub timing_random: ChaCha8Rng,
-    /// Generator of the current fault.
+    /// The random number generator that chooses the parameters of the fault that is being injected. It is seeded anew
+    /// for each fault.
     random: ChaCha8Rng,
     pub weights: Weights,
     /// Mean interval between faults.
     pub pause_ms: u64,
     /// Latency of a healthy link.
     pub latency: Duration,
-    /// Performance profile of a replacement disk.
+    /// The sync latency of the empty disk that a server gets when its disk is wiped.
     pub disk_profile: DiskProfile,
     /// Names of all hosts.
     pub hosts: Vec<String>,
     pub machines: Machines,
     pub record: Record,
-    /// If set, only the faults with these numbers are injected.
+    /// If set, only the faults with these sequence numbers are injected, and the others are skipped. Faults are
+    /// numbered from 1 in the order in which they start.
     pub only: Option<BTreeSet<u64>>,
     started: u64,
     next_ms: u64,
@@ -174,7 +179,8 @@ impl Faults {
         self.scheduled.insert((at_ms, self.number), action);
     }
 
-    /// Injects the faults that are due. Call it once per simulation step during the fault phase.
+    /// Starts the next fault if its time has come. Call this once per simulation step, for as long as faults should be
+    /// injected.
     pub fn step(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
         self.fire_snapshot_crashes(now_ms, sim);
         if now_ms >= self.next_ms {
@@ -192,8 +198,9 @@ impl Faults {
         }
     }
 
-    /// Ends expired faults, restarts servers that have exited, and performs requested disk wipes and release changes.
-    /// Call it once per simulation step.
+    /// Performs the simulation's housekeeping; call it once per step. It ends faults whose duration has passed, and
+    /// restarts servers that have exited. It also wipes disks and switches servers to another release where that has
+    /// been requested.
     pub fn supervise(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
         while let Some(entry) = self.scheduled.first_entry()
             && entry.key().0 <= now_ms
@@ -379,7 +386,8 @@ impl Faults {
         }
     }
 
-    /// Returns the links from the server to all other hosts, the reverse links, or both.
+    /// Returns the network links between `server` and the other hosts, as (from, to) pairs. `out` includes the links
+    /// from the server, and `back` includes the links to it.
     fn links_of(&mut self, server: u64, out: bool, back: bool) -> Vec<(String, String)> {
         // In half of the cases only the links to other servers are affected, so clients can still reach the server.
         let servers_only = self.random.random_bool(0.5);

@@ -22,20 +22,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive failures after which a list is abandoned.
 const MAX_FAILURES: u32 = 5;
 
-/// The context of a paginated list.
+/// A simulated client that lists ConfigMaps page by page, together with the simulation settings and state that it
+/// needs.
 pub struct Lister<'a> {
     pub name: &'a str,
     pub servers: u64,
     /// How long the servers retain history. A continue token that is older than this has expired.
     pub history: Duration,
     pub record: &'a Record,
-    /// The final revision of the simulation, or `u64::MAX` until that revision is known. Once it is known, the client
-    /// no longer pauses between pages.
+    /// The store's final revision, which is set when the simulation is ending. It is `u64::MAX` until then. Once it is
+    /// set, the client no longer pauses between the pages of a list.
     pub last_revision: &'a AtomicU64,
 }
 
-/// The response to a list request. It is either a page, with the continue token for the next page, or 410 Gone, with a
-/// new continue token that replaces the expired token.
+/// The API server's response to one request of a paginated list. `Page` holds the items and the continue token for the
+/// next page. `Expired` stands for 410 Gone, and holds the token that the server offers in place of the expired one.
 enum ListResponse {
     Page(Page, Option<String>),
     Expired(Option<String>),
@@ -120,7 +121,7 @@ impl Lister<'_> {
                     expired = true;
                     token = next;
                 }
-                // Any server can continue the list.
+                // The request failed. Retry it on the next server, because a continue token is valid on any server.
                 None => {
                     failures += 1;
                     if failures == MAX_FAILURES {

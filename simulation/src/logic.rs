@@ -1,17 +1,21 @@
-//! Simulation of the state machine, the scheduler and the controllers, without servers, a network or a real clock.
+//! Simulation of the key-value state machine, the scheduler and the controllers, without servers, a network or a real
+//! clock.
 //!
-//! A seed generates two kinds of test. Random commands are applied to both the state machine and a naive model. The
-//! real scheduler and controllers run in model clusters whose watches lag, drop, coalesce and repeat events. Each
-//! cluster is rerun with a leader crash after some of its writes, chosen by the seed, or after each write
-//! (`--every-crash`).
+//! A seed generates two kinds of test. In the first, random commands are applied to both the state machine and a naive
+//! model. In the second, the real scheduler and controllers run in simulated clusters whose watches lag, and drop,
+//! coalesce and repeat events. Each cluster is then rerun several times, each time with a leader crash after a
+//! different write. The seed chooses those writes, unless `--every-crash` selects all of them.
 //!
-//! The result is a trace and a verdict: the store matches the model; rollouts stay within their bounds at every step;
-//! no pod is bound twice; no node is overcommitted; the cluster converges and then writes nothing.
+//! The result is a trace and a list of violations. The state machine must match the model. Rollouts must stay within
+//! `maxSurge` and `maxUnavailable` at every step. No pod may be bound twice, and no node may be overcommitted. The
+//! cluster must converge and then write nothing.
 //!
-//! [`drive()`] runs the [`WORKLOADS`], which together exercise every controller. The invariants of `tests/checkers`
-//! must hold at every step, measured on the nodes where that matters, and the final state must not depend on the
-//! faults. Each seed runs a subset of the workloads. With a planted bug (`trireme_controllers::planted`), it runs the
-//! workloads of the affected controller until the bug is found.
+//! [`drive()`] runs the test scenarios in [`WORKLOADS`], which together exercise every controller. Each seed runs a
+//! subset of them. The invariants in `tests/checkers` must hold at every step. Where it matters, they are checked
+//! against what actually runs on the nodes. The final state must not depend on the injected faults.
+//!
+//! A known bug can be enabled deliberately (`trireme_controllers::planted`) to test the simulation itself. The
+//! scenarios for the affected controller then run until the bug is found.
 
 mod action;
 mod daemonset;
@@ -50,16 +54,18 @@ use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 use crate::runner::Outcome;
 use drive::{Workload, drive};
 
-/// Number of stores per seed, and number of commands applied to each store. The cost of comparing a store with the
-/// model is quadratic in the number of revisions.
+/// For each seed, the key-value state machine is tested `STORES` times, each time with `COMMANDS` random commands. The
+/// cost of comparing a store with the naive reference model is quadratic in the number of revisions.
 const STORES: u64 = 20;
 const COMMANDS: u64 = 80;
 /// A small set of keys, with zero bytes and common prefixes, so that operations collide.
 const KEYS: [&str; 8] = ["a", "a\0", "a\0b", "ab", "b", "b\u{1}", "c", "ca"];
-/// Maximum number of reruns of a rollout, each with a crash after a different write.
+/// Maximum number of times that the Deployment rollout test is rerun, each time with a leader crash after a different
+/// write.
 const CRASH_POINTS: u64 = 60;
 
-/// Generators of the workloads, whose parameters depend on the seed.
+/// The controller test scenarios (workloads). Each function builds one scenario, and draws its parameters from the
+/// seeded random number generator.
 const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     statefulset::on_lost_nodes,
     job::completions_and_backoff,
@@ -83,17 +89,20 @@ const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     namespace::expiring,
     devices::device_claims,
 ];
-/// Number of workloads that each seed runs. The first six seeds together cover all workloads.
+/// Number of test scenarios from `WORKLOADS` that one seed runs. The first six seeds together cover all scenarios.
 const WORKLOADS_PER_SEED: usize = 4;
-/// Number of seeds after which the selection of workloads repeats. The cycle length does not depend on the number of
-/// workloads, so that a regression seed still selects the same workloads after new workloads are added.
+/// Number of seeds after which the selection of test scenarios from `WORKLOADS` repeats. It does not depend on the
+/// number of scenarios, so that a seed that is kept as a regression test still selects the same scenarios after new
+/// ones are added.
 const SEED_CYCLE: usize = 20;
 
 #[derive(Default)]
 struct Results {
-    /// True when searching for a planted bug, in which case the run stops at the first violation.
+    /// True if a known bug has been enabled deliberately to check that the simulation finds it. The run then stops at
+    /// the first violation.
     is_search: bool,
-    /// If true, a crash is injected after every write.
+    /// If true, each test is rerun once for every write that the controllers make, with a leader crash after that
+    /// write. Otherwise only a sample of the writes is used.
     every_crash: bool,
     trace: String,
     commands: u64,
@@ -143,12 +152,14 @@ impl Results {
     }
 }
 
-/// Returns the names of the bugs that can be planted in the controllers.
+/// Returns the names of the known bugs that can be deliberately enabled (planted) in the controllers, to check that the
+/// simulation finds them.
 pub fn planted_names() -> impl Iterator<Item = &'static str> {
     planted::ALL.iter().map(|(_, name)| *name)
 }
 
-/// Runs the simulation for one seed. Call it on a dedicated thread, because a planted bug applies to the whole thread.
+/// Runs the simulation for one seed. `bug` names a known controller bug to enable deliberately, if any. Call this on a
+/// dedicated thread, because such a bug is enabled for the whole thread.
 pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Outcome> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut results = Results {
@@ -177,7 +188,8 @@ pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Ou
     })
 }
 
-/// Plants a bug and runs the workloads of the affected controller.
+/// Deliberately enables a known controller bug, and runs the test scenarios that exercise that controller until one of
+/// them detects a violation.
 fn search(bug: Bug, random: &mut ChaCha8Rng, results: &mut Results) {
     planted::plant(bug);
     results.is_search = true;
@@ -211,7 +223,8 @@ fn run_checks(seed: u64, random: &mut ChaCha8Rng, results: &mut Results) {
     let rollout = Rollout::choose(random);
     results.log(&format!("{rollout:?}"));
     let baseline_writes = rollout.run(None, results);
-    // Crash after every write, or after an evenly spaced sample of the writes.
+    // Rerun the rollout with a leader crash after each of its writes if `every_crash` is set. Otherwise use an evenly
+    // spaced sample of the writes.
     let stride = match results.every_crash {
         true => 1,
         false => baseline_writes.div_ceil(CRASH_POINTS).max(1),
@@ -327,7 +340,7 @@ struct Rollout {
     seed: u64,
     apps: Vec<(String, Bounds)>,
     versions: u64,
-    /// Number of simulation steps between two versions.
+    /// Number of simulation steps that run between one update of the Deployments' pod template and the next.
     steps: u64,
     lost_per_mille: u64,
     repeated_per_mille: u64,

@@ -12,7 +12,7 @@ pub fn name(machine: u64) -> String {
     format!("server-{machine}")
 }
 
-/// The server identity and disk of a machine.
+/// The server that is installed on a simulated machine: its Raft ID and its disk.
 #[derive(Clone)]
 pub struct InstalledServer {
     /// The server ID in the Raft membership. It is never reused for another disk.
@@ -32,11 +32,12 @@ struct Inner {
     running: BTreeMap<u64, Arc<Replica>>,
     /// Machines whose server has exited and is waiting to be restarted.
     exited: BTreeSet<u64>,
-    /// The release of each machine's binary. The default is the current release.
+    /// The Trireme release that each machine runs, by machine number. A machine without an entry runs the current
+    /// release.
     releases: BTreeMap<u64, Release>,
     /// Pending requests to change the release of a machine.
     release_changes: Vec<(u64, Release)>,
-    /// Pending requests to wipe a machine's disk, each with the new server ID.
+    /// Pending requests to wipe a machine's disk, as pairs of machine number and new server ID.
     wipes: Vec<(u64, u64)>,
     /// Number of snapshots that were installed on disks that have since been wiped.
     snapshots_on_wiped_disks: u64,
@@ -92,7 +93,7 @@ impl Machines {
         self.lock().wipes.push((machine, id));
     }
 
-    /// Returns and clears the pending wipe requests.
+    /// Removes and returns the pending requests to wipe a disk, as pairs of machine number and new server ID.
     pub fn take_wipes(&self) -> Vec<(u64, u64)> {
         std::mem::take(&mut self.lock().wipes)
     }

@@ -20,9 +20,11 @@ use crate::record::Record;
 use crate::server::{RAW_PREFIX, member};
 use crate::sim::Exit;
 
-/// Path prefix of the operator endpoints, which every server provides.
+/// URL path prefix of the endpoints through which the simulated operator reads and changes the Raft membership. Every
+/// simulated server provides them.
 pub const PREFIX: &str = "/operator/";
-/// Request timeout. After a timeout, the operator reads the membership to learn the outcome.
+/// Timeout for a request from the simulated operator to a server. After a timeout, the operator reads the Raft
+/// membership to learn whether its change took effect.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(3_000);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// First ID that is assigned to a server on a wiped disk.
@@ -37,7 +39,7 @@ pub struct Operator {
     /// Maximum interval between two membership changes.
     pub pause_ms: u64,
     pub record: Record,
-    /// When set, the operator starts no new changes.
+    /// When this flag is set, the simulated operator starts no new Raft membership changes.
     pub stop: Arc<AtomicBool>,
     /// Set by the operator once it has stopped with no change in progress.
     pub settled: Arc<AtomicBool>,
@@ -89,7 +91,7 @@ impl OperatorState {
         self.operator.record.note("operator", message);
     }
 
-    /// Switches to the next server.
+    /// Directs subsequent requests to the next server, in round-robin order.
     fn next_server(&mut self) {
         self.machine = 1 + self.machine % self.operator.machines.count();
     }
@@ -146,7 +148,8 @@ impl OperatorState {
         matches!(self.send("POST", &swap).await, Some((200, _)))
     }
 
-    /// Takes one step towards the desired membership. Returns true if the membership is as desired.
+    /// Takes one step towards the desired Raft membership, in which every installed server is a voter. Returns true if
+    /// the membership is already as desired.
     async fn step(&mut self, stopped: bool) -> bool {
         let Some(members) = self.members().await else {
             return false;

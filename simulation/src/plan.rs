@@ -1,5 +1,5 @@
-//! The parameters that a seed determines at the start of a server simulation, and the reductions that shrink a failing
-//! seed.
+//! The parameters of a server simulation, which are derived from the random seed. This module also defines the options
+//! that omit parts of a simulation in order to minimize a failing run.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -32,7 +32,7 @@ impl Planted {
     }
 }
 
-/// A set of fault numbers, written as `3,7` or `none`.
+/// The sequence numbers of the faults to inject, written on the command line as `3,7` or `none`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FaultNumbers(pub BTreeSet<u64>);
 
@@ -64,7 +64,8 @@ impl fmt::Display for FaultNumbers {
     }
 }
 
-/// Parts of a seed's simulation to omit. The remaining parts behave as before, unless they depend on an omitted part.
+/// Options that omit parts of a simulation to minimize a failing run. The remaining parts are unchanged, unless they
+/// depend on an omitted part.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reduction {
     /// Inject only the faults with these numbers (for example 3,7, or none).
@@ -106,7 +107,7 @@ impl Reduction {
     }
 }
 
-/// All parameters that the seed determines at the start.
+/// All parameters of a server simulation that are derived from the random seed at the start of the run.
 #[derive(Debug)]
 pub struct Plan {
     pub servers: u64,

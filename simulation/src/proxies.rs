@@ -69,7 +69,7 @@ use writer::{WriteQueue, Writer};
 /// Time limit for electing a leader and writing all pending objects, counted from startup or from the healing of all
 /// faults. The pending objects can include a burst of a hundred objects.
 const WRITE_TIMEOUT_MS: u64 = 15_000;
-/// Duration of the fault-free phase at the start.
+/// Duration of the initial phase of the simulation, in which clients send requests and no faults are injected.
 const WARMUP_MS: u64 = 1_000;
 /// Time within which a proxy must have the latest configuration once all faults are healed and all objects are written.
 /// Detecting a dead xDS connection takes two keepalive periods of 5 s each, reconnecting takes 4 s (twice the maximum
@@ -81,10 +81,12 @@ const OUTAGE_MS: u64 = 2_000;
 const DRAIN_MS: u64 = 2 * ROUTE_TIMEOUT_MS;
 /// Number of simulation steps between checks for configuration convergence.
 const POLL_STEPS: u64 = 20;
-/// Every `IDENTITIES_EVERY`-th seed, starting at `IDENTITIES_FIRST`, runs the mTLS identity simulation.
+/// Selects the seeds that run the mTLS identity simulation instead of the regular proxy simulation: one in every
+/// `IDENTITIES_EVERY` seeds, starting at `IDENTITIES_FIRST`.
 const IDENTITIES_EVERY: u64 = 6;
 const IDENTITIES_FIRST: u64 = 2;
-/// The host that runs the clients and the xDS observers.
+/// Name of the simulated host that runs the HTTP clients and the observers (xDS clients that only store the resources
+/// they receive).
 const CLIENTS: &str = "clients";
 
 /// Returns the names of the bugs that can be planted in the proxy.
@@ -207,7 +209,8 @@ impl World<'_> {
                 return Some(format!("{name} differs in {difference}"));
             }
         }
-        // Both observers use the node identity of the first proxy.
+        // The delta and state-of-the-world xDS observers identify themselves as the first proxy, so they must have that
+        // proxy's expected configuration.
         let check = |observer: &Observer| {
             let resources = observer.resources.lock();
             configuration::check_convergence(

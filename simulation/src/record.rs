@@ -11,7 +11,7 @@ use trireme_check::watch::{Watcher, Write};
 
 use crate::determinism;
 
-/// Handle to the record, shared by all hosts of a simulation.
+/// A shared handle to the trace and operation histories of a server simulation. All simulated hosts write through it.
 #[derive(Clone, Default)]
 pub struct Record {
     inner: Arc<Mutex<Recorded>>,
@@ -28,9 +28,10 @@ pub struct Recorded {
     pub cluster_versions: Vec<VersionObservation>,
     pub watchers: Vec<Watcher>,
     pub listings: Vec<Listing>,
-    /// The writes to the clients' keys. Each write is recorded by the first server that applies it.
+    /// The applied writes to the keys that the simulated clients use. Each write is recorded by the first server that
+    /// applies it.
     pub written: Vec<Write>,
-    /// The revision up to which `written` is complete.
+    /// The store revision up to which all applied writes have been recorded in `written`.
     pub written_through: u64,
     /// Number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
@@ -46,7 +47,7 @@ pub struct Recorded {
     pub transfers: u64,
     /// Number of upgrades and rollbacks.
     pub release_changes: u64,
-    /// Number of applied commands that only the next release supports.
+    /// Number of applied Raft commands of a kind that only the simulated next release supports (`Command::Future`).
     pub future_commands: u64,
     /// Number of watches and lists that hit a compacted revision.
     pub expired: u64,

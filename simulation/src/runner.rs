@@ -1,4 +1,4 @@
-//! Runs seeds, each in its own process, and reports their results.
+//! Runs the simulation for each random seed in a separate process, and reports the results.
 
 use std::collections::VecDeque;
 use std::io::Write as _;
@@ -11,17 +11,18 @@ use anyhow::{Context, bail};
 use crate::plan::{Planted, Reduction};
 use crate::{determinism, logic, proxies, world};
 
-/// Prefix of the last line that a simulation process prints.
+/// Prefix of the last output line of a simulation process. The rest of that line is the run's result as JSON.
 const SUMMARY: &str = "summary ";
 /// glibc allocator settings. Simulations allocate and free constantly, so freed memory is retained and cached.
 const ALLOCATOR: &str = "glibc.malloc.tcache_count=2000:glibc.malloc.top_pad=67108864:\
     glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=1073741824";
 /// CPU time limit of a simulation process. A normal run takes a few seconds.
 const MAX_CPU_S: u64 = 120;
-/// CPU time limit with `--every-crash`, which makes about twenty times as many runs.
+/// CPU time limit of a simulation process with `--every-crash`. That flag injects a crash after every write, which
+/// takes about twenty times as many runs.
 const EVERY_CRASH_CPU_S: u64 = 20 * MAX_CPU_S;
 
-/// The kind of simulation, and the bug that is planted in it.
+/// The kind of simulation to run, and the known bug to enable in it, if any.
 #[derive(Clone, Debug)]
 pub enum Kind {
     /// Servers and their clients.
@@ -349,7 +350,8 @@ fn seeds_in<'scope>(
     Ok(())
 }
 
-/// Requires that a planted bug is found within a number of seeds, and prints the seed that found it.
+/// Runs up to `within` seeds with a deliberately injected (planted) bug enabled, and prints the first seed that detects
+/// the bug. Returns an error if no seed detects it.
 pub fn find_planted(name: &str, kind: Kind, first: u64, within: u64) -> anyhow::Result<()> {
     let options = Options {
         twice: false,

@@ -26,7 +26,8 @@ use crate::verdict;
 
 pub const PEER_PORT: u16 = 7000;
 pub const API_PORT: u16 = 6443;
-/// Prefix of the keys that raw transactions modify. It is also the HTTP path prefix for accessing them.
+/// Prefix of the store keys that simulated clients read and write directly, without the Kubernetes API. The same string
+/// is the HTTP path prefix for these requests.
 pub const RAW_PREFIX: &str = "/simulation/";
 /// Idle timeout of a client connection. The timeout is needed because a client may vanish without closing its
 /// connection.
@@ -44,7 +45,7 @@ pub struct Server {
     pub record: Record,
 }
 
-/// Dials over the simulated network.
+/// Opens connections to Raft peers over the simulated network.
 struct SimulatedDial;
 
 impl Dial for SimulatedDial {
@@ -109,7 +110,7 @@ pub async fn supervise(
         .record
         .note(&host_name, format_args!("exits: {reason}"));
     server.machines.mark_exited(server.machine);
-    // The supervisor stops this process's tasks before restarting it.
+    // Wait forever. The simulation driver notices that the server has exited, stops its tasks and then restarts it.
     std::future::pending().await
 }
 
@@ -130,7 +131,8 @@ async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
     std::future::pending().await
 }
 
-/// Opens the replica on the machine's disk, serves its peers, and records its activity.
+/// Opens the Raft replica on the machine's disk and starts serving requests from its Raft peers. Also starts recording
+/// the replica's activity for the checkers.
 pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
     let Server {
         machine,
@@ -211,7 +213,8 @@ async fn serve(server: &Server) -> anyhow::Result<Arc<Replica>> {
     Ok(replica)
 }
 
-/// Repeatedly proposes a command that only the next release supports.
+/// Repeatedly proposes `Command::Future`, a Raft command that only the simulated next release supports, and counts the
+/// successful proposals.
 async fn propose_future_commands(replica: Arc<Replica>, record: Record) {
     const RETRY_INTERVAL: Duration = Duration::from_millis(250);
     loop {
@@ -342,7 +345,8 @@ fn raw_key(key: &str) -> Bytes {
     Bytes::from(format!("{RAW_PREFIX}{key}"))
 }
 
-/// Reads a raw key. Responds with `none`, or with the value and its revision.
+/// Reads a key directly from the store, without the Kubernetes API. The response body is the value and its revision, or
+/// `none` if the key does not exist.
 async fn raw_read(replica: &Replica, key: &str) -> Response<Body> {
     if let Err(error) = replica.read_barrier().await {
         return text(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
@@ -363,8 +367,8 @@ async fn raw_read(replica: &Replica, key: &str) -> Response<Body> {
     }
 }
 
-/// Runs a compare-and-swap on a raw key. Responds with 200 and the revision, 409 for a failed comparison, 503 if it
-/// definitely had no effect, or 504 if the outcome is unknown.
+/// Runs a compare-and-swap directly on a store key. Responds with 200 and the revision on success, and with 409 if the
+/// comparison fails. Responds with 503 if the request definitely had no effect, and with 504 if its outcome is unknown.
 async fn raw_swap(replica: &Replica, key: &str, expected: &str, value: &str) -> Response<Body> {
     let Ok(equals) = expected.parse() else {
         return text(StatusCode::BAD_REQUEST, expected.to_owned());

@@ -24,7 +24,8 @@ fn property(violation: &str) -> String {
 struct Shrinker {
     seed: u64,
     planted: Option<Planted>,
-    /// The originally violated properties. A smaller run must violate at least one of them.
+    /// The properties that the original simulation run violated. A reduced run counts as the same failure only if it
+    /// violates at least one of them.
     properties: BTreeSet<String>,
     best: Reduction,
     /// Numbers of the faults in the smallest failing run.
@@ -110,8 +111,8 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
         seed,
         planted,
         properties: BTreeSet::new(),
-        // An initial placeholder that differs from every real reduction, so that no attempt is skipped for being equal
-        // to `best`.
+        // Start with a placeholder that no real attempt uses. An attempt is skipped if its options equal `best`, so a
+        // realistic initial value could skip the first run.
         best: Reduction {
             fault_ms: Some(u64::MAX),
             ..Reduction::default()

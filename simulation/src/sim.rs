@@ -18,7 +18,8 @@ use network::with;
 pub use network::{RETRANSMIT_TIMEOUT, lookup};
 pub use tcp::{TcpListener, TcpStream};
 
-/// Length of one simulation step. The driver's view of the hosts is at most this old.
+/// Length of one simulation step. The code that drives the simulation runs only between steps, so what it knows about
+/// the hosts is at most this old.
 const STEP_NS: u64 = 1_000_000;
 /// Interval at which an idle host is polled. Polling is needed because the driver can also signal a host directly,
 /// without sending a packet that would wake the host.

@@ -27,7 +27,8 @@ impl Upgrades {
         }
     }
 
-    /// Requests a release change if one is due. Call it once per simulation step during the fault phase.
+    /// Requests an upgrade or rollback of a random server if one is due. Call this method once per simulation step
+    /// while faults are being injected.
     pub fn step(&mut self, now_ms: u64) {
         if self.pause_ms == 0 || now_ms < self.next_ms {
             return;

@@ -12,13 +12,13 @@ use crate::disk::Disk;
 use crate::record::Record;
 use crate::server::RAW_PREFIX;
 
-/// Number of revisions read at a time.
+/// Number of revisions that are read from a store's history in one page.
 const PAGE: usize = 1_000;
 
 /// The key prefixes that the clients write to.
 const PREFIXES: [&str; 2] = [CONFIG_MAP_PREFIX, RAW_PREFIX];
 
-/// The final contents of a server's store for the clients' keys.
+/// What a server has stored, at the end of a simulation, under the keys that the simulated clients write.
 pub struct Stored {
     pub state: BTreeMap<String, u64>,
     /// The writes that have not been compacted.
@@ -46,7 +46,8 @@ fn end_of(prefix: &str) -> Vec<u8> {
     end
 }
 
-/// Returns the writes to the clients' keys after a revision, and the latest revision of the store.
+/// Returns the writes after revision `after` to the keys that the simulated clients use. The second result is the
+/// store's latest revision.
 fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)> {
     let mut writes = Vec::new();
     loop {
@@ -180,7 +181,8 @@ pub fn check_consensus(record: &Record) {
     }
 }
 
-/// Runs all checkers and records their violations.
+/// Runs all correctness checkers on the histories of a finished simulation, and records any property violations that
+/// they find.
 pub fn check(record: &Record, stored: &Stored) {
     check_consensus(record);
     let mut found: Vec<String> = Vec::new();

@@ -33,8 +33,8 @@ pub struct WatchClient {
     /// History retention: how long overwritten revisions remain readable.
     pub history: Duration,
     pub record: Record,
-    /// The final revision of the simulation, or `u64::MAX` until it is known. The watcher stops once it has received
-    /// this revision.
+    /// The revision of the simulation's last ConfigMap write, or `u64::MAX` until that is known. The watch client stops
+    /// once it has received this revision.
     pub last_revision: Arc<AtomicU64>,
 }
 
@@ -70,7 +70,7 @@ pub async fn run(client: WatchClient) -> Exit {
         last_revision: &client.last_revision,
     };
     let mut view: Option<View> = None;
-    // The list result that the next watch session starts from.
+    // The result of the most recent list request. The next watch stream continues from this state.
     let mut listed = None;
     loop {
         if let Some(view) = &view
@@ -118,7 +118,7 @@ pub async fn run(client: WatchClient) -> Exit {
     Ok(())
 }
 
-/// Applies a watch event to the view, as an informer does.
+/// Applies a watch event to `view`, the client's local cache of the ConfigMaps, as an informer does.
 fn apply_observation(view: &mut View, observed: &Observation) {
     let revision = match observed {
         Observation::Event(Write {

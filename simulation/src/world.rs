@@ -27,17 +27,18 @@ use crate::watcher::{self, WatchClient};
 
 /// Time within which a new cluster must elect a leader and acknowledge writes.
 const START_MS: u64 = 10_000;
-/// Time after healing within which writes must succeed again and all replicas must converge.
+/// After all injected faults have ended, writes must succeed again and all replicas must converge within this time.
 const HEAL_MS: u64 = 15_000;
 
 /// Interval at which wait conditions are checked.
 const POLL_MS: u64 = 5;
-/// Time after healing within which an interrupted membership change must complete.
+/// After all injected faults have ended, an interrupted Raft membership change must complete within this time.
 const CHANGE_MS: u64 = 30_000;
 /// Time for a server to restart with another release and for the cluster to have a leader again.
 const UPGRADE_MS: u64 = 5_000;
-/// Durations for the phase in which all disks are full. All servers must start rejecting writes within
-/// `FULL_SETTLE_MS`. They are then observed for `FULL_OBSERVE_MS`.
+/// Timing of the test phase in which all disks are full. All servers must start rejecting writes within
+/// `FULL_SETTLE_MS`. The simulation then checks for `FULL_OBSERVE_MS` that writes keep failing and reads keep
+/// succeeding.
 const FULL_SETTLE_MS: u64 = 2_500;
 const FULL_OBSERVE_MS: u64 = 2_000;
 /// Time within which writes must succeed again after disk space is freed.
@@ -177,7 +178,7 @@ impl World<'_> {
     }
 }
 
-/// Number of hosts that the clients share.
+/// Number of simulated hosts across which the clients are distributed.
 const CLIENT_HOSTS: u64 = 2;
 const OPERATOR_HOST: &str = "operator";
 /// Number of polls between two convergence checks. Convergence is not checked at every poll, because the check hashes
@@ -405,7 +406,8 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     }
     let failover_ms = world.kill_leader(&machines, &plan.timing);
     stop.store(true, Ordering::Relaxed);
-    // Each client finishes its current operation, which is then either applied or abandoned.
+    // The clients have been told to stop. Wait for the servers to converge while each client's last operation is either
+    // applied or abandoned.
     let mut steps = 0;
     let mut is_converged = || {
         steps += 1;
@@ -416,7 +418,8 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
             "the servers did not converge within {HEAL_MS} ms of healing"
         ));
     }
-    // Operations with unknown outcomes may still be in flight, but the clients start no new operations.
+    // The clients have stopped, but writes with an unknown outcome may still be in flight. Wait until these writes have
+    // been applied or have timed out.
     let quiet_ms = plan.timing.propose_ms + 2_000;
     world.run_until(quiet_ms, false, || false);
     if !world.run_until(HEAL_MS, false, is_converged) {

@@ -1,14 +1,14 @@
-//! Regression seeds and planted bugs. A regression seed must reproduce its bug while that bug is planted, and must pass
-//! when the bug is not planted.
+//! Regression tests for the simulator. They use planted bugs, which are known bugs that can be enabled at runtime. Each
+//! regression seed must detect its bug when the bug is enabled, and must pass when the bug is disabled.
 
 use std::process::{Command, Output};
 
-/// The planted server bugs, each with the number of seeds within which it must be found. `leader_restore` is found by
-/// six of the first ten seeds.
+/// The deliberately injected (planted) server bugs. Each is paired with the number of random seeds within which the
+/// simulator must detect it. For reference, six of the first ten seeds detect `leader_restore`.
 const WORLD_BUGS_WITHIN: [(&str, &str); 2] = [("leader_restore", "5"), ("level_unasked", "10")];
 
-/// Number of seeds within which each planted controller bug must be found. The bug must cause the violation that
-/// `CONTROLLER_BUGS` lists for it.
+/// The simulator must detect each deliberately injected (planted) controller bug within this many random seeds. The bug
+/// must cause the violation that `CONTROLLER_BUGS` lists for it.
 const CONTROLLER_BUGS_WITHIN: &str = "16";
 const CONTROLLER_BUGS: [(&str, &str); 4] = [
     ("silent-pod-replaced", "is running twice"),
@@ -17,7 +17,7 @@ const CONTROLLER_BUGS: [(&str, &str); 4] = [
     ("eviction-forgotten", "healthy pods are left"),
 ];
 
-/// Number of seeds within which each planted proxy bug must be found.
+/// The simulator must detect each deliberately injected (planted) proxy bug within this many random seeds.
 const PROXY_BUGS_WITHIN: &str = "20";
 
 fn world(arguments: &[&str]) -> Output {
@@ -146,7 +146,8 @@ fn every_planted_bug_of_controllers_is_found_in_a_few_seeds() {
             "{bug} was found through a different violation: {text}"
         );
     }
-    // Check that the list above contains every planted bug.
+    // Check that `CONTROLLER_BUGS` lists every bug that can be injected. The error message for an unknown bug name
+    // lists all valid names.
     let all = output_text(&simulation("logic", &["--planted", "?"]));
     let names = CONTROLLER_BUGS.map(|(bug, _)| bug).join(", ");
     assert!(all.contains(&format!("one of {names}, all")), "{all}");

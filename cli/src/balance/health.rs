@@ -85,7 +85,8 @@ async fn check_ready(
             let stream = TcpStream::connect(address).await?;
             let stream = tls.connect(ServerName::from(address.ip()), stream).await?;
             let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-            // The task exits when the sender is dropped.
+            // The spawned task drives the HTTP connection. It exits when `sender`, the handle for sending requests, is
+            // dropped.
             tokio::spawn(async move { connection.await.ok() });
             sender
         }

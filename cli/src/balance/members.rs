@@ -14,8 +14,9 @@ use super::health::Server;
 #[derive(Clone)]
 pub struct Backend {
     pub server: Arc<Server>,
-    /// Order of preference; lower ranks are tried first. The rank is 0 for an upstream load balancer or a forwarded
-    /// port, 1 for a cluster member, and 2 for a configured server that is no longer a member.
+    /// Order in which the load balancer tries this backend; lower ranks are tried first. Rank 0 is an upstream load
+    /// balancer or a forwarded port. Rank 1 is a cluster member. Rank 2 is a configured server that is no longer a
+    /// member.
     pub rank: u8,
 }
 
@@ -47,7 +48,8 @@ fn ranked(
     ranked.collect()
 }
 
-/// Publishes the backends, and runs a health check for each.
+/// Maintains the load balancer's list of backends and publishes it on a watch channel. Runs a health check task for
+/// each backend.
 pub struct Backends {
     configured: Vec<String>,
     listen: SocketAddr,

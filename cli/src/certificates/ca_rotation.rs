@@ -60,7 +60,8 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
         .context("server.json is missing from the server's data directory")?;
     let client = |servers: Vec<String>| -> Result<Client> {
         let credentials = (admin.certificate_pem.as_str(), admin.key_pem.as_str());
-        // The client must trust server certificates from both CAs.
+        // During a CA rotation, a server's certificate can come from the old or the new CA, so the client must trust
+        // both.
         let tls = trireme_client::client_config(&current.certificate_pem, Some(credentials))?;
         Ok(Client::new(ClientConfig::new(servers, tls, "trireme"))?)
     };
@@ -94,7 +95,7 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
                 format!("failed to update the CA on {name}; try again when it is healthy")
             })?;
         println!(
-            "{name} issues certificates from the {} CA",
+            "server {name} now issues certificates from the {} CA",
             if options.finish { "current" } else { "new" }
         );
     }
@@ -105,7 +106,7 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
     } else {
         println!(
             "the previous CA stays trusted until you run `trireme certificates rotate --finish`; replace all \
-             copies of the kubeconfig before that"
+             copies of the kubeconfig before you run that command"
         );
     }
     Ok(())

@@ -14,7 +14,8 @@ pub struct Snapshot {
     pub unreadable: Vec<String>,
 }
 
-/// Lists `kinds`. If the user cannot list a namespaced kind cluster-wide, only `namespace` is listed.
+/// Builds a snapshot of the cluster by listing the objects of `kinds`. If the user cannot list a namespaced kind
+/// cluster-wide, only the objects in `namespace` are listed.
 pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> Result<Snapshot> {
     let mut snapshot = Snapshot {
         view: View::new(now()),
@@ -73,7 +74,7 @@ async fn list(
     let cluster_wide = client.list(kind, &options).await;
     let forbidden = match cluster_wide {
         Err(error) if error.is_forbidden() => error,
-        // A server of an older release serves fewer kinds.
+        // Skip a kind that the API server does not serve, which happens if the server runs an older release.
         Err(error) if error.is_not_found() => return Ok(None),
         list => return Ok(Some(list?)),
     };
@@ -95,25 +96,27 @@ async fn list(
 }
 
 impl Snapshot {
-    /// Records an unreadable resource. Duplicates are skipped, because two kinds can have the same plural name.
+    /// Records a resource that the user is not allowed to read. Duplicates are skipped, because two kinds can have the
+    /// same plural name.
     fn record_unreadable(&mut self, resource: String) {
         if !self.unreadable.contains(&resource) {
             self.unreadable.push(resource);
         }
     }
 
-    /// Returns the footer that lists the unreadable resources.
+    /// Returns the footer of the text output, which lists the resources that the user is not allowed to read.
     pub fn unreadable_footer(&self) -> String {
         match self.unreadable.as_slice() {
             [] => String::new(),
             unread => format!(
-                "\nIgnored because you are not allowed to read them: {}\n",
+                "\nThese resources were ignored because you are not allowed to read them: {}\n",
                 unread.join(", ")
             ),
         }
     }
 
-    /// Returns the JSON output: the revision, the unreadable resources, and `found` under the key `name`.
+    /// Builds the command's JSON output. It contains the snapshot's revision, the resources that the user is not
+    /// allowed to read, and the result `found` under the key `name`.
     pub fn document(&self, name: &str, found: &impl serde::Serialize) -> Result<Value> {
         let mut document = json!({"revision": self.revision, "unread": self.unreadable});
         document[name] = serde_json::to_value(found)?;

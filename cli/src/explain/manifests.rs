@@ -17,7 +17,7 @@ pub struct Manifests {
     /// The objects that affect scheduling, validated as the API server would validate them.
     pub objects: Vec<(Kind, Value)>,
     pub priority_classes: Vec<Value>,
-    /// Kind and name of every other object.
+    /// Kind and name of every object in the manifests that does not affect scheduling.
     pub others: Vec<String>,
 }
 

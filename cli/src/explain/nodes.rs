@@ -8,10 +8,11 @@ use crate::output::table;
 
 /// Maximum number of node columns, so that the table fits a typical terminal.
 const MAX_COLUMNS: usize = 5;
-/// Maximum number of nodes listed by name; the rest are counted.
+/// Maximum number of node names on one line of output. Further nodes are summarized as "and N more".
 const MAX_NAMES: usize = 3;
-/// Maximum number of lines that list rejected nodes. If more lines would be needed, nodes are grouped by reason alone,
-/// ignoring the resource amounts, and each group shows one node as an example.
+/// Maximum number of output lines for the nodes that the scheduler rejected. If more lines would be needed, nodes with
+/// the same rejection reason share a line even if their resource amounts differ. Each line then shows the amounts of
+/// one node as an example.
 const MAX_LINES: usize = 12;
 
 /// Formats a table of each plugin's scores, with one column per node. The first column is the node that the pod is

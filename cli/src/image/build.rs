@@ -46,7 +46,8 @@ impl Options {
         for argument in &self.arguments {
             match argument.split_once('=') {
                 Some((name, value)) => drop(values.insert(name.to_owned(), value.to_owned())),
-                // An unset variable is ignored.
+                // `--build-arg NAME` takes its value from the environment variable NAME. If that variable is not set,
+                // the argument is ignored.
                 None => values.extend(std::env::var(argument).map(|it| (argument.clone(), it))),
             }
         }
@@ -74,8 +75,8 @@ pub async fn run(
     let mut building = stores.store.build(&build_options, &sandbox);
     let built = tokio::select! {
         built = &mut building => built.map_err(anyhow::Error::from),
-        // If a `RUN` step is in progress, the sandbox kills its command and the build then fails by itself, so wait for
-        // that failure.
+        // The user interrupted the build. If a `RUN` step is in progress, the sandbox kills the step's command, which
+        // makes the build fail. Wait for that failure.
         () = shutdown.cancelled() => match sandbox.is_busy() {
             true => building.as_mut().await.map_err(anyhow::Error::from),
             false => Err(anyhow::anyhow!("interrupted")),
@@ -86,7 +87,7 @@ pub async fn run(
     if shutdown.is_cancelled() && built.is_err() {
         closed?;
         bail!(
-            "interrupted; the build's processes were stopped, and the next build resumes from the cache"
+            "the build was interrupted and its processes were stopped; the next build resumes from the cache"
         );
     }
     let image = built?;
@@ -105,8 +106,8 @@ pub async fn run(
         && let Some(name) = image.references.iter().find(is_latest)
     {
         println!(
-            "note: pods pull {} from its registry because the tag is `latest`, unless they set `imagePullPolicy: \
-             IfNotPresent`",
+            "note: because the tag is `latest`, pods pull {} from its registry instead of using this local image, \
+             unless they set `imagePullPolicy: IfNotPresent`",
             short_name(name)
         );
     }

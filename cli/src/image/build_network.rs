@@ -24,7 +24,8 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct NetworkRecord {
     number: u8,
-    /// State of IP forwarding before the build enabled it.
+    /// Whether IP forwarding was already enabled on the host before the build enabled it. Cleanup uses this to restore
+    /// the setting.
     forwarding_was_on: Option<bool>,
 }
 
@@ -57,7 +58,8 @@ pub struct BuildNetwork {
     pub namespace: PathBuf,
     /// Contents of the build containers' `/etc/resolv.conf`.
     pub resolv_conf: String,
-    /// DNS forwarder, used if the host's resolvers only listen on loopback addresses.
+    /// DNS forwarder for the build's containers. It runs only if all of the host's nameservers have loopback addresses,
+    /// which the containers cannot reach.
     _resolver: Option<Server>,
 }
 
@@ -94,7 +96,8 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
                 address: SocketAddr::from((gateway, 53)),
                 upstreams: upstreams(&host_resolv_conf, gateway),
             };
-            // The snapshot has no cluster DNS records, so the DNS server forwards every query.
+            // Start the cluster DNS server with an empty set of records, so that it forwards every query to the host's
+            // nameservers.
             let empty_snapshot = Arc::new(Snapshot::new("cluster.local", Vec::new()));
             let (_, names) = tokio::sync::watch::channel(empty_snapshot);
             let server = Server::start(config, names).await?;
@@ -108,7 +111,8 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     })
 }
 
-/// Allocates the first free subnet by creating its bridge. A lock serializes concurrent builds.
+/// Allocates the first free subnet for an image build by creating the subnet's bridge. A host-wide lock prevents
+/// concurrent builds from choosing the same subnet.
 fn allocate_subnet(directory: &Path) -> Result<NetworkRecord> {
     let _lock: nix::fcntl::Flock<File> = network::lock()?;
     for number in NUMBERS {
@@ -134,7 +138,8 @@ pub fn remove(directory: &Path) -> Result<()> {
     let Ok(text) = std::fs::read(&path) else {
         return Ok(());
     };
-    // A partially written record means that nothing was created yet.
+    // The record file is written before any network resource is created. If it is incomplete, there is nothing to
+    // remove.
     let Ok(network) = serde_json::from_slice::<NetworkRecord>(&text) else {
         return Ok(());
     };

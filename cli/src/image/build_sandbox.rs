@@ -23,11 +23,12 @@ use super::build_network::{self, BuildNetwork};
 use crate::down::remove_empty_parents;
 use crate::shim;
 
-/// UID and hostname of the build's only pod.
+/// Pod UID and hostname of the single pod in which an image build runs its `RUN` steps.
 const POD: &str = "build";
-/// Interval at which a step's output is copied to the terminal.
+/// Interval at which new output of a Dockerfile `RUN` step is copied from its log file to the terminal.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum size of a step's log file. Output is copied to the terminal long before the file reaches this size.
+/// Maximum size of the log file of a Dockerfile `RUN` step. Output is copied to the terminal long before the file
+/// reaches this size.
 const LOG_MAX_BYTES: u64 = 1 << 30;
 const HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
 /// Directories that the container runtime mounts itself.
@@ -38,7 +39,8 @@ pub struct BuildSandbox {
     directory: PathBuf,
     shutdown: CancellationToken,
     resources: OnceCell<SandboxResources>,
-    /// True while a step is starting or running. An interrupted step stops by itself.
+    /// True while a Dockerfile `RUN` step is starting or running. If the build is interrupted during that time, the
+    /// step stops its own command.
     busy: AtomicBool,
     console: Mutex<Console>,
 }
@@ -55,7 +57,7 @@ struct SandboxResources {
 /// State of the terminal output.
 #[derive(Default)]
 struct Console {
-    /// True if the current step's heading has no trailing newline yet.
+    /// True if the heading that announces the current build step has been printed without its trailing newline.
     in_heading: bool,
     /// True if the step's output ended in the middle of a line.
     mid_line: bool,
@@ -103,7 +105,7 @@ impl BuildSandbox {
         self.console.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Stops all containers and removes all mounts.
+    /// Stops the containers of this image build and removes their mounts.
     pub async fn close(self) -> Result<()> {
         self.console().end_line();
         match self.resources.into_inner() {
@@ -306,7 +308,7 @@ impl BuildExecutor for BuildSandbox {
 #[derive(Default)]
 struct Tail {
     offset: u64,
-    /// Start of an incomplete line.
+    /// Bytes read from the log file after its last newline. They are kept until the rest of the line is written.
     partial_line: Vec<u8>,
 }
 
@@ -329,7 +331,8 @@ impl Tail {
         let complete_lines = std::mem::replace(&mut self.partial_line, rest);
         let mut text = String::new();
         for line in String::from_utf8_lossy(&complete_lines).lines() {
-            // Fields: timestamp, stream, full or partial line tag, and content.
+            // A CRI log line has four fields: a timestamp, the stream name, a tag (`F` for a full line) and the
+            // content. Skip the first two.
             let mut parts = line.splitn(4, ' ').skip(2);
             let is_full_line = parts.next() == Some("F");
             text.push_str(parts.next().unwrap_or_default());
@@ -395,7 +398,8 @@ async fn tear_down(runtime: &Runtime, staging_dir: StagingDir) -> Result<()> {
     };
     let result = all.await;
     if result.is_err() {
-        // Keep the directory: the next build needs the records in it to retry the cleanup.
+        // Cleanup failed, so do not delete the build's directory. The next build retries the cleanup from the state
+        // files in that directory.
         std::mem::forget(staging_dir);
     }
     result

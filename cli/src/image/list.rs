@@ -20,7 +20,8 @@ pub struct Options {
 /// An image and the nodes that have it.
 struct Row {
     image: Image,
-    /// True if the complete image is stored, so that it can be pushed, exported and used as a base image.
+    /// True if the store of `trireme image` holds the complete image. Only a complete image can be pushed, exported or
+    /// used as a base image.
     complete: bool,
     nodes: Vec<String>,
 }

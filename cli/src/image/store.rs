@@ -69,7 +69,8 @@ impl LocalStores {
             let name = node::name_in(node)?.unwrap_or_default();
             (node.join("built"), vec![(name, node.to_path_buf())], None)
         } else {
-            // No cluster exists yet. `trireme up` later shares the images in this directory with its nodes.
+            // This machine has no cluster yet, so use the image directory of `trireme up`. When `trireme up` creates a
+            // cluster, it shares these images with its nodes.
             (
                 data_flag
                     .unwrap_or(Path::new(DEFAULT_UP_DIRECTORY))
@@ -155,7 +156,8 @@ impl LocalStores {
 }
 
 async fn open(node: &Path) -> Result<ImageStore> {
-    // This command never pulls through a node's store, so it needs no registry configuration.
+    // `trireme image` never pulls images into a node's store directly, so open that store without a registry
+    // configuration.
     Ok(ImageStore::open(&node.join("images"), Registries::default()).await?)
 }
 
@@ -166,8 +168,8 @@ fn data_of_nodes(state: &State) -> Vec<(String, PathBuf)> {
         .collect()
 }
 
-/// Returns the cluster's image directory. It is a sibling of the machines' data directories, and is removed together
-/// with those directories.
+/// Returns the directory in which `trireme image` stores the images of a `trireme up` cluster. It is next to the data
+/// directories of the servers and nodes, and is removed together with them.
 fn images_of(state: &State) -> Result<PathBuf> {
     let machine = state
         .machines
@@ -176,7 +178,7 @@ fn images_of(state: &State) -> Result<PathBuf> {
     let data = machine
         .data
         .parent()
-        .context("a machine's data directory has no parent")?;
+        .context("the path of a machine's data directory has no parent directory")?;
     Ok(data.join("images"))
 }
 
@@ -248,7 +250,8 @@ fn containers(node: &Path) -> Result<Vec<ContainerSpec>> {
         match std::fs::read(&path) {
             Ok(text) => found
                 .push(serde_json::from_slice(&text).with_context(|| path.display().to_string())?),
-            // The container is being created or removed.
+            // A container directory without `spec.json` belongs to a container that is being created or removed. Skip
+            // it.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         }

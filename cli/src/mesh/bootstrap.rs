@@ -19,9 +19,10 @@ const TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 const ADMIN_PORT: u16 = 15000;
 /// A DNS name that is in every server's certificate.
 const SERVER_NAME: &str = "kubernetes.default.svc";
-/// Keepalive interval. An unresponsive server is detected within 1.5 times this interval.
+/// Keepalive interval of the gRPC connection to the xDS server. The client detects an unresponsive server within 1.5
+/// times this interval.
 const KEEPALIVE_MS: u32 = 10_000;
-/// Maximum backoff between connection attempts.
+/// Maximum backoff between attempts to reconnect to the xDS server.
 const RECONNECT_MS: u32 = 2_000;
 
 #[derive(Args, Debug)]

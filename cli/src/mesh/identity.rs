@@ -1,5 +1,5 @@
-//! `trireme mesh identity`: shows the mTLS certificates of a pod's proxy. It queries a sidecar as `kubectl exec` would,
-//! and a node proxy as `kubectl port-forward` would.
+//! `trireme mesh identity`: shows the mTLS certificates of a pod's proxy. To query a sidecar, the command uses the
+//! pod's `exec` subresource. To query a per-node proxy, it uses the `portforward` subresource.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ const ADMIN_PORT: u16 = 15000;
 /// frame.
 const BINARY: u8 = 0x82;
 const CLOSE: u8 = 0x88;
-/// Timeout for the entire query. Starting a process in a container takes less than a second.
+/// Timeout for fetching the certificates from a pod's proxy. This includes starting a process in the container, which
+/// takes less than a second.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum response size. The response of a gateway with a thousand certificates is about a tenth of this size.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
@@ -60,8 +61,8 @@ pub async fn run(options: Options) -> Result<()> {
     ensure!(
         has_sidecar
             || conditions.any(|it| it["type"] == ambient::CONDITION && it["status"] == "True"),
-        "pod {namespace}/{name} has no proxy and therefore no mesh identity: label its namespace \
-         istio-injection=enabled and restart the pod, or label it istio.io/dataplane-mode=ambient"
+        "pod {namespace}/{name} has no proxy and therefore no mesh identity: label the namespace \
+         istio-injection=enabled and restart the pod, or label the namespace istio.io/dataplane-mode=ambient"
     );
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
     let server = client.preferred_server();
@@ -93,8 +94,8 @@ pub async fn run(options: Options) -> Result<()> {
         .and_then(|it| it["subject_alt_names"][0]["uri"].as_str());
     let identity = identity.with_context(|| {
         format!(
-            "the proxy of pod {namespace}/{name} has no certificate yet; a gateway only requests one when it gets \
-             its first route"
+            "the proxy of pod {namespace}/{name} has no certificate yet; a gateway proxy requests a certificate \
+             only after it receives its first route"
         )
     })?;
     if matches!(options.output, Format::Json) {
@@ -140,7 +141,7 @@ async fn query_node_proxy(connection: &Connection, server: &str, pod: &str) -> R
         &format!("{pod}/portforward?ports={ADMIN_PORT}"),
     )
     .await?;
-    // An all-zero masking key leaves the payload unchanged.
+    // A WebSocket client must mask its frames. Use an all-zero masking key, which leaves the payload unchanged.
     let head = [BINARY, MASKED | (REQUEST.len() as u8 + 1), 0, 0, 0, 0, DATA];
     socket.write_all(&[&head, REQUEST].concat()).await?;
     socket.flush().await?;
@@ -192,8 +193,8 @@ async fn open(
     Ok(TokioIo::new(hyper::upgrade::on(response).await?))
 }
 
-/// Reads WebSocket messages until the server closes the connection. The first byte of each message is its channel.
-/// Returns the data of `output_channel` and the data of all other channels.
+/// Reads WebSocket messages until the server closes the connection. The first byte of each message is its channel
+/// number. Returns two buffers: the data of `output_channel`, and the combined data of all other channels (the errors).
 async fn read_channels(
     socket: impl AsyncRead + Unpin,
     output_channel: u8,

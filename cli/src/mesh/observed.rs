@@ -51,13 +51,13 @@ pub struct Observer {
     client: Client,
     /// Namespace to observe; empty for all namespaces.
     pub namespace: String,
-    /// The servers whose traffic data was missing from the last response.
+    /// The servers that contributed no traffic data to the response of the most recent traffic query.
     missing: BTreeSet<String>,
 }
 
 impl Scope {
-    /// Returns an observer for the target. Fails if the target does not exist, because a missing target would otherwise
-    /// look like a target without traffic.
+    /// Returns an `Observer` that queries mesh traffic in the selected namespace, or in all namespaces. Fails if
+    /// `target` does not exist, because a missing target would otherwise look like a target without traffic.
     pub async fn observer(self, target: Option<&Target>) -> Result<Observer> {
         let connection = self.cluster.connect()?;
         let client = connection.client()?;
@@ -96,7 +96,9 @@ impl Observer {
         );
         let json = match self.client.page(&path).await {
             Err(error) if error.is_not_found() => {
-                bail!("the server runs a release that does not report traffic; upgrade it")
+                bail!(
+                    "the server runs a release that does not report mesh traffic; upgrade the server"
+                )
             }
             json => json?,
         };
@@ -111,8 +113,8 @@ impl Observer {
         Ok(response.found)
     }
 
-    /// Returns a peer's display name. The name includes the peer's namespace if the peer is outside the observed
-    /// namespace.
+    /// Returns the display name of a request's source or destination. The name includes the namespace if that differs
+    /// from the namespace whose traffic is being shown.
     pub fn name(&self, peer: &Party) -> String {
         match peer.name.as_str() {
             "" => "-".to_owned(),

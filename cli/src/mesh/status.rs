@@ -20,7 +20,7 @@ pub struct Options {
     output: Format,
 }
 
-/// The JSON output. Scripts rely on its field names.
+/// The JSON output of `trireme mesh status`. Scripts rely on its field names.
 #[derive(Debug, Serialize)]
 struct Status {
     servers: Vec<Server>,
@@ -36,9 +36,9 @@ struct Server {
 
 #[derive(Debug, Serialize)]
 struct Workload {
-    /// Name in the form `pod.namespace`.
+    /// Name of the proxy's pod, in the form `pod.namespace`.
     name: String,
-    /// Node type: `sidecar` or `router`.
+    /// Type of the proxy, from its xDS node ID: `sidecar`, or `router` for a gateway.
     #[serde(rename = "type")]
     node_type: String,
     address: String,
@@ -87,7 +87,7 @@ fn workload(workload: MeshWorkload) -> Workload {
     let mut part = || parts.next().unwrap_or_default();
     let (node_type, address, name) = (part(), part(), part());
     Workload {
-        // A node ID that is not in Istio's format is shown unchanged.
+        // If the xDS node ID is not in Istio's format, no pod name can be extracted from it, so show the whole ID.
         name: if name.is_empty() {
             workload.node_id.clone()
         } else {

@@ -67,7 +67,7 @@ pub async fn run(options: Options) -> Result<()> {
         if proxies.replace(tapped.proxies) != Some(tapped.proxies) {
             match tapped.proxies {
                 0 => eprintln!(
-                    "trireme: waiting for a proxy to tap; pods get one if their namespace has the label \
+                    "trireme: waiting for a proxy to tap; a pod has a proxy only if its namespace has the label \
                      istio-injection=enabled or istio.io/dataplane-mode=ambient"
                 ),
                 1 => eprintln!("trireme: tapping 1 proxy"),

@@ -16,7 +16,8 @@ const HEADINGS: [&str; 9] = [
     "FROM", "SERVICE", "ROUTE", "TO", "RATE", "SUCCESS", "P50", "P95", "P99",
 ];
 const QUANTILES: [f64; 3] = [0.5, 0.95, 0.99];
-/// Measurement window, in seconds, for a table that is printed once.
+/// Number of seconds for which `trireme mesh top` measures traffic when it prints a single table instead of a live
+/// view.
 const MEASUREMENT_SECONDS: u64 = 3;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
@@ -92,7 +93,7 @@ fn cells(observer: &Observer, row: &Row) -> Vec<String> {
         route,
         observer.name(&way.destination),
         format!("{:.1}/s", row.rate),
-        // Round down, so that 100 % means no failures.
+        // Round the success rate down, so that 100 % is shown only if no request failed.
         format!("{:.1}%", (success(row) * 1e3).floor() / 10.0),
     ];
     cells.extend(QUANTILES.map(|quantile| {
@@ -122,7 +123,7 @@ fn text(observer: &Observer, traffic: &Traffic) -> String {
             observer.name(&host.way.destination),
         );
         text += &format!(
-            "{source} has ejected endpoint {} of {destination}\n",
+            "outlier detection in {source} has ejected endpoint {} of {destination}\n",
             host.address
         );
     }

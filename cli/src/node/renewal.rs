@@ -79,7 +79,7 @@ impl Renewal {
             }
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_secs(1)) => {}
-                () = shutdown.cancelled() => bail!("stopped before the expired node certificate was renewed"),
+                () = shutdown.cancelled() => bail!("the node was stopped before its expired certificate was renewed"),
             }
         }
         Ok(())
@@ -129,8 +129,8 @@ impl Renewal {
 
     async fn renew(&self, next: Option<&str>) -> Result<()> {
         let (proof, key_pem) = RenewalProof::make(&read(&self.directory)?)?;
-        // Connect without the client certificate, because it may have expired. The signed proof in the renewal request
-        // authenticates the node instead.
+        // Connect without the client certificate, because it may have expired. Instead, the renewal request
+        // authenticates the node with a signature made with its current private key.
         let stored_ca = read_ca(&self.directory)?;
         let tls = client_config(next.unwrap_or(&stored_ca), None)?;
         let servers = self.servers();
@@ -151,7 +151,8 @@ impl Renewal {
     }
 }
 
-/// Returns the delay until the next check.
+/// Returns how long to wait before checking again whether the node certificate needs renewal. `failed` is true if the
+/// last renewal attempt failed.
 fn next_check_delay(validity: &Validity, now: SystemTime, failed: bool) -> Duration {
     if failed {
         // Retry several times before expiry, however short the certificate's lifetime is.

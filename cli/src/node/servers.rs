@@ -5,7 +5,8 @@ use trireme_client::KnownServers;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedServers {
-    /// All addresses, in order of preference. Releases before 0.2.0 only read this field.
+    /// All server addresses that the node knows, in order of preference. Releases before 0.2.0 read only this field and
+    /// ignore `members`.
     pub servers: Vec<String>,
     /// The addresses in `servers` that belong to cluster members. Such an address is dropped when its member is removed
     /// from the cluster.

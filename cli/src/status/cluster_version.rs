@@ -8,10 +8,12 @@ use trireme_proto::v1::{ServerStatus, StatusReply};
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ClusterVersion {
     pub agreed: u32,
-    /// The pending cluster version, which takes effect unless a server is rolled back first.
+    /// The cluster version that takes effect when the upgrade in progress is finalized. It does not take effect if a
+    /// server is rolled back first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<PendingVersion>,
-    /// Servers that are unreachable or run an older release than the others.
+    /// Servers that prevent an upgrade from being finalized, because they are unreachable or run an older release than
+    /// the other servers.
     pub held_back_by: Vec<String>,
 }
 
@@ -24,7 +26,8 @@ pub struct PendingVersion {
 impl ClusterVersion {
     pub fn of(cluster: &StatusReply) -> ClusterVersion {
         let servers = || cluster.servers.iter();
-        // The first release does not report a cluster version; it only supports version 1.
+        // Servers that run Trireme's first release report no cluster version. They support only version 1, so treat 0
+        // as 1.
         let greatest = |server: &ServerStatus| server.greatest_level.max(1);
         let agreed = servers().map(|server| server.level).max();
         let agreed = agreed.unwrap_or(0).max(1);
@@ -44,7 +47,7 @@ impl ClusterVersion {
         }
     }
 
-    /// Returns a one-line summary.
+    /// Returns one line with the current cluster version and the state of any upgrade in progress.
     pub fn text(&self) -> String {
         let agreed = self.agreed;
         if !self.held_back_by.is_empty() {

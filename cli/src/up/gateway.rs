@@ -12,8 +12,8 @@ const NAMESPACE: &str = "istio-system";
 const NAME: &str = "istio-ingressgateway";
 const HTTP_PORT: u64 = 80;
 
-/// Waits until all replicas are available and the Service has an address. Returns the HTTP URL, or `None` if an
-/// operator has removed the gateway.
+/// Waits until all replicas of the ingress gateway are available and its Service has an address. Returns the gateway's
+/// HTTP URL, or `None` if an operator has removed the gateway.
 pub async fn wait(
     client: &Client,
     state: &State,

@@ -38,7 +38,8 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     if !file.exists() {
         return ensure(file, source, api_port);
     }
-    // Ignore an invalid file here. The command reports the error later, when it loads the file.
+    // If the kubeconfig cannot be parsed, skip the refresh. The command reports the error later, when it loads the
+    // kubeconfig to connect.
     let Ok(before) = read(file) else {
         return Ok(());
     };
@@ -139,8 +140,8 @@ mod tests {
         edited["clusters"][1]["cluster"]["server"] = "https://127.0.0.1:7".into();
         assert_eq!(read(&file).unwrap(), edited);
 
-        // When `refresh` is called with a different API port, the entries do not belong to the cluster being refreshed,
-        // so they must remain unchanged.
+        // A different API port means a different cluster. Refreshing that cluster's credentials must not change the
+        // entries in this kubeconfig.
         issue("newer");
         refresh(&file, &source, 8).unwrap();
         assert_eq!(read(&file).unwrap(), edited);

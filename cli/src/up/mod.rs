@@ -98,7 +98,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         }
         None => {
             let (servers, nodes) = (options.servers, options.nodes);
-            // The servers inherit this variable and use the same pod CIDRs.
+            // Read the pod CIDRs from the environment variable that the servers inherit, so that the network is
+            // allocated for the same CIDRs.
             let pod_cidrs = std::env::var("TRIREME_CLUSTER_CIDR").unwrap_or_default();
             network::allocate(
                 &data,
@@ -129,9 +130,9 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     };
     if let Err(error) = result {
         if is_new && shutdown.is_cancelled() {
-            println!("interrupted: removing what was started");
+            println!("startup was interrupted; removing the partially created cluster");
             down::remove(&data)?;
-            bail!("interrupted; the cluster was removed");
+            bail!("startup was interrupted; the cluster was removed");
         }
         bail!(
             "failed to start the cluster: {error:#}\nlogs are in {}; `trireme down --data {}` removes the cluster",
@@ -164,15 +165,15 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     let subnet = network::subnets(state)?;
     network::share_uplink(state)?;
     state.save(data)?;
-    // Make the whole data directory a single shared mount. Hard links cannot cross mounts, so separate mounts would
-    // break hard links between the machines' directories.
+    // Make the whole data directory a single mount with shared propagation. With one mount per server or node, hard
+    // links between their directories would fail, because hard links cannot cross mounts.
     if let Err(error) = trireme_container::share(data) {
         report(format!(
             "CSI drivers will not be able to mount volumes: {error}"
         ));
     }
     report(format!(
-        "network: bridge {}, {} machines in {subnet}",
+        "network: using bridge {} for {} machines in subnet {subnet}",
         state.bridge,
         state.machines.len()
     ));
@@ -194,7 +195,8 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         .servers()
         .map(|machine| SocketAddr::new(machine.address, API_PORT).to_string())
         .collect();
-    // API timestamps have a resolution of one second.
+    // Truncate the start time to whole seconds, because it is compared with API timestamps, which have a resolution of
+    // one second.
     let started_at = Timestamp::from_second(Timestamp::now().as_second())?;
     let mut started = BTreeSet::new();
     let mut cgroup_roots: std::collections::BTreeMap<String, String> = names
@@ -239,7 +241,10 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
             report(format!("{name}: created the cluster CA and join token"));
         }
     }
-    report(format!("{} machines are starting and joining", names.len()));
+    report(format!(
+        "{} machines are starting and joining the cluster",
+        names.len()
+    ));
     if !state.balancer.is_some_and(process::ProcessId::is_alive) {
         let arguments = [
             "balance".to_owned(),
@@ -274,19 +279,20 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     println!("\n{}", status::text(&summary));
     if let Some(url) = gateway {
         println!(
-            "ingress gateway: {url} (route traffic from it with a Gateway that selects istio: ingressgateway and a \
-             VirtualService)"
+            "ingress gateway: {url} (to expose a Service there, create a VirtualService and a Gateway with the \
+             selector `istio: ingressgateway`)"
         );
     }
     println!(
-        "ready after {seconds:.1} s; logs in {}",
+        "the cluster is ready after {seconds:.1} s; logs are in {}",
         data.join("logs").display()
     );
     print_next_steps(data, state, options.no_sample);
     Ok(())
 }
 
-/// Returns a machine's command-line arguments. An operator would use the same arguments on a real machine.
+/// Returns the arguments of the `trireme server` or `trireme node` command for one simulated machine. An operator would
+/// use the same arguments on a real machine.
 fn arguments(
     machine: &Machine,
     first: &Machine,

@@ -12,7 +12,7 @@ use super::state::{Ipv6, Machine, Role, State};
 
 /// The directory that `ip netns` uses, so that `ip netns exec NAME` works.
 const NAMESPACES: &str = "/run/netns";
-/// Name of a machine's end of its veth pair.
+/// Name of the veth interface inside the network namespace of each server or node.
 const INTERFACE: &str = "eth0";
 /// Prefix of the IPv4 subnets 10.89.N.0/24, with one N for each cluster on this host.
 const SUBNET_PREFIX: [u8; 2] = [10, 89];
@@ -153,8 +153,8 @@ fn connect_machine(state: &State, machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Reclaims the subnet of an existing cluster. Fails if, after a reboot of the host, another cluster has taken this
-/// cluster's number (the N in 10.89.N.0/24).
+/// Registers an existing cluster's subnet (10.89.N.0/24) on this host again when the cluster is restarted. Fails if
+/// another cluster has taken that subnet since the host was rebooted.
 pub fn reclaim(state: &State, data: &Path) -> Result<()> {
     let _lock = lock()?;
     if let Some(other) = record::successor(state, data) {
@@ -209,8 +209,9 @@ pub fn remove(state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Enables forwarding and masquerading for the machines, and records whether forwarding was enabled before the first
-/// cluster on this host started.
+/// Gives the cluster's servers and nodes access to the host's network by enabling IP forwarding and masquerading.
+/// Records whether forwarding was already enabled before the first cluster on this host started, so that the setting
+/// can be restored.
 pub fn share_uplink(state: &mut State) -> Result<()> {
     let table = uplink_table(state);
     let others: Vec<State> = others(state).collect();
@@ -257,7 +258,8 @@ pub fn subnets(state: &State) -> Result<String> {
     Ok(all.join(" and "))
 }
 
-/// Takes the host-wide allocation lock. It locks `/run` itself, so that no lock file is left behind.
+/// Takes the host-wide lock that serializes the allocation of subnets. The lock is on the `/run` directory itself, so
+/// that no lock file is left behind.
 pub fn lock() -> Result<nix::fcntl::Flock<File>> {
     let path = Path::new("/run");
     let file = File::open(path).with_context(|| format!("failed to open {}", path.display()))?;
@@ -267,9 +269,9 @@ pub fn lock() -> Result<nix::fcntl::Flock<File>> {
 }
 
 fn free_subnet() -> Result<u8> {
-    // Skip the numbers of all clusters that have a host-wide record. A missing bridge does not mean that a number is
-    // free: when a cluster is removed, its bridge is deleted first, but its number stays in use until its record is
-    // deleted.
+    // Skip the subnet numbers of all clusters that are registered in `/run/trireme`. A missing bridge does not mean
+    // that a number is free. When a cluster is removed, its bridge is deleted first, and its number stays in use until
+    // its registration is deleted.
     let recorded: Vec<String> = record::all().into_iter().map(|it| it.state.id).collect();
     let local_addresses: Vec<Ipv4Addr> = nix::ifaddrs::getifaddrs()
         .context("failed to list this machine's addresses")?

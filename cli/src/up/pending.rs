@@ -13,11 +13,12 @@ const PRESSURES: [&str; 4] = [
     "PIDPressure",
     "NetworkUnavailable",
 ];
-/// Maximum number of reasons reported; the rest are usually duplicates.
+/// Maximum number of pod and node problems that are shown to the user. Further problems are usually duplicates.
 const MAX_REASONS: usize = 6;
 
-/// Returns one line for each problem that keeps a pod from becoming ready or a node from accepting pods: the object,
-/// reason, message and advice. `data` is the data directory of the local nodes.
+/// Returns one line for each problem that keeps a pod from becoming ready, or keeps a node from accepting pods. Each
+/// line has the object, the reason, the message and advice for the user. `data` is the data directory of the local
+/// nodes.
 pub fn reasons(pods: &[Value], nodes: &[Value], data: &str) -> Vec<String> {
     let waiting = pods
         .iter()
@@ -82,7 +83,7 @@ fn node_problems(node: &Value, data: &str) -> Vec<String> {
         all.push(line(&object, "not Ready", text(&ready["message"]), advice));
     }
     if node["spec"]["unschedulable"] == true {
-        let advice = format!("`kubectl uncordon {name}` makes it schedulable");
+        let advice = format!("run `kubectl uncordon {name}` to make the node schedulable");
         all.push(line(&object, "cordoned", "", &advice));
     }
     all
@@ -152,7 +153,7 @@ fn with_exit_code(message: &str, terminated: &Value) -> String {
 /// Returns advice for an unschedulable pod, based on the scheduler's message.
 fn scheduling_advice(message: &str) -> &'static str {
     if message.contains("no nodes available") || message.contains("0/0 nodes") {
-        "the cluster has no node yet: `trireme up --nodes 1`"
+        "the cluster has no node yet; create a cluster with a node by running `trireme up --nodes 1`"
     } else if message.contains("-pressure") {
         "relieve the resource pressure on the nodes"
     } else if message.contains("not-ready") || message.contains("unreachable") {
@@ -321,7 +322,7 @@ mod tests {
             reasons(&[], &[silent, cordoned], DATA),
             [
                 "node node-1: not Ready: stopped posting; see the node's log for the cause",
-                "node node-1: cordoned; `kubectl uncordon node-1` makes it schedulable",
+                "node node-1: cordoned; run `kubectl uncordon node-1` to make the node schedulable",
             ]
         );
         let many = vec![waiting; MAX_REASONS + 2];

@@ -51,14 +51,14 @@ impl ProcessId {
         self.signal(Signal::SIGTERM);
         if !self.wait_for_exit(grace) {
             self.signal(Signal::SIGKILL);
-            // Give the kernel time to tear the process down.
+            // After SIGKILL, wait up to five seconds for the kernel to tear the process down.
             self.wait_for_exit(Duration::from_secs(5));
         }
     }
 
     pub fn signal(self, signal: Signal) {
         if self.is_alive() {
-            // An error means that the process has exited in the meantime.
+            // Ignore the error from `kill`, which means that the process exited after the `is_alive` check.
             let _ = kill(Pid::from_raw(self.pid), signal);
         }
     }
@@ -134,7 +134,8 @@ pub fn start(arguments: &[String], namespace: Option<&Path>, log: &Path) -> Resu
             .spawn()
             .with_context(|| format!("failed to start {}", program.display()))?,
     };
-    let pid = i32::try_from(child.id()).context("the PID does not fit in an i32")?;
+    let pid =
+        i32::try_from(child.id()).context("the PID of the child process does not fit in an i32")?;
     ProcessId::of(pid).with_context(|| {
         format!(
             "`trireme {}` exited immediately; see its log in {}",
@@ -228,7 +229,7 @@ mod tests {
         let process = ProcessId::of(i32::try_from(child.id()).expect("fits")).expect("alive");
         process.terminate(Duration::from_millis(50));
         assert!(!process.is_alive());
-        // `terminate` may already have reaped the child.
+        // Ignore the error from `wait`, because `ProcessId::terminate` may already have reaped the child process.
         let _ = child.wait();
     }
 }

@@ -16,18 +16,18 @@ use super::process::tail;
 use super::state::{Machine, State};
 use crate::status::is_ready;
 
-/// Interval between checks of a condition.
+/// Interval at which `trireme up` checks a readiness condition that it is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout for each condition. A healthy start takes a few seconds; the timeout is much longer to allow for a slow or
-/// busy disk.
+/// How long `trireme up` waits for each readiness condition. A healthy start takes a few seconds. The timeout is much
+/// longer to allow for a slow or busy disk.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Connect timeout. An address in a local network namespace responds immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between checks of why pods are not ready.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait before reporting why pods are not ready.
+/// How long `trireme up` waits for a Deployment before it starts to report why the Deployment's pods are not ready.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
-/// Number of log lines shown when a process has exited.
+/// Number of log lines that the error message shows when a server or node process exits during startup.
 const TAIL_LINES: usize = 15;
 
 /// Polls `check` until it returns `None`. A `Some` result describes the condition that is not met yet. Fails early if a
@@ -44,7 +44,7 @@ pub async fn poll_until(
         for machine in &state.machines {
             if machine.process.is_some_and(|process| !process.is_alive()) {
                 bail!(
-                    "{} has exited; the last lines of {}:\n{}",
+                    "{} has exited; these are the last lines of its log {}:\n{}",
                     machine.name,
                     machine.log.display(),
                     tail(&machine.log, TAIL_LINES)
@@ -58,7 +58,7 @@ pub async fn poll_until(
     }
 }
 
-/// Waits until the first server has written its token and identity.
+/// Waits until the first server has written the join token and its identity file, `server.json`.
 pub async fn token(first: &Machine, state: &State) -> Result<()> {
     let path = first.data.join("server.json");
     poll_until(state, async || {
@@ -121,8 +121,8 @@ pub async fn nodes(
     .await
 }
 
-/// Waits until `address` accepts connections. The Deployment's status is not enough, because its count of available
-/// replicas may date from before the cluster was restarted.
+/// Waits until `address` accepts TCP connections. Checking the status of the Deployment behind the address is not
+/// enough, because its count of available replicas may date from before the cluster was restarted.
 pub async fn wait_until_accepting(state: &State, address: SocketAddr) -> Result<()> {
     poll_until(state, async || {
         let connecting = tokio::net::TcpStream::connect(address);
@@ -211,7 +211,8 @@ async fn unready_reasons(client: &Client, state: &State, deployment: &Value) -> 
         .map(|node| node.data.display().to_string())
         .unwrap_or_default();
     let mut all = pending::reasons(&pods.items, &nodes.items, &data);
-    // Admission may have rejected the pods.
+    // If admission rejected the pods, there are no pods to inspect. The Deployment's `ReplicaFailure` condition has the
+    // reason in that case.
     if let Some(failure) = deployment["status"]["conditions"]
         .as_array()
         .and_then(|all| all.iter().find(|one| one["type"] == "ReplicaFailure"))

@@ -50,8 +50,8 @@ pub fn of(data: &Path) -> Option<State> {
     found.map(|record| record.state)
 }
 
-/// Returns the data directory of another cluster that now uses this cluster's number (the N in 10.89.N.0/24), if there
-/// is such a cluster. Clusters with the same number use the same names for namespaces, links, firewall rules and
+/// Returns the data directory of another cluster that has taken over this cluster's subnet number (the N in
+/// 10.89.N.0/24), if any. Both clusters then use the same names for their network namespaces, links, firewall rules and
 /// cgroups.
 pub fn successor(state: &State, data: &Path) -> Option<PathBuf> {
     let has_same_id = |record: &Record| record.state.id == state.id && record.data != data;

@@ -64,7 +64,8 @@ pub async fn apply(client: &Client, state: &State) -> Result<()> {
         poll_until(state, async || {
             match client.apply(kind, &object, &options).await {
                 Ok(_) => Ok(None),
-                // The leader may change during the write. Applying again is harmless.
+                // The Raft leader may change while the manifest is applied. Applying is idempotent, so retry if the
+                // error is transient or the outcome is unknown.
                 Err(error) if error.is_transient() || error.is_outcome_unknown() => Ok(Some(
                     format!("failed to apply {} {NAME}: {error}", kind.kind()),
                 )),

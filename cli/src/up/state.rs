@@ -33,7 +33,7 @@ pub struct Machine {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second: Option<Ipv4Addr>,
     pub namespace: PathBuf,
-    /// Name of the bridge's end of the machine's veth pair.
+    /// Name of the host-side veth interface that attaches this server or node to the cluster's bridge.
     pub link: String,
     pub data: PathBuf,
     pub log: PathBuf,
@@ -47,13 +47,14 @@ pub struct Ipv6 {
     pub gateway: Ipv6Addr,
     /// True if the machines have no IPv4 addresses.
     pub alone: bool,
-    /// State of IPv6 forwarding before `up` enabled it.
+    /// Whether IPv6 forwarding was already enabled on the host before `trireme up` enabled it.
     pub forwarding_was_on: Option<bool>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct State {
-    /// Short ID, unique on this host, that is part of every resource name.
+    /// Short ID of the cluster, unique on this host. It is part of the names of the cluster's host resources, such as
+    /// network namespaces, veth links, nftables tables and cgroups.
     pub id: String,
     pub bridge: String,
     /// The bridge's IPv4 address; unused in an IPv6-only cluster. The machines get higher addresses in the same subnet.
@@ -65,9 +66,10 @@ pub struct State {
     /// Port of the load balancer on 127.0.0.1, which kubectl connects to.
     pub api_port: u16,
     pub balancer: Option<ProcessId>,
-    /// State of IPv4 forwarding before `up` enabled it.
+    /// Whether IPv4 forwarding was already enabled on the host before `trireme up` enabled it.
     pub forwarding_was_on: Option<bool>,
-    /// The nodes' `--registries` flag, kept for restarts.
+    /// Value of the `--registries` flag that is passed to the nodes. It is saved so that a restarted cluster uses the
+    /// same file.
     #[serde(default)]
     pub registries: Option<PathBuf>,
     #[serde(default)]
@@ -75,7 +77,7 @@ pub struct State {
     /// The servers' `--authentication-config` flag, kept for restarts.
     #[serde(default)]
     pub authentication_config: Option<PathBuf>,
-    /// The servers' audit logging flags.
+    /// Audit logging flags that `trireme up` passes to every server.
     pub audit: Option<Audit>,
 }
 
@@ -109,8 +111,8 @@ impl State {
         Ok(Some(state))
     }
 
-    /// Saves the state in the data directory and in the host-wide record, where `down` finds it if the directory is
-    /// deleted.
+    /// Saves the cluster's state in its data directory, and a copy in `/run/trireme`. `trireme down` uses the copy if
+    /// the data directory has been deleted.
     pub fn save(&self, data: &Path) -> Result<()> {
         self.write(&data.join(FILE))?;
         record::write(self)

@@ -13,7 +13,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{ActiveFault, follower};
 use crate::cluster::Machines;
 
-/// Path of the library in Debian's `libfaketime` package.
+/// Path of the libfaketime shared library, as installed by Debian's `libfaketime` package.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 const JUMP_SECONDS: std::ops::Range<i64> = -7_200..7_200;
 const JUMP_INTERVAL: Duration = Duration::from_secs(1);

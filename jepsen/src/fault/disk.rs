@@ -17,8 +17,8 @@ use rand_chacha::ChaCha8Rng;
 use super::{ActiveFault, follower};
 use crate::cluster::Machines;
 
-/// Size of each file system: enough for the Raft log of one run plus the free space that a server keeps in reserve. The
-/// image file is sparse.
+/// Size of the loop-mounted file system of each test server. It fits the Raft log of one test run plus the free space
+/// that a server keeps in reserve. The image file is sparse.
 const SIZE: &str = "1G";
 const FROZEN_MS: std::ops::Range<u64> = 20..300;
 const THAWED_MS: std::ops::Range<u64> = 10..100;
@@ -88,7 +88,7 @@ pub fn full(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
     let name = follower(machines, random)?;
     let filler = machines.disks.mount_point(&name)?.join("filler");
     let mut file = File::create(&filler)?;
-    // Write large chunks first, then fill the remaining space.
+    // Fill the disk completely: write 1 MiB chunks until it is full, then smaller chunks to use the remaining space.
     for size in [1 << 20, 4096, 1] {
         let chunk = vec![1; size];
         loop {

@@ -24,7 +24,8 @@ use crate::cluster::Machines;
 
 const TABLE: &str = "jepsen_link";
 const PEER_PORT: u16 = 6444;
-/// Socket mark that exempts the relay's own connections from interception.
+/// Socket mark (`SO_MARK`) on the connections that the delay-injecting relay opens. It keeps nftables from redirecting
+/// those connections back to the relay.
 const MARK: u32 = 0x6a65_7073;
 /// Size of the chunks in which the relay forwards data. Together with `MAX_CHUNKS`, it limits the data in flight per
 /// direction to about the size of a default socket buffer.
@@ -35,14 +36,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy)]
 struct LinkQuality {
     delay_ms: (u64, u64),
-    /// Loss rate, as one in N chunks. A lost chunk arrives after a retransmission timeout and delays the chunks behind
-    /// it.
+    /// If set to N, one in N chunks of relayed data is treated as lost. Such a chunk is delivered after a simulated
+    /// retransmission timeout, and delays the chunks behind it.
     lost_one_in: Option<u32>,
 }
 
-/// The total delay of a lost chunk. The first value applies to a chunk that is lost once, and is Linux's minimum
-/// retransmission timeout. The second value applies to a chunk that is lost twice, and adds a second timeout of twice
-/// that length.
+/// Simulated TCP retransmission delays for a lost chunk of data. A chunk that is lost once is delayed by 200 ms, which
+/// is Linux's minimum retransmission timeout. A chunk that is lost twice also waits for a second timeout of 400 ms.
 const RETRANSMISSION_MS: [u64; 2] = [200, 600];
 
 impl LinkQuality {
@@ -55,7 +55,8 @@ impl LinkQuality {
     }
 }
 
-/// Relays intercepted connections from one network namespace to one address.
+/// A TCP relay that adds latency and simulated loss. It handles the connections from one server's network namespace to
+/// one destination address.
 struct Relay {
     stopped: Arc<AtomicBool>,
     streams: Arc<Mutex<Vec<TcpStream>>>,
@@ -107,7 +108,7 @@ impl Relay {
         let _ = self.accepting.join();
         let streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         for stream in streams.iter() {
-            // Either peer may have closed the stream already.
+            // Ignore the error from `shutdown`, because the client or the server may already have closed the stream.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }

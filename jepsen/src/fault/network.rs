@@ -39,7 +39,8 @@ pub(super) fn nft(namespace: &Path, script: &str) -> Result<()> {
     Ok(())
 }
 
-/// A machine's network namespace and the source addresses to drop in it.
+/// One part of a network partition: the network namespace of a receiving machine, and the source addresses whose
+/// packets are dropped there.
 type Rule = (PathBuf, Vec<String>);
 
 fn apply_rules(rules: &[Rule]) -> Result<()> {
@@ -88,7 +89,7 @@ fn partition(description: String, rules: Vec<Rule>) -> Result<Option<ActiveFault
     })))
 }
 
-/// Returns a random server and all other machines.
+/// Picks a random server. Returns its name, and the names of all other servers and nodes.
 fn pick_server(machines: &Machines, random: &mut ChaCha8Rng) -> Result<(String, Vec<String>)> {
     let name = random_machine(&machines.servers, random)?;
     let all = machines.servers.iter().chain(&machines.nodes);

@@ -75,7 +75,8 @@ pub fn upgrade(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveF
 
 /// Simulates the loss of a server and its disk. A new server then joins under the same name.
 pub fn replace(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    // Skip the bootstrap server, which holds the administrator credentials and has different arguments.
+    // Never replace the bootstrap server, `server-1`. It holds the administrator credentials, and its command-line
+    // arguments differ from those of a joining server.
     let names = machines.members.leader_first()?;
     let Some(name) = names.into_iter().rfind(|name| name != "server-1") else {
         println!("replace: skipped: the cluster has only one server");

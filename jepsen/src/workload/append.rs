@@ -51,7 +51,8 @@ impl Workload for Append {
     }
 
     async fn work(&self, mut worker: Worker) {
-        // Each client appends numbers that no other client uses.
+        // Each client starts at its own index and steps by the number of clients, so no two clients append the same
+        // number.
         let mut next = worker.number as u64;
         while worker.pause_between_operations().await {
             let name = NAMES[worker.random.random_range(0..NAMES.len())];

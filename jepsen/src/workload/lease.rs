@@ -37,8 +37,8 @@ struct Observed {
     since: Instant,
 }
 
-/// Sets the holder of the lease that was last read (an empty `holder` releases it). Returns the stored lease on
-/// success.
+/// Updates the Lease object `read` to have the given holder and fencing token. An empty `holder` releases the lease.
+/// Returns the stored Lease if the update succeeds.
 async fn set_holder(worker: &mut Worker, read: &Value, holder: &str, token: u64) -> Option<Value> {
     let mut lease = read.clone();
     lease["spec"] = json!({
@@ -55,7 +55,8 @@ async fn set_holder(worker: &mut Worker, read: &Value, holder: &str, token: u64)
 }
 
 impl Lease {
-    /// Holds the lease for as long as it can be renewed, and performs guarded writes meanwhile.
+    /// Acts as the leader until the lease is released or cannot be renewed. During that time, writes to a ConfigMap
+    /// that is protected by the fencing token `token`.
     async fn hold(&self, worker: &mut Worker, mut lease: Value, token: u64, mut until: Instant) {
         let started_ms = worker.recorder().elapsed_ms();
         let identity = format!("client-{}", worker.number);
@@ -69,8 +70,8 @@ impl Lease {
             }
             renewal = Instant::now() + RENEW_INTERVAL;
             if !is_running || worker.random.random_ratio(1, RELEASES_ONE_IN) {
-                // Record the end of this client's tenure before sending the release, because another client can acquire
-                // the lease as soon as the release is stored.
+                // Record that this client stopped being the leader before sending the release. Another client can
+                // acquire the lease as soon as the release is stored.
                 end = Some(Instant::now());
                 set_holder(worker, &lease, "", token).await;
                 break;
@@ -101,9 +102,9 @@ impl Lease {
                 }
             }
         }
-        // Round the end of the tenure down to a whole millisecond, because the next holder may start within the same
-        // millisecond. The tenure ends no later than the lease's expiry, even if a request was still pending at that
-        // time.
+        // Compute when this client stopped being the leader. That is no later than the lease's expiry, even if a
+        // request was still pending then. Round the time down to a whole millisecond, because the next leader may start
+        // within the same millisecond.
         let end = end.unwrap_or(until).min(until);
         let late = Instant::now().saturating_duration_since(end);
         let late = u64::try_from(late.as_millis()).unwrap_or(0) + 1;
@@ -119,8 +120,9 @@ impl Lease {
     }
 }
 
-/// Performs a fenced write, which only the newest lease holder may do. The guarded resource stores the writer's fencing
-/// token, and the update is conditional on the `resourceVersion` that was read.
+/// Performs a write that only the newest lease holder may do. The target ConfigMap stores the fencing token of its last
+/// writer, and the write is skipped if that token is larger than `token`. The update is conditional on the
+/// `resourceVersion` that was read.
 async fn guarded_write(worker: &mut Worker, token: u64, until: Instant) {
     let Ok(Ok(found)) = tokio::time::timeout_at(
         until,

@@ -92,8 +92,8 @@ pub(super) async fn scan_processes(worker: &mut Worker) {
                         from_ms: worker.recorder().elapsed_ms(),
                         until_ms: scan_started_ms,
                     });
-            // Record the start of the scan as the last time at which the process was known to be alive. This bound is
-            // conservative: the scan saw the process at that time or later.
+            // Use the start time of this `/proc` scan as the last time at which the process was known to be alive. This
+            // is conservative, because the scan saw the process at that time or later.
             lifetime.until_ms = lifetime.until_ms.max(scan_started_ms);
         }
         if !worker.sleep_unless_stopped(SCAN_INTERVAL).await {

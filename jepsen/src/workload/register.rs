@@ -15,11 +15,12 @@ use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
-/// Number of registers in use at a time. Clients move to a new set of registers every `ERA_MS` milliseconds, which
-/// keeps each register's history short.
+/// Number of registers (ConfigMaps) that the clients read and write at any one time. Clients move to a new set of
+/// registers every `ERA_MS` milliseconds, which keeps each register's history short.
 const KEYS: u64 = 3;
 const ERA_MS: u64 = 5_000;
-/// Number of register sets to create. One round uses fewer sets than this.
+/// Number of sets of registers to create in advance. Clients move to the next set every `ERA_MS` milliseconds, and one
+/// test round ends before all sets are used.
 const ERAS: u64 = 60;
 
 pub struct Register {

@@ -149,7 +149,8 @@ impl Workload for StatefulSet {
         let mut last = "no server responded".to_owned();
         worker.process.invoke("return", "", Value::Null);
         while Instant::now() < end {
-            // Repeat the patch on every attempt, because the previous patch may have been lost.
+            // Scale the StatefulSet back to its full size on every attempt, because an earlier patch may have been
+            // lost.
             let scaled = patch(&mut worker, &json!({"spec": {"replicas": REPLICAS}})).await;
             if let (Ok(()), Ok(response)) = (scaled, worker.client.get(&path).await) {
                 let (status, metadata) = (&response.body["status"], &response.body["metadata"]);
@@ -180,8 +181,8 @@ impl Workload for StatefulSet {
         if found.is_empty() {
             return Verdict::Unknown("none of the workload's pods ran on this host".into());
         }
-        // Process lifetimes are keyed by pod name here: at most one process may be running per pod name, regardless of
-        // what the API reports.
+        // Check that at most one container process ran at a time for each StatefulSet pod name, regardless of what the
+        // API reported.
         if let Err(violation) = pod_lifetime::check(&found, &[]) {
             return Verdict::Invalid(violation.to_string());
         }

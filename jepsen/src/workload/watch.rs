@@ -24,7 +24,7 @@ const KEYS: u64 = 8;
 /// Name prefix of the objects that this workload's writers create. The prefix distinguishes those objects from objects
 /// that the cluster adds to the namespace.
 const PREFIX: &str = "written-";
-/// Duration of one watch connection.
+/// Range, in milliseconds, of how long a watcher keeps one watch connection open before it reconnects.
 const SESSION_MS: std::ops::Range<u64> = 500..6_000;
 /// On average once in every `SLEEPS_ONE_IN` reconnections, the watcher sleeps for `SLEEP` before it reconnects. The
 /// sleep is longer than the test cluster's history retention, so the watcher's revision can be compacted in the
@@ -151,14 +151,15 @@ fn number(text: &Value) -> Option<u64> {
     text.as_str()?.parse().ok()
 }
 
-/// Returns the name and value of an object if a writer created it.
+/// Returns the name and value of a ConfigMap, or `None` if this workload's writer clients did not create it.
 fn parse_entry(object: &Value) -> Option<(String, u64)> {
     let name = object["metadata"]["name"].as_str()?;
     let value = number(&object["data"]["value"])?;
     name.starts_with(PREFIX).then(|| (name.to_owned(), value))
 }
 
-/// Runs a watch over one connection and applies its events to `view`.
+/// Watches ConfigMaps over one connection for up to `length`, and applies the events to `view`, the watcher's local
+/// cache. Lists the ConfigMaps first if `view` is `None`.
 async fn session(
     client: &mut Client,
     namespace: &str,
@@ -312,7 +313,7 @@ impl Workload for Watch {
                     _ => {}
                 }
             }
-            // Ignore sessions that never connected.
+            // Ignore watch attempts that never connected to a server.
             watcher
                 .sessions
                 .retain(|session| session.after > 0 || session.listed.is_some());
@@ -321,7 +322,8 @@ impl Workload for Watch {
         let mut expired = 0;
         let mut received = 0;
         for watcher in &watchers {
-            // The compaction revision is unknown, so any 410 response is accepted.
+            // The test does not know which revisions the servers have compacted, so accept every 410 Gone response as
+            // legitimate.
             if let Err(violation) = watch::check(watcher, &writes, u64::MAX) {
                 return Verdict::Invalid(violation.to_string());
             }

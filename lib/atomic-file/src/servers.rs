@@ -11,7 +11,7 @@ const MAX_MEMBERS: usize = 64;
 /// The addresses at which a client can reach a cluster, each as `host:port`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownServers {
-    /// The voters, as last reported by a server with quorum.
+    /// Addresses of the cluster's Raft voters, as last reported by a server that had quorum.
     pub members: Vec<String>,
     /// Configured addresses that are not known to belong to a member, such as load balancers, forwarded ports and DNS
     /// names.
@@ -44,8 +44,9 @@ impl KnownServers {
         all
     }
 
-    /// Returns the address to try first. Among the members, the member that is listed first in `configured` is
-    /// preferred. Operators can therefore spread the load by giving each client the addresses in a different order.
+    /// Returns the server address to try first. When choosing between cluster members, prefers the one that is listed
+    /// first in `configured`. Operators can therefore spread the load by giving each client the addresses in a
+    /// different order.
     #[must_use]
     pub fn first<'a>(&'a self, configured: &'a [String]) -> Option<&'a String> {
         let member = configured.iter().find(|it| self.members.contains(it));
@@ -124,7 +125,8 @@ impl ServersFile {
             .or_else(|| Some(variable("XDG_STATE_HOME")?.join("trireme")))
             .or_else(|| Some(variable("HOME")?.join(".local/state/trireme")))
             .unwrap_or_else(|| "/var/lib/trireme".into());
-        // Use FNV-1a, because the output of the standard library's hasher can change between Rust releases.
+        // Hash the configured addresses into the file name. Use FNV-1a, because the output of the standard library's
+        // hasher can change between Rust releases.
         let key = sorted(configured).join(",");
         let hash = key.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

@@ -8,9 +8,9 @@ pub const MAX_DEPTH: usize = 100;
 /// Maximum number of nodes in an expression, including macro expansions. `optMap` duplicates its target, so a short
 /// source could otherwise expand to a tree that exhausts memory.
 const MAX_NODES: usize = 100_000;
-/// The node limit of an expression is `BASE_NODES` plus `NODES_PER_BYTE` for each byte of source, up to `MAX_NODES`.
-/// Because the limit grows linearly with the source length, the cost of compiling many expressions is linear in their
-/// total length. Only nested `optMap` calls come near the limit.
+/// A CEL expression may have `BASE_NODES` syntax tree nodes, plus `NODES_PER_BYTE` for each byte of source, up to
+/// `MAX_NODES`. Because this limit grows linearly with the source length, the cost of compiling many expressions is
+/// linear in their total length. Only nested `optMap` calls come near the limit.
 const BASE_NODES: usize = 1_000;
 const NODES_PER_BYTE: usize = 8;
 /// Long names and constants count toward the node limit: each `TEXT_BYTES_PER_NODE` bytes of text count as one

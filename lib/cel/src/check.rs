@@ -12,7 +12,8 @@ use super::meter::{EvalError, Meter};
 use super::types::{Substitutions, Type};
 use super::value::Value;
 
-/// Type identifiers, each with the type that it denotes in the syntax of `Type::parse`.
+/// The identifiers that name a type in a CEL expression, such as `int`. Each is paired with that type, written in the
+/// notation that `Type::parse` accepts.
 static TYPES: [(&str, &str); 19] = [
     ("bool", "bool"),
     ("bytes", "bytes"),
@@ -38,7 +39,7 @@ static TYPES: [(&str, &str); 19] = [
 /// Name of the `JSONPatch` type, whose fields are fixed.
 pub const JSON_PATCH_TYPE: &str = "JSONPatch";
 
-/// Returns the static copy of `name` if it is a type identifier.
+/// If `name` is the name of a CEL type, such as `int`, returns it as a `&'static str`.
 pub fn type_name(name: &str) -> Option<&'static str> {
     let found = TYPES.iter().find(|(known, _)| *known == name);
     found.map(|(known, _)| *known)
@@ -58,7 +59,8 @@ pub fn check(root: &mut Expression, variables: &[(&str, Type)]) -> Result<Types,
         names: names.collect(),
         types: vec![Type::Dyn; size],
         substitutions: Substitutions::new(size),
-        // The first type parameter IDs are reserved for the types of the declared variables.
+        // Type parameter IDs below `MAX_TYPE_PARAMS` are reserved for use in the types of the declared variables, so
+        // newly allocated IDs start there.
         next_type_param: MAX_TYPE_PARAMS,
         issues: Vec::new(),
     };
@@ -187,8 +189,8 @@ impl Checker {
         )))
     }
 
-    /// Checks a message literal. A message literal is allowed only if the first segment of its type name, the part
-    /// before the first dot, is declared as a type.
+    /// Type-checks a CEL message literal such as `Object.spec{replicas: 1}`. The part of the type name before the first
+    /// dot (`Object`) must be declared as a type.
     fn message(
         &mut self,
         offset: usize,
@@ -258,7 +260,8 @@ impl Checker {
         }
     }
 
-    /// Returns the common type of a literal's previous items (`all`) and its next item (`found`).
+    /// Infers the element type of a list or map literal, one item at a time. Returns the common type of the previous
+    /// items (`all`) and the next item (`found`).
     fn join(&mut self, offset: usize, all: Option<Type>, found: Type) -> Type {
         let Some(all) = all else {
             return found;
@@ -319,7 +322,8 @@ impl Checker {
         let mut arg_types: Vec<Type> = Vec::new();
         for argument in &mut call.arguments {
             arg_types.push(match &mut argument.node {
-                // The argument of `format` is the only list literal that may be heterogeneous.
+                // The items of a list literal must normally all have the same type. The argument list of the `format`
+                // function is the only exception.
                 Node::List(items) if call.name == "format" => {
                     for (item, _) in items {
                         self.check(item);

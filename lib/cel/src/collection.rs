@@ -197,7 +197,7 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// Returns the value for a key. An object field that is null counts as absent.
+    /// Looks up a key in a CEL map or a field in an object. An object field whose value is null is treated as absent.
     pub fn find(&self, key: &Value<'a>) -> Result<Option<Value<'a>>, EvalError> {
         match self {
             Map::Borrowed(map, shape) => {
@@ -224,8 +224,8 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// Returns the default value for a missing key, if the map has one. In DRA device attributes, an unknown domain
-    /// yields an empty map instead of an error.
+    /// Returns the value that a lookup of a missing key yields, or `None` if such a lookup is an error. Only the
+    /// attribute and capacity maps of a DRA device have such a value: an unknown domain yields an empty map.
     pub fn fallback(&self) -> Option<Value<'a>> {
         let Map::Borrowed(
             _,
@@ -274,7 +274,8 @@ impl<'a> Map<'a> {
                 return Ok(false);
             }
         }
-        // Unknown fields that the schema preserves are compared as raw JSON.
+        // An object can have fields that its schema does not declare (`x-kubernetes-preserve-unknown-fields`). Compare
+        // those fields as raw JSON.
         if let (Map::Borrowed(left, shape), Map::Borrowed(right, _)) = (self, other)
             && let ShapeKind::Object(fields) = &shape.kind
         {

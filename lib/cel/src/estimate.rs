@@ -45,7 +45,7 @@ struct Local {
 /// Size information computed for one expression node.
 #[derive(Clone, Debug, Default)]
 struct NodeSizes {
-    /// Schema of the input data that the node refers to.
+    /// If this expression node refers to a part of the input object, the schema of that part.
     shape: Option<Arc<Shape>>,
     size: Option<Range>,
     entry: Option<EntrySize>,
@@ -53,7 +53,7 @@ struct NodeSizes {
 
 struct CostEstimator<'a> {
     types: &'a Types,
-    /// Schema of `self`.
+    /// Schema of the CEL variable `self`, which is the value that the rule validates.
     root: Arc<Shape>,
     locals: Vec<Local>,
     nodes: Vec<NodeSizes>,
@@ -96,7 +96,8 @@ impl CostEstimator<'_> {
             Node::Ident(_) => {
                 let shape = match self.local(of) {
                     Some(local) => local.shape.clone(),
-                    // Both `self` and `oldSelf` have the root schema. All other identifiers are type names.
+                    // An identifier that is not a local variable is `self`, `oldSelf` or a type name. `self` and
+                    // `oldSelf` both have the schema of the value being validated.
                     None => Some(self.root.clone()),
                 };
                 self.node_mut(of).shape = shape;
@@ -111,8 +112,8 @@ impl CostEstimator<'_> {
                 of: within, name, ..
             } => {
                 let cost = self.cost(within);
-                // When a field selection reads a map entry, Kubernetes does not look up the schema of the map's values,
-                // so the size of the selected value is unknown.
+                // Look up the schema of the selected field. If `a.b` reads an entry of a map, Kubernetes does not use
+                // the schema of the map's values, so the size of the result stays unknown.
                 let within_shape = self.node(within).shape.as_deref();
                 let field = within_shape.and_then(|shape| shape.field(name));
                 let shape = field.map(|field| field.shape.clone());
@@ -257,7 +258,8 @@ impl CostEstimator<'_> {
         }
     }
 
-    /// Returns the sizes of the items of a list or the entries of a map.
+    /// Returns the estimated size ranges of the keys and values of the list or map that the expression `of` evaluates
+    /// to, if known.
     fn entry(&self, of: &Expression) -> Option<EntrySize> {
         let known = self.node(of).entry;
         known.or_else(|| self.local(of)?.entry)

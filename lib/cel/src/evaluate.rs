@@ -10,8 +10,9 @@ use super::meter::{EvalError, Meter};
 use super::runtime_cost;
 use super::value::{CelString, EvalResult, Key, Value};
 
-/// The state of one evaluation, with the variables in scope (innermost last). Variables hold results instead of plain
-/// values, because a comprehension's accumulator can contain an error that a later iteration overrides.
+/// The state of one evaluation of a CEL expression. `names` holds the variables in scope, innermost last. Each variable
+/// holds a `Result`, because the accumulator of a macro such as `exists` can hold an error that a later iteration
+/// replaces with a value.
 pub struct Evaluation<'a, 'm> {
     names: Vec<(&'a str, EvalResult<'a>)>,
     meter: &'m Meter,
@@ -105,7 +106,8 @@ impl<'a, 'm> Evaluation<'a, 'm> {
             values.push(self.run(target)?);
         }
         for (index, argument) in arguments.iter().enumerate() {
-            // Move the accumulator out of its variable, so that it can grow without being copied.
+            // Macros such as `map` build their result by appending to an accumulator variable. Move the value out of
+            // that variable, so that appending does not copy it.
             let grows = index == 0 && matches!(call.name.as_str(), "_+_" | "cel.@mapInsert");
             values.push(match &argument.node {
                 Node::Ident(name) if grows && name == ACCUMULATOR => self.take_accumulator()?,
@@ -125,8 +127,8 @@ impl<'a, 'm> Evaluation<'a, 'm> {
         Ok(result)
     }
 
-    /// Moves the value out of the innermost comprehension's accumulator variable. The result of the current loop step
-    /// is later stored in that variable.
+    /// Takes the partial result out of the accumulator variable of the innermost comprehension (CEL loop), leaving
+    /// null. The loop stores the next partial result there at the end of the iteration.
     fn take_accumulator(&mut self) -> EvalResult<'a> {
         self.meter.charge(1)?;
         match self
@@ -274,7 +276,8 @@ impl<'a, 'm> Evaluation<'a, 'm> {
     }
 }
 
-/// Returns the value of a literal's entry, or `None` if the entry is marked with `?` and its optional is empty.
+/// Returns the value to store for one entry of a list, map or message literal. Returns `None` if the entry uses the
+/// optional syntax, as in `[?x]`, and the optional has no value.
 fn entry_value(value: Value<'_>, is_optional: bool) -> Option<Value<'_>> {
     match (value, is_optional) {
         (Value::Optional(value), true) => value.map(Rc::unwrap_or_clone),

@@ -4,7 +4,7 @@ use super::functions::Overload;
 
 #[derive(Clone, Debug)]
 pub struct Expression {
-    /// Unique within the program.
+    /// ID of this syntax tree node, unique within one compiled CEL program.
     pub id: u32,
     /// Character offset in the source.
     pub offset: usize,
@@ -24,11 +24,14 @@ pub enum Node {
         test_only: bool,
     },
     Call(Call),
-    /// List literal. The flag marks an optional item (`?item`), which is omitted if it has no value.
+    /// A list literal. Each item's `bool` is true if the item is optional (`?item`). An optional item is omitted from
+    /// the list if it has no value.
     List(Vec<(Expression, bool)>),
-    /// Map literal. The flag marks an optional entry (`?key: value`), which is omitted if it has no value.
+    /// A map literal, as `(key, value, is_optional)` tuples. An optional entry (`?key: value`) is omitted from the map
+    /// if it has no value.
     Map(Vec<(Expression, Expression, bool)>),
-    /// Message literal `name{field: value}`. The flag marks an optional field, which is omitted if it has no value.
+    /// A message literal, `name{field: value}`. Each element of `fields` is `(field, value, is_optional)`. An optional
+    /// field is omitted if it has no value.
     Message {
         name: String,
         fields: Vec<(String, Expression, bool)>,
@@ -54,16 +57,19 @@ pub struct Call {
     pub arguments: Vec<Expression>,
     /// Overloads that match the argument types. Set by the type checker.
     pub overloads: Vec<&'static Overload>,
-    /// The compiled regular expression and its cost, if the pattern is a constant.
+    /// For a call such as `matches` whose pattern is a string literal: the precompiled regular expression and its
+    /// estimated cost.
     pub pattern: Option<(regex::Regex, trireme_re2::Cost)>,
 }
 
-/// A comprehension: `accu_var` starts as `accu_init` and is set to `step` for each item while `condition` is true. The
-/// comprehension then evaluates to `result`.
+/// The loop that CEL macros such as `all` and `map` expand to. The accumulator variable `accu_var` starts as
+/// `accu_init`. For each item of `range`, while `condition` is true, the accumulator is set to `step`. The value of the
+/// loop is `result`.
 #[derive(Clone, Debug)]
 pub struct Comprehension {
     pub range: Expression,
-    /// Name of the first iteration variable: the list item or map key, or the list index if there are two variables.
+    /// Name of the loop's first variable. For a map, it holds the key. For a list, it holds the item, or the index if
+    /// the loop has two variables.
     pub iter_var: String,
     /// Name of the second iteration variable: the list item or map value.
     pub iter_var2: Option<String>,
@@ -83,7 +89,8 @@ impl Comprehension {
     }
 }
 
-/// Name of the accumulator variable. It is not a valid identifier, so expressions cannot refer to it.
+/// Name of the hidden variable in which a CEL macro such as `map` accumulates its result. It is not a valid identifier,
+/// so user expressions cannot refer to it.
 pub const ACCUMULATOR: &str = "@result";
 
 impl Expression {

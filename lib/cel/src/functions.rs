@@ -16,9 +16,11 @@ pub struct Overload {
     pub run: Operation,
 }
 
-/// One line per signature: function names, target type (`-` for a global function), argument types, result type.
+/// The signatures of all CEL functions, one per line. A line lists the function names, the receiver type (`-` for a
+/// global function), the argument types and the result type.
 ///
-/// A single capital letter is a type parameter. `C` expands to every ordered type, and `S` to every summable type.
+/// A single capital letter is a type parameter. A signature with `C` is repeated for every type that can be ordered. A
+/// signature with `S` is repeated for every type that can be summed.
 const SIGNATURES: &str = "
 _?_:_ - bool A A A
 _&&_,_||_ - bool bool bool
@@ -221,7 +223,8 @@ static ORDERED: [Type; 8] = [
 
 /// Maximum number of type parameters in a signature: one for each letter from A to Z.
 pub const MAX_TYPE_PARAMS: u32 = 26;
-/// Type parameter IDs of the letters `C` and `S`.
+/// Type parameter IDs (positions in the alphabet) of two special letters in `SIGNATURES`: `C` stands for any ordered
+/// type, and `S` for any summable type.
 const ORDERED_PARAM: u32 = 2;
 const SUMMABLE_PARAM: u32 = 18;
 
@@ -258,7 +261,8 @@ static FUNCTIONS: LazyLock<Vec<Overload>> = LazyLock::new(|| {
     all
 });
 
-/// Expands `C` or `S` in a signature into one signature per concrete type.
+/// Expands a generic function signature into one signature per concrete type. This applies to the type parameters `C`
+/// (every ordered type) and `S` (every summable type). Other signatures are returned unchanged.
 fn expand_signature(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)> {
     let uses = |letter: u32| {
         let mut all = arguments.iter().chain([result]);

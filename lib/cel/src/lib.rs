@@ -113,7 +113,7 @@ impl Program {
         found
     }
 
-    /// Returns true if the expression selects `field` of `variable`.
+    /// Returns true if the CEL expression reads the given field of the given variable, as in `variable.field`.
     pub fn reads(&self, variable: &str, field: &str) -> bool {
         let is_variable =
             |of: &Expression| matches!(&of.node, Node::Ident(name) if name == variable);
@@ -144,8 +144,8 @@ impl Program {
         self.evaluate_with(bindings.collect(), meter)
     }
 
-    /// Evaluates the program. Each variable is bound to either a value or an error. A variable's error affects the
-    /// result only if the expression reads that variable.
+    /// Evaluates the program with the given variables. A variable can be bound to an error instead of a value. That
+    /// error affects the result only if the expression reads the variable.
     pub fn evaluate_with<'a>(
         &'a self,
         variables: Vec<(&'a str, EvalResult<'a>)>,
@@ -181,8 +181,8 @@ pub fn regex_cost(text: &str) -> u64 {
 /// Maximum number of issues reported for one expression.
 const MAX_REPORTED_ISSUES: usize = 100;
 
-/// Maximum total size of the source lines that are quoted in one compile error. Each issue quotes its whole source
-/// line, so this limit reduces the number of issues that are reported for a long expression.
+/// Maximum total size of the source text that one compile error quotes. The error quotes a whole source line for each
+/// problem, so fewer problems are reported for a long expression.
 const MAX_QUOTED_BYTES: usize = 128 * 1024;
 
 /// Formats each issue with its source line and a caret below its position.

@@ -28,7 +28,8 @@ use super::expression::Call;
 use super::meter::{EvalError, Meter};
 use super::value::{EvalResult, Value};
 
-/// Implementation of a function. For a member call, the target is the first value.
+/// The Rust implementation of a CEL function. It receives the evaluated arguments. For a method call such as `a.f(b)`,
+/// the receiver `a` is the first argument.
 pub type Operation = for<'a> fn(&Call, Vec<Value<'a>>, &Meter) -> EvalResult<'a>;
 
 /// Returns the `no such overload` error for a call with these argument values.
@@ -44,7 +45,8 @@ pub fn no_such_overload<'a>(call: &Call, values: &[Value<'a>]) -> EvalResult<'a>
 /// Returns the implementation of a function, or `None` if it does not exist.
 pub fn operation(name: &str) -> Option<Operation> {
     Some(match name {
-        // The interpreter evaluates these itself, because they do not always evaluate all operands.
+        // These operators and functions do not always evaluate all their operands, so the interpreter handles them
+        // directly instead of through this table.
         "_?_:_" | "_&&_" | "_||_" | "@not_strictly_false" | "or" | "orValue" | "_?._" => {
             handled_by_interpreter
         }

@@ -4,7 +4,8 @@ use super::Issue;
 use super::ast_builder::{AstBuilder, Parsed};
 use super::expression::{ACCUMULATOR, Comprehension, Constant, Expression, Node};
 
-/// Name of an iteration variable that is never read.
+/// Placeholder name for the loop variable when a variable binding is encoded as a loop over an empty list. The variable
+/// is never read.
 const UNUSED: &str = "#unused";
 /// Name of the variable that holds the input list in the expansion of `sortBy`.
 const SORTED: &str = "@sorted";
@@ -130,7 +131,8 @@ fn expand_two_variables(
     comprehension(builder, offset, range, key, Some(value), steps)
 }
 
-/// The initial accumulator, loop condition, loop step and result of a comprehension.
+/// The four expressions that define the loop that a CEL macro expands to: the accumulator's initial value, the loop
+/// condition, the step and the result.
 struct LoopParts {
     accu_init: Expression,
     condition: Expression,
@@ -161,7 +163,8 @@ fn comprehension(
     )
 }
 
-/// Splits the body of a macro into its optional filter condition and its final expression.
+/// Splits the last arguments of a CEL macro into an optional filter and the final expression. In `list.map(x, filter,
+/// transform)`, these are `filter` and `transform`.
 fn split_body(
     offset: usize,
     mut body: Vec<Expression>,
@@ -172,7 +175,8 @@ fn split_body(
     }
 }
 
-/// Builds `condition ? step : accumulator`, or returns `step` if there is no condition.
+/// Makes a loop step conditional by building `condition ? step : accumulator`, which leaves the loop's accumulated
+/// result unchanged if `condition` is false. Returns `step` if there is no condition.
 fn only_if(
     builder: &mut AstBuilder,
     offset: usize,
@@ -202,8 +206,8 @@ fn collect(builder: &mut AstBuilder, offset: usize, body: Vec<Expression>) -> Pa
     })
 }
 
-/// Builds a loop that collects entries into a map. The body yields the value for `key`, or a map of entries if there is
-/// no key.
+/// Builds the loop for a CEL macro that produces a map. If `key` is set, `body` computes the value to insert under that
+/// key. Otherwise `body` computes a map whose entries are all inserted.
 fn insert(
     builder: &mut AstBuilder,
     offset: usize,

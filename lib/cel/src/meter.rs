@@ -16,16 +16,16 @@ impl EvalError {
     }
 }
 
-/// Maximum number of work steps in one evaluation. An evaluation takes a few tenths of a second to reach this limit.
-/// The limit is needed because the Kubernetes cost model does not count some work, such as the deep comparison of two
-/// large, equal values.
+/// Maximum amount of work in one CEL evaluation, in steps (small units of CPU time). An evaluation takes a few tenths
+/// of a second to reach this limit. The limit is needed because the Kubernetes cost model does not count some work,
+/// such as the deep comparison of two large, equal values.
 const MAX_WORK_STEPS: u64 = 10_000_000;
-/// Number of string bytes that count as one work step.
+/// Number of string bytes that a CEL evaluation can process for one step of its work limit, `MAX_WORK_STEPS`.
 pub const BYTES_PER_STEP: usize = 64;
 /// Maximum number of bytes that functions may allocate in one evaluation. Kubernetes computes the cost of a function
 /// from its inputs, not its output, so without this limit a low-cost `replace` call could exhaust memory.
 const MAX_ALLOCATED_BYTES: usize = 64 * 1024 * 1024;
-/// Approximate size of a list item in bytes.
+/// Approximate size of a list item in bytes, used to count lists toward the memory limit of a CEL evaluation.
 const ITEM_SIZE: usize = 64;
 
 /// Tracks the cost, work and allocations of an evaluation.
@@ -52,7 +52,7 @@ impl Meter {
         self.cost.get()
     }
 
-    /// Returns the number of work steps so far.
+    /// Returns the number of steps that this evaluation has used of its work limit, `MAX_WORK_STEPS`.
     pub fn steps(&self) -> u64 {
         self.work.get()
     }
@@ -72,7 +72,7 @@ impl Meter {
         }
         Ok(())
     }
-    /// Charges for bytes that are about to be allocated.
+    /// Counts `bytes` toward the evaluation's memory limit before they are allocated. Fails if the limit is exceeded.
     pub fn allocate(&self, bytes: usize) -> Result<(), EvalError> {
         self.allocated
             .set(self.allocated.get().saturating_add(bytes));
@@ -82,7 +82,8 @@ impl Meter {
         Ok(())
     }
 
-    /// Charges for list items that are about to be allocated.
+    /// Counts `count` list items toward the evaluation's memory limit before they are allocated. Fails if the limit is
+    /// exceeded.
     pub fn allocate_items(&self, count: usize) -> Result<(), EvalError> {
         self.allocate(count.saturating_mul(ITEM_SIZE))
     }

@@ -378,7 +378,8 @@ impl Parser {
             }
             return self.builder.build(at, Node::Map(entries));
         }
-        // A leading dot selects the root namespace, which is the only namespace here.
+        // Skip a leading dot, as in `.name`. In CEL it forces name resolution in the root namespace, and this
+        // implementation has no other namespaces.
         self.take(".");
         self.atom()
     }

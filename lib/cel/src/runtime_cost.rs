@@ -8,7 +8,8 @@ use super::value::Value;
 
 /// Cost of traversing one character of a string.
 pub const STRING_TRAVERSAL_COST: f64 = 0.1;
-/// Cost factor per character of a regular expression.
+/// Cost per character of a regular expression's pattern. The cost of a match is the pattern's cost multiplied by the
+/// cost of traversing the input string.
 pub const REGEX_COST: f64 = 0.25;
 /// Base cost of creating a list, a map or an object.
 pub const LIST_CREATE_COST: u64 = 10;
@@ -26,7 +27,8 @@ fn regex_match_cost(text: u64, pattern: u64) -> u64 {
     factor(text + 1, STRING_TRAVERSAL_COST).saturating_mul(factor(pattern, REGEX_COST))
 }
 
-/// Returns the cost that is charged before a call, based on its arguments.
+/// Returns the part of a CEL function call's cost that depends on its arguments. It is charged before the function
+/// runs.
 pub fn cost_before_call(call: &Call, values: &[Value<'_>]) -> u64 {
     let size = |index: usize| values.get(index).map_or(0, Value::size);
     let is_text = |index: usize| matches!(values.get(index), Some(Value::String(_)));
@@ -80,13 +82,14 @@ pub fn cost_before_call(call: &Call, values: &[Value<'_>]) -> u64 {
             factor(size(0).min(size(1)), STRING_TRAVERSAL_COST)
         }
         "check" => AUTHZ_CHECK_COST,
-        // These functions are charged by the size of their result.
+        // The cost of these functions depends on the size of their result, so `cost_after_call` charges it after they
+        // have run.
         "join" | "slice" | "lists.range" | "reverse" => 0,
         _ => 1,
     }
 }
 
-/// Returns the cost that is charged after a call, based on its result.
+/// Returns the part of a CEL function call's cost that depends on its result. It is charged after the function has run.
 pub fn cost_after_call(call: &Call, result: &Value<'_>) -> u64 {
     match call.name.as_str() {
         "join" => factor(result.size(), 2.0 * STRING_TRAVERSAL_COST),

@@ -5,8 +5,9 @@ use std::sync::{Arc, LazyLock};
 
 use super::types::Type;
 
-/// The maximum request size in bytes, as assumed by size estimates. The estimates determine whether a rule is accepted,
-/// so this is the Kubernetes value and not this server's own request limit.
+/// Maximum size of an API request in bytes, which bounds the estimated size of values that have no size limit in their
+/// schema. The estimates determine whether a CEL rule is accepted, so this is the Kubernetes limit and not this
+/// server's own.
 pub const MAX_REQUEST_BYTES: u64 = 3 * 1024 * 1024;
 
 /// The `x-kubernetes-list-type` of a list, which determines how lists are compared and concatenated.
@@ -61,7 +62,8 @@ pub struct Field {
 pub struct Shape {
     pub kind: ShapeKind,
     pub nullable: bool,
-    /// Maximum number of characters, items or entries.
+    /// Upper bound on the size of a value with this schema: characters for a string, items for a list, or entries for a
+    /// map.
     pub max_elements: u64,
     /// Minimum size in bytes when serialized as JSON.
     pub min_serialized_size: u64,
@@ -86,7 +88,8 @@ impl Shape {
             ShapeKind::List(items, _) => {
                 (2, (MAX_REQUEST_BYTES - 2) / (items.min_serialized_size + 1))
             }
-            // Each entry also has a quoted key, a colon and a comma.
+            // Estimate how many map entries fit into one request. Besides the entry's value, count 6 bytes per entry
+            // for a quoted key, a colon and a comma.
             ShapeKind::Map(values) => (
                 2,
                 (MAX_REQUEST_BYTES - 2) / (values.min_serialized_size + 6),
@@ -123,8 +126,8 @@ impl Shape {
         }
     }
 
-    /// If this schema describes the attributes or the capacities of a DRA device within one domain, returns the schema
-    /// of a single attribute or capacity. Otherwise returns `None`.
+    /// A DRA device groups its attributes and capacities into one map per domain. If this schema describes such a map,
+    /// returns the schema of the map's values. Otherwise returns `None`.
     pub fn domain_value_shape(&self) -> Option<&Arc<Shape>> {
         match &self.kind {
             ShapeKind::Map(values)
@@ -139,7 +142,8 @@ impl Shape {
     /// Looks up a field by its CEL name.
     pub fn field(&self, name: &str) -> Option<&Field> {
         match &self.kind {
-            // After a dot, a reserved word may be used as a field name without escaping.
+            // A field whose name is a CEL reserved word can be selected without escaping: `self.namespace` is the same
+            // as `self.__namespace__`.
             ShapeKind::Object(fields) if RESERVED.contains(&name) => {
                 fields.get(name).or_else(|| fields.get(&escape(name)?))
             }

@@ -226,12 +226,12 @@ fn result_type_and_cost_are_known_statically() {
             .mentions("oldSelf")
     );
     let cost = |text: &str| compiled(text).expect(text).max_cost();
-    // Two identifiers, two field selections and one comparison.
+    // The estimated cost is 5: one each for the two identifiers, the two field selections and the comparison.
     assert_eq!(cost("self.replicas > oldSelf.replicas"), 5);
     // The list has at most ten ports. The cost per port consists of the field selection, the comparison and the
     // overhead of `all`.
     assert_eq!(cost("self.ports.all(p, p.number > 0)"), 2 + 10 * 6 + 1);
-    // The schema does not limit the length of this list.
+    // The schema does not limit the length of `tags`, so the estimated cost of a nested loop over it is very high.
     assert!(cost("self.tags.all(t, self.tags.exists(u, u == t))") > 10_000_000);
     assert!(cost("self.long.matches('^[a-z]+$')") > cost("self.host.matches('^[a-z]+$')"));
     let meter = Meter::new(1_000_000);

@@ -50,8 +50,8 @@ impl Type {
         Type::Optional(Arc::new(of))
     }
 
-    /// Parses the notation of the signature table, such as `list(A)` or `map(string, dyn)`. A single capital letter is
-    /// a type parameter.
+    /// Parses a type in the notation that function signatures are declared in, such as `list(A)` or `map(string, dyn)`.
+    /// A single capital letter is a type parameter.
     pub fn parse(text: &'static str) -> Type {
         let text = text.trim();
         if let Some((outer, inner)) = text.strip_suffix(')').and_then(|it| it.split_once('(')) {
@@ -147,7 +147,8 @@ impl Type {
         )
     }
 
-    /// Returns true if this type is equal to or less specific than `other`.
+    /// Returns true if this type equals `other` or is more general. For example, `dyn` and type parameters are more
+    /// general than any other type, and `list(dyn)` is more general than `list(int)`.
     fn is_equal_or_less_specific(&self, other: &Type) -> bool {
         match (self, other) {
             (Type::Dyn | Type::Param(_), _) => true,
@@ -165,7 +166,8 @@ impl Type {
     }
 }
 
-/// Splits `K, V` at the comma that is outside all parentheses.
+/// Splits the parameters of a map type, `K, V`, into the key type and the value type. Commas inside parentheses are
+/// skipped.
 fn split_key_value(text: &'static str) -> (&'static str, &'static str) {
     let mut depth = 0;
     for (index, letter) in text.char_indices() {
@@ -227,16 +229,19 @@ impl fmt::Display for Type {
 const BASE_STEPS: usize = 10_000;
 const STEPS_PER_NODE: usize = 200;
 
-/// Maximum recursion depth of type inference, which also follows type parameter bindings.
+/// Maximum recursion depth of type inference. Following a type parameter to the type that it is bound to also counts as
+/// one level.
 const MAX_INFERENCE_DEPTH: usize = 256;
 
 /// The types that have been inferred for the type parameters of one expression.
 #[derive(Debug)]
 pub struct Substitutions {
     bindings: BTreeMap<u32, Type>,
-    /// Undo log of the bindings that the current [`Substitutions::all_assignable`] call has changed.
+    /// Previous values of the type parameter bindings that the current [`Substitutions::all_assignable`] call has
+    /// changed. They are restored if the types do not unify.
     undo: Vec<(u32, Option<Type>)>,
-    /// Remaining step budget. At 0, inference has exceeded a limit and its results are invalid.
+    /// Number of steps that type inference may still take. A value of 0 means that inference exceeded its step or depth
+    /// limit, and that its results are invalid.
     steps_left: Cell<usize>,
 }
 
@@ -257,7 +262,8 @@ impl Substitutions {
         self.steps_left.get() == 0
     }
 
-    /// Consumes one step at this recursion depth. Returns false once a limit is exceeded.
+    /// Counts one step of type inference at recursion depth `depth`. Returns false once the step limit or the depth
+    /// limit has been exceeded.
     fn step(&self, depth: usize) -> bool {
         let left = self.steps_left.get().saturating_sub(1);
         self.steps_left
@@ -295,7 +301,8 @@ impl Substitutions {
         }
     }
 
-    /// Returns true if the two types unify, and keeps the resulting bindings.
+    /// Returns true if the two types can be unified. If so, the type parameters in them stay bound to the types that
+    /// unification inferred.
     pub fn is_assignable(&mut self, one: &Type, other: &Type) -> bool {
         self.all_assignable(std::slice::from_ref(one), std::slice::from_ref(other))
     }

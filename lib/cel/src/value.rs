@@ -172,7 +172,8 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// Converts JSON that has no schema. Arrays and objects are wrapped and converted lazily.
+    /// Converts JSON that has no schema into a CEL value. Arrays and objects are borrowed, and their elements are
+    /// converted only when they are read.
     pub fn wrap_untyped_json(json: &'a Json) -> Value<'a> {
         match json {
             Json::Null => Value::Null,

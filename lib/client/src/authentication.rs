@@ -25,11 +25,12 @@ impl Client {
     }
 }
 
-/// A client's credentials. The cell is empty for a client that authenticates with TLS alone.
+/// The credentials that a client adds to its requests as headers. The `OnceLock` stays empty for a client that
+/// authenticates only with a TLS client certificate.
 #[derive(Clone, Default)]
 pub(crate) struct Authentication(Arc<OnceLock<Arc<Credentials>>>);
 
-/// The headers of one call.
+/// The authentication and impersonation headers for one API call, or `None` if the client has no such credentials.
 pub(crate) struct Headers(Option<Arc<HeaderMap>>);
 
 impl Authentication {
@@ -63,7 +64,7 @@ impl Headers {
     }
 }
 
-/// A channel to one server that adds the call's headers to its requests.
+/// A gRPC channel to one server that adds authentication and impersonation headers to each request.
 #[derive(Clone)]
 pub(crate) struct Channel {
     inner: transport::Channel,

@@ -15,8 +15,9 @@ impl Client {
     /// rejected.
     ///
     /// # Errors
-    /// Fails if the call as a whole fails, in which case the outcome of every binding is unknown.
-    /// [`Error::is_unknown_call`] means that the server only supports single bindings.
+    /// Fails if the call as a whole fails, in which case the outcome of every binding is unknown. If
+    /// [`Error::is_unknown_call`] returns true for the error, the server does not implement this batch call and can
+    /// only bind pods one at a time.
     pub fn bind_all(
         &self,
         bindings: Vec<v1::Binding>,
@@ -35,11 +36,13 @@ impl Client {
                     async move { resources(channel).bind(request).await }
                 })
                 .await?;
-            let malformed = || Error::Protocol {
+            let malformed = || {
+                Error::Protocol {
                 operation: operation.clone(),
                 server: "the server".to_owned(),
                 code: Code::Internal,
-                message: "the response does not contain one result per binding".to_owned(),
+                message: "the response to the batch of pod bindings does not contain one result per binding".to_owned(),
+            }
             };
             if reply.refusals.len() != count {
                 return Err(malformed());

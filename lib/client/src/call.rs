@@ -30,8 +30,9 @@ const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
-/// How long a call keeps waiting for a server without quorum after another server has reported quorum. The wait is
-/// worthwhile because, after an election, all servers recover within moments of each other.
+/// How long an in-flight call keeps waiting for a server that has lost quorum, once another server has reported that it
+/// has quorum. Waiting briefly is worthwhile, because all servers recover within moments of each other after an
+/// election.
 const ABANDON_GRACE: Duration = Duration::from_secs(1);
 
 /// Maximum number of attempts per call. A call reaches its deadline before this limit, unless the servers reject its
@@ -50,7 +51,8 @@ pub(crate) enum Repeat {
 /// The servers of a cluster, each with a lazily established connection.
 pub(crate) struct Servers {
     pub(crate) pool: Arc<Pool>,
-    /// Settings for tracking the cluster's members, or `None` if only the configured addresses are used.
+    /// Settings for discovering the cluster's current servers in the background. `None` if the client uses only its
+    /// configured addresses.
     tracking: Option<Tracking>,
     tracker: OnceLock<JoinHandle<()>>,
     deadline: Duration,
@@ -100,7 +102,8 @@ impl Servers {
         }
     }
 
-    /// Starts member tracking, unless it is running or disabled.
+    /// Starts the background task that keeps the list of the cluster's servers up to date. Does nothing if the task is
+    /// already running or server discovery is disabled.
     pub(crate) fn start_tracking(&self) {
         if let Some(tracking) = &self.tracking {
             let start = || {
@@ -111,7 +114,8 @@ impl Servers {
         }
     }
 
-    /// Sends a request until a server returns a definite result. `send` receives the channel and the attempt's timeout.
+    /// Sends a request, retrying and failing over between servers until one returns a success or a non-retryable error.
+    /// `send` makes one attempt; it receives the gRPC channel and the timeout for that attempt.
     pub(crate) async fn call<T, F, Answer>(
         &self,
         operation: &str,
@@ -217,7 +221,8 @@ impl Servers {
                         true => self.pool.next(scope, &connection, &mut tried)?,
                         false => self.pool.first(scope)?,
                     };
-                    // Another server may respond immediately, so only back off after trying all of them.
+                    // When failing over, try the next server without a delay, because it may respond immediately. Back
+                    // off only after every server has been tried.
                     let count = self.pool.addresses(scope).len();
                     let round_done = (attempt as usize).is_multiple_of(count);
                     let pause = match pause {
@@ -237,7 +242,8 @@ impl Servers {
             }
         }
         Err(match last {
-            // A server's error is more informative than a timeout.
+            // All attempts failed. If the last error is a status from a server, report that status, because it is more
+            // informative than a generic timeout.
             Some(error @ Error::Status(_)) => error,
             last => Error::Unreachable {
                 operation: operation.to_string(),
@@ -286,7 +292,8 @@ impl Servers {
                 status.code(),
                 Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown
             );
-        // The request's own `grpc-timeout` may expire before the attempt's timer does.
+        // The request's `grpc-timeout` header can expire before the client's own timer for the attempt. Treat that as a
+        // timeout too, and report the server to the pool as slow.
         if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
             self.pool.suspect(connection);
         }
@@ -310,9 +317,10 @@ impl Servers {
     }
 }
 
-/// Completes when a call should stop waiting for this connection's server.
+/// Completes when a call should stop waiting for a response on `connection`. That is `ABANDON_GRACE` after the client
+/// has given up on the connection's server.
 async fn abandoned(connection: &Connection) {
-    // The connection owns the sender, so waiting cannot fail.
+    // `wait_for` cannot fail, because `connection` owns the sender of the watch channel.
     drop(connection.abandoned.subscribe().wait_for(|it| *it).await);
     tokio::time::sleep(ABANDON_GRACE).await;
 }

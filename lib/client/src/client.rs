@@ -68,7 +68,8 @@ pub struct ListOptions {
     pub namespace: Option<String>,
     pub label_selector: String,
     pub field_selector: String,
-    /// Empty for a linearizable read; `"0"` for whatever state the responding server has applied.
+    /// Consistency of the list. An empty string requests a linearizable read. `"0"` accepts whatever state the
+    /// responding server has, which may be stale.
     pub resource_version: String,
 }
 
@@ -87,7 +88,7 @@ pub enum PatchType {
 
 #[derive(Clone, Debug, Default)]
 pub struct ApplyOptions {
-    /// Field manager for this request; empty to use the client's.
+    /// Field manager name for this server-side apply request. If empty, the client's default field manager is used.
     pub field_manager: String,
     /// Take ownership of fields that other managers own.
     pub force: bool,
@@ -100,7 +101,7 @@ pub struct DeleteOptions {
     pub grace_period_seconds: Option<u64>,
     /// Propagation policy: `Background`, `Foreground`, `Orphan`, or empty for the default.
     pub propagation_policy: String,
-    /// Precondition on the object's UID; empty for none.
+    /// If not empty, the object is deleted only if it has this UID.
     pub uid: String,
     pub resource_version: String,
 }
@@ -108,7 +109,8 @@ pub struct DeleteOptions {
 /// The result of a delete request.
 #[derive(Clone, Debug)]
 pub struct Deletion {
-    /// The object's last state, or its current state if deletion is waiting for a grace period or finalizers.
+    /// The object as it was when it was removed. If the deletion is waiting for a grace period or for finalizers, this
+    /// is the object's current state.
     pub object: Value,
     /// True if the object was removed from storage.
     pub deleted: bool,
@@ -172,7 +174,8 @@ pub(crate) fn with_timeout<T>(message: T, timeout: Duration) -> tonic::Request<T
 }
 
 impl Client {
-    /// Creates a client. It connects on its first call, and then tracks the cluster's members in memory.
+    /// Creates a client, which connects on its first call. It then discovers the cluster's other servers, and keeps
+    /// their addresses in memory only.
     pub fn new(config: ClientConfig) -> Result<Client, Error> {
         Client::tracking(config, Default::default(), Default::default())
     }
@@ -260,7 +263,8 @@ impl Client {
                 };
                 match listed {
                     Ok(()) => return Ok(list),
-                    // The list's revision was compacted between two pages.
+                    // The continue token expired (410 Gone), because the list's revision was compacted between two
+                    // pages. Restart the list from the first page.
                     Err(error)
                         if error.is_gone() && !page.is_empty() && restarts < MAX_LIST_RESTARTS =>
                     {

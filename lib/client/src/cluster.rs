@@ -27,8 +27,8 @@ fn cluster(channel: Channel) -> ClusterClient<Channel> {
     ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Joins a cluster by exchanging a CSR for a certificate. This function trusts only servers whose CA matches the hash
-/// in `token`, and it sets the token field of `request` itself.
+/// Joins a cluster by exchanging a CSR for a certificate. Only servers whose CA matches the hash in `token` are
+/// trusted. The caller does not need to set `request.token`, which is overwritten with `token`.
 ///
 /// # Errors
 /// Returns [`Error::Request`] as soon as every server has presented another cluster's CA, because retrying cannot help.
@@ -48,7 +48,8 @@ pub fn join<'a>(
             ..request
         };
         let operation = format!("join as {}", message.name);
-        // Issuing a second certificate is harmless, so retry if the response is lost.
+        // Retry the join request if its response is lost. At worst, the server issues a second certificate, which is
+        // harmless.
         let joining = servers.call(&operation, Repeat::Safe, |channel, timeout| {
             let request = with_timeout(message.clone(), timeout);
             async move { cluster(channel).join(request).await }
@@ -80,7 +81,8 @@ pub fn renew<'a>(
             certificate_request_pem: proof.request_pem.clone(),
             signature: proof.signature.clone().into(),
         };
-        // Issuing a second certificate is harmless, so retry if the response is lost.
+        // Retry the renewal request if its response is lost. At worst, the server issues a second certificate, which is
+        // harmless.
         let renewing = servers.call("renew", Repeat::Safe, |channel, timeout| {
             let request = with_timeout(message.clone(), timeout);
             async move { cluster(channel).renew(request).await }
@@ -126,7 +128,7 @@ impl Backup {
 }
 
 impl Client {
-    /// Returns the status of the responding server only.
+    /// Returns the status of the one server that handles the request, without querying the other servers.
     pub fn server_status(&self) -> BoxFuture<'_, Result<v1::StatusReply, Error>> {
         Box::pin(async move {
             let message = v1::StatusRequest {
@@ -171,7 +173,8 @@ impl Client {
         })
     }
 
-    /// Sets the signing CA of the single server that this client is configured for.
+    /// Replaces the CA that one server signs certificates with. The client must be configured with only that server's
+    /// address.
     pub fn set_ca(&self, ca_pem: String, ca_key_pem: String) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let message = v1::SetAuthorityRequest { ca_pem, ca_key_pem };
@@ -192,7 +195,8 @@ impl Client {
             let stream = self
                 .servers
                 .call("backup", Repeat::Safe, |channel, _| {
-                    // Set no deadline on the request, because it would cut off the stream.
+                    // Do not set a gRPC deadline on the backup request, because it would also end the response stream
+                    // before a large backup is complete.
                     let request = tonic::Request::new(v1::BackupRequest { without_key });
                     async move { cluster(channel).backup(request).await }
                 })
@@ -202,7 +206,8 @@ impl Client {
         })
     }
 
-    /// Returns the progress of Secret encryption, as seen by the responding server.
+    /// Returns the state of encryption at rest, including how many Secrets still need to be re-encrypted with the
+    /// current key, as seen by the server that handles the request.
     pub fn secrets(&self) -> BoxFuture<'_, Result<v1::SecretsReply, Error>> {
         Box::pin(async move {
             self.servers

@@ -70,7 +70,7 @@ pub(crate) fn was_not_sent(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut current = Some(error);
     while let Some(error) = current {
         if error.downcast_ref::<DialError>().is_some()
-            // The connection closed before the request was written.
+            // hyper reports a request as canceled if the connection closed before the request was written.
             || error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
         {
             return true;
@@ -140,8 +140,8 @@ pub(crate) fn channel(
     tls: Arc<rustls::ClientConfig>,
     dialer: Dialer,
 ) -> Result<Channel, tonic::transport::Error> {
-    // The connector performs the TLS handshake itself, so give tonic an `http` endpoint. Use `https` only in the
-    // origin, which sets the scheme of each request.
+    // Give tonic an `http://` endpoint, so that it does not add TLS; this crate's connector performs the TLS handshake.
+    // The separate origin URI uses `https://`, because it sets the scheme of each request.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let origin = format!("https://{address}").parse().ok();
     let endpoint = match origin {

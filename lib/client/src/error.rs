@@ -63,7 +63,8 @@ impl Error {
         self.has_code(404)
     }
 
-    /// Returns true if a precondition failed. Read the object again before retrying.
+    /// Returns true for a 409 Conflict error, which means that a precondition such as the `resourceVersion` did not
+    /// match. Read the object again before retrying.
     pub fn is_conflict(&self) -> bool {
         self.has_reason("Conflict")
     }
@@ -90,8 +91,8 @@ impl Error {
         matches!(self, Error::Protocol { code, .. } if *code == Code::Unimplemented)
     }
 
-    /// Returns true if the request may or may not have been executed. Read the object again, or retry if the request is
-    /// idempotent.
+    /// Returns true if the server may or may not have executed the request. The caller should then read the object to
+    /// find out, or retry if the request is idempotent.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Error::Lost { .. }) || self.has_code(504)
     }

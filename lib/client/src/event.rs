@@ -15,14 +15,15 @@ use crate::{Client, PatchType};
 
 /// Capacity of the event queue. It bounds memory use while the API is unavailable.
 const QUEUE_CAPACITY: usize = 1024;
-/// Maximum number of events and objects in the caches, as in client-go.
+/// Maximum number of entries in each of the event writer's two caches: the written events, and the rate limit state per
+/// object. client-go uses the same limit.
 const MAX_CACHE_ENTRIES: usize = 4096;
 /// Burst size of the per-object rate limit, as in client-go. After the burst, one event is allowed every
 /// `REFILL_INTERVAL_SECONDS`.
 const BURST: u32 = 25;
 const REFILL_INTERVAL_SECONDS: i64 = 300;
-/// Maximum number of characters of the object's name that go into the event's name. The whole event name is limited to
-/// 253 characters.
+/// An Event is named after the object that it is about, followed by a timestamp. The object's name is truncated to this
+/// many characters, so that the Event's name stays within the limit of 253.
 const MAX_NAME_LENGTH: usize = 230;
 
 /// An event about one object.
@@ -72,7 +73,8 @@ struct BoundedCache<T> {
     order: VecDeque<String>,
 }
 
-/// Creates a recorder and its writer for events from `host`.
+/// Creates an `EventRecorder`, which queues Kubernetes Events, and the `EventWriter` that sends them to the API server.
+/// `host` is reported as the source of the events.
 pub fn events(client: Client, host: &str) -> (EventRecorder, EventWriter) {
     let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
     let writer = EventWriter {
@@ -160,13 +162,14 @@ impl EventWriter {
                 false
             }
             Err(error) => {
-                tracing::debug!(%error, "failed to update an event's count");
+                tracing::debug!(%error, "failed to update the occurrence count of an Event");
                 true
             }
         }
     }
 
-    /// Takes a token from the object's token bucket. Returns false if the bucket is empty.
+    /// Rate-limits the events about one object, identified by its UID. Takes a token from that object's token bucket,
+    /// and returns false if the bucket is empty.
     fn allow(&mut self, object: &str, now: Timestamp) -> bool {
         if self.budgets.get_mut(object).is_none() {
             let full = TokenBucket {
@@ -187,7 +190,8 @@ impl EventWriter {
             "" => "default",
             namespace => namespace,
         };
-        // As in Kubernetes, the name consists of the object's name and the time, so that events list in order.
+        // As in Kubernetes, an Event's name is the name of the object that it is about, followed by a timestamp. The
+        // object's events are therefore listed in chronological order.
         let nanoseconds = Timestamp::now().as_nanosecond();
         let object_name: String = text("name").chars().take(MAX_NAME_LENGTH).collect();
         let object = json!({

@@ -44,14 +44,15 @@ pub enum Change {
     /// (`name`, `namespace`, `uid`) are set.
     Delete(Value),
     /// All changes up to this resource version have been delivered. The first `Progress` marks the end of the initial
-    /// list; later `Progress` items come from bookmarks and relists.
+    /// list. Later ones come from watch bookmarks and relists.
     ///
-    /// All changes, including those found by a relist, are delivered in resource version order. When the consumer
-    /// receives a change, it has therefore already received all earlier changes.
+    /// All changes, including those found by a relist, are delivered in resource version order. A consumer that
+    /// receives a change has therefore already received all earlier changes.
     Progress { resource_version: String },
 }
 
-/// The progress of an informer.
+/// How far an informer has got: whether its initial list is complete, and the resource version up to which it has
+/// delivered changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Position {
     synced: bool,
@@ -99,10 +100,12 @@ impl Informer {
         self.position.borrow().synced
     }
 
-    /// Waits until [`Informer::synced`] is true. The caller must keep reading the change channel while it waits.
+    /// Waits until the informer has delivered its initial list ([`Informer::synced`]). The caller must keep reading the
+    /// change channel meanwhile, or the informer blocks when the channel is full.
     pub async fn wait_synced(&self) {
         let mut position = self.position.clone();
-        // An error means that the task has exited. It will never sync, and the caller sees the channel close.
+        // An error means that the informer's background task exited before it synced. Ignore the error, because the
+        // caller also sees the change channel close.
         let _ = position.wait_for(|position| position.synced).await;
     }
 
@@ -113,14 +116,15 @@ impl Informer {
 
     /// Waits until the task exits by itself, which happens when the channel's receiver is dropped.
     pub async fn finished(mut self) {
-        // Ignore the join error: the task does not panic on any input, and only `stop` and `drop` cancel it.
+        // Ignore the `JoinError`. The informer's task does not panic, and it cannot have been cancelled, because only
+        // `stop` and `drop` cancel it.
         let _ = (&mut self.task).await;
     }
 
     /// Stops the task and waits for it to exit.
     pub async fn stop(mut self) {
         self.task.abort();
-        // The only possible error is the requested cancellation.
+        // Wait for the aborted task to exit. Ignore the `JoinError`, which only reports the cancellation.
         let _ = (&mut self.task).await;
     }
 }
@@ -143,7 +147,8 @@ struct Reflector {
     options: InformerOptions,
     changes: mpsc::Sender<Change>,
     position: watch::Sender<Position>,
-    /// Delivered objects by namespace and name, used to detect deletions after a relist.
+    /// The objects that the informer has delivered to its consumer, by namespace and name. After a relist, an entry
+    /// that is missing from the new list identifies a deleted object.
     known: BTreeMap<(String, String), ObjectVersion>,
 }
 
@@ -151,7 +156,7 @@ struct Reflector {
 enum StopReason {
     /// The consumer dropped its receiver.
     Closed,
-    /// The revision was compacted, so a relist is needed.
+    /// The server has compacted the resource version that the watch needs (410 Gone), so the informer must list again.
     Expired,
     /// The watch failed and must be resumed.
     Broken(Error),
@@ -238,9 +243,9 @@ impl Reflector {
             })?;
         let mut previous = std::mem::take(&mut self.known);
         let mut items = list.items;
-        // Deliver the objects in resource version order. Consumers rely on this order when they wait for their own
-        // write to appear: as soon as a consumer receives any greater resource version, it assumes that the write has
-        // already been delivered.
+        // Deliver the listed objects in resource version order. A consumer that waits to see its own write relies on
+        // this order. Once it receives an object with a greater resource version, it assumes that the write has been
+        // delivered.
         items.sort_by_key(|object| meta::resource_version(object).parse::<u64>().unwrap_or(0));
         let listed: BTreeSet<_> = items.iter().map(key).collect();
         let was_deleted = |(key, _): &(&(String, String), &ObjectVersion)| !listed.contains(*key);
@@ -258,7 +263,8 @@ impl Reflector {
             if let Some(before) = &before
                 && before.uid != now.uid
             {
-                // The object was deleted and recreated. The consumer must see that it is a different object.
+                // The UID changed, so the object was deleted and recreated since the informer last saw it. Deliver a
+                // deletion of the old object before the new object.
                 self.changes.send(self.tombstone(&key, before)).await?;
             }
             let unchanged = before.is_some_and(|before| {
@@ -298,7 +304,8 @@ impl Reflector {
         Ok(())
     }
 
-    /// Watches from the current position until the watch stops.
+    /// Watches from the last delivered resource version and forwards the changes, until the watch stops. Sets
+    /// `delivered` if the watch delivered an event.
     async fn watch(&mut self, delivered: &mut bool) -> StopReason {
         let options = WatchOptions {
             namespace: self.options.namespace.clone(),

@@ -1,15 +1,15 @@
 //! Client for Trireme's gRPC API (`trireme.v1`), used by node agents, controllers and the CLI.
 //!
-//! It takes server addresses, a TLS identity and JSON objects identified by a [`Kind`](trireme_model::kinds::Kind). It
-//! returns JSON objects, typed errors that carry a Kubernetes `Status`, watches, and [`Informer`]s that resume after
-//! server failures.
+//! A client is configured with server addresses and a TLS identity. Its calls take and return objects as JSON, and
+//! identify their type by a [`Kind`](trireme_model::kinds::Kind). Errors from the API server carry a Kubernetes
+//! `Status`. The crate also provides watches, and [`Informer`]s that resume watching after server failures.
 //!
-//! Invariants: every call completes by its deadline. A write that may have reached a server is never silently resent;
-//! [`Error::Lost`] is returned instead. An informer never duplicates or skips a change, except that the changes between
-//! two lists are delivered as their net result.
+//! Every call completes by its deadline. A write that may have reached a server is never silently resent;
+//! [`Error::Lost`] is returned instead. An informer never duplicates or skips a change. The exception is a relist,
+//! which delivers only the net result of the changes that the informer missed.
 //!
-//! A [`Client`] tracks the cluster's members and fails over from a server that loses quorum.
-//! [`Client::with_state_file`] keeps the member list across restarts.
+//! A [`Client`] discovers the cluster's servers and fails over from a server that loses quorum.
+//! [`Client::with_state_file`] keeps the list of servers across restarts.
 //!
 //! Read caching and the REST API are deliberately out of scope.
 

@@ -28,13 +28,15 @@ use crate::v1;
 use crate::v1::members_client::MembersClient;
 use crate::v1::resources_client::ResourcesClient;
 
-/// Delay between the connection attempts to successive addresses, so that a failover usually opens only one connection.
+/// When the client searches for a server that has quorum, it waits this long before trying each further address. A
+/// failover therefore usually opens only one connection.
 const SEARCH_STAGGER: Duration = Duration::from_millis(500);
 /// Initial and maximum backoff between connection attempts to one address. `MAX_BACKOFF` is high enough to limit the
 /// rate of TLS handshakes when thousands of clients are waiting for the cluster to regain quorum.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// Poll interval for a server that lacks the `Members` service.
+/// Interval at which the client polls an older server for the list of cluster members, if that server does not
+/// implement the `trireme.v1.Members` streaming service.
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay after a failure to save the server list, for example on a full disk.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -42,7 +44,8 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Settings for member tracking.
 #[derive(Clone, Default)]
 pub(crate) struct Tracking {
-    /// Whether to poll the `kubernetes` Endpoints on servers that lack the `Members` service.
+    /// If true, and a server is too old to implement the `trireme.v1.Members` service, the client discovers the other
+    /// servers by polling the `default/kubernetes` Endpoints.
     poll_legacy: bool,
     file: Option<ServersFile>,
 }
@@ -152,7 +155,8 @@ pub fn persist_servers(
     })
 }
 
-/// Tracks members until the future is dropped.
+/// Keeps the pool's list of cluster members up to date, and keeps the client on a server that has quorum. Runs until
+/// the future is dropped.
 pub(crate) async fn track(pool: Arc<Pool>, tracking: Tracking, authentication: Authentication) {
     let known = pool.known.subscribe();
     let persisting = async {
@@ -225,12 +229,16 @@ async fn until_quorum(
     }
 }
 
-/// Uses a server until it loses quorum, fails, or is found to be too slow.
+/// Directs the client's calls to the given server, and applies the member lists that it reports. Returns when the
+/// server loses quorum, fails or responds too slowly.
 async fn use_server(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
     let connection = probe.connection.clone();
     let server = connection.address.as_str();
     pool.confirm(&connection);
-    tracing::debug!(server, "using a server that has quorum");
+    tracing::debug!(
+        server,
+        "connected to a server that is in contact with the Raft quorum"
+    );
     let mut confirmed = pool.confirmed.subscribe();
     loop {
         let changed = pool.known.send_if_modified(|known| match &members {
@@ -266,20 +274,23 @@ async fn use_server(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
 
 enum Members {
     All(Vec<String>),
-    /// A member list that was read from the `kubernetes` Endpoints. It omits members that are down.
+    /// A list of servers that was read from the `kubernetes` Endpoints. It may be incomplete, because the Endpoints
+    /// omit servers that are down.
     Partial(Vec<String>),
 }
 
 enum Report {
     Quorum(Members),
     NoQuorum,
-    /// The server cannot report its state to this client.
+    /// The server does not report its quorum state to this client, for example because it is too old to implement the
+    /// `Members` service.
     Unsupported,
     /// The connection failed, or the server is stopping.
     Failed,
 }
 
-/// Receives the quorum and membership reports of the server behind one connection.
+/// Monitors one server over one connection: receives its reports of whether it has quorum and which servers are cluster
+/// members.
 struct Probe {
     connection: Arc<Connection>,
     poll_legacy: bool,
@@ -344,7 +355,8 @@ impl Probe {
     }
 }
 
-/// Reads the `kubernetes` Endpoints. The read is linearizable, so its success also shows that the server has quorum.
+/// Discovers the cluster's servers by reading the `default/kubernetes` Endpoints. The read is linearizable, so its
+/// success also shows that the queried server has quorum.
 async fn read_endpoints(channel: Channel) -> Report {
     let request = v1::GetRequest {
         resource: resource(kinds::ENDPOINTS, ""),

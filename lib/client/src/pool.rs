@@ -13,8 +13,9 @@ use trireme_atomic_file::KnownServers;
 use crate::connect::{self, Dialer};
 use crate::error::Error;
 
-/// Minimum interval between failovers from a slow server that reports quorum. In an overloaded cluster every server is
-/// slow, and each failover costs a TLS handshake and restarts the client's watches.
+/// Minimum time between two failovers away from a server that is slow but still reports quorum. The limit is needed
+/// because every server is slow in an overloaded cluster. Each failover costs a TLS handshake and restarts the client's
+/// watches.
 const MIN_SUSPICION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A lazily established connection to one address.
@@ -23,17 +24,18 @@ pub(crate) struct Connection {
     pub channel: Channel,
     /// True if the server's last report on this connection was that it has no quorum.
     pub lacks_quorum: AtomicBool,
-    /// Set when this connection's server lacks quorum while another server has quorum. Pending calls on this connection
-    /// will then not succeed.
+    /// Set to true when this connection's server lacks quorum and the client has found another server that has quorum.
+    /// Calls that are pending on this connection will not succeed, so they stop waiting after a short grace period.
     pub abandoned: watch::Sender<bool>,
 }
 
 /// The addresses that a call may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// Configured and discovered addresses.
+    /// The call may use any server: the addresses that the client was configured with, and the cluster members that it
+    /// has discovered.
     Cluster,
-    /// Configured addresses only.
+    /// The call may use only the addresses that the client was configured with, and no discovered cluster members.
     Configured,
 }
 
@@ -42,15 +44,15 @@ pub(crate) struct Pool {
     tls: Arc<rustls::ClientConfig>,
     dialer: Dialer,
     pub known: watch::Sender<KnownServers>,
-    /// The confirmed connection: the connection whose server currently reports quorum. Calls with [`Scope::Cluster`]
-    /// try this connection first.
+    /// The connection to a server that currently reports quorum, if the client has found one. Calls with
+    /// [`Scope::Cluster`] try this connection first.
     pub confirmed: watch::Sender<Option<Arc<Connection>>>,
     state: Mutex<State>,
     names: OnceLock<Box<InternedAddress>>,
 }
 
 struct State {
-    /// The address at which calls start while no connection is confirmed.
+    /// The server address that new calls try first, as long as no server is known to have quorum.
     preferred: String,
     connections: BTreeMap<String, Arc<Connection>>,
     last_suspected_at: Option<Instant>,
@@ -111,7 +113,7 @@ impl Pool {
         }
     }
 
-    /// Returns the address at which the next call starts.
+    /// Returns the address of the server that the next call will try first.
     pub fn preferred(&self) -> &str {
         let address = match self.current(Scope::Cluster) {
             Some(connection) => connection.address.clone(),
@@ -130,7 +132,8 @@ impl Pool {
         }
     }
 
-    /// Returns a new connection. Calls do not use the connection until it is passed to [`Pool::confirm`].
+    /// Creates a new connection to `address` without adding it to the pool. Calls start to use it only after it is
+    /// passed to [`Pool::confirm`].
     pub fn dial(&self, address: &str) -> Result<Arc<Connection>, Error> {
         let channel =
             connect::channel(address, self.tls.clone(), self.dialer.clone()).map_err(|error| {
@@ -175,11 +178,10 @@ impl Pool {
         }
     }
 
-    /// Returns the connection for a call's next attempt, after an attempt on `failed` did not succeed.
+    /// Returns the connection for a call's next attempt, after the attempt on `failed` did not succeed.
     ///
-    /// The confirmed connection is the connection whose server reports quorum. Once the call has tried the confirmed
-    /// connection, this method stores it in `tried`. The call's later attempts rotate through all addresses, without
-    /// changing the server that other calls use.
+    /// If a server is known to have quorum, the call tries that server once, and `tried` records that it did. Later
+    /// attempts rotate through all addresses. This rotation does not change the server that other calls use.
     pub fn next(
         &self,
         scope: Scope,
@@ -193,7 +195,8 @@ impl Pool {
             if state.preferred == failed.address {
                 state.preferred.clone_from(&next);
             }
-            // Another call may have found a working server meanwhile.
+            // Retry on the pool's preferred address, which a concurrent call may already have changed to a working
+            // server.
             let preferred = Some(state.preferred.clone()).filter(|it| all.contains(it));
             drop(state);
             return self.connection(&preferred.unwrap_or(next));
@@ -217,7 +220,8 @@ impl Pool {
         all
     }
 
-    /// Directs calls and watches to a connection whose server has quorum. Other connections close once they are idle.
+    /// Makes `connection`, whose server has reported quorum, the connection that new calls and watches use. The pool's
+    /// other connections close once they are idle.
     pub fn confirm(&self, connection: &Arc<Connection>) {
         let mut state = self.state();
         state.preferred.clone_from(&connection.address);
@@ -230,8 +234,8 @@ impl Pool {
         self.confirmed.send_replace(Some(connection.clone()));
     }
 
-    /// If this connection's address is the preferred address for new calls, makes the next address in the list the
-    /// preferred address.
+    /// Stops preferring this connection's server. If new calls currently try its address first, they try the next
+    /// address in the list first from now on.
     pub fn leave(&self, connection: &Connection) {
         let next = successor(&self.addresses(Scope::Cluster), &connection.address);
         let mut state = self.state();
@@ -251,7 +255,8 @@ impl Pool {
                 return;
             }
             state.last_suspected_at = Some(Instant::now());
-            // Drop the connection. If the address is a load balancer, only a new connection can reach another server.
+            // Remove the slow connection from the pool. If its address is a load balancer, only a new connection can
+            // reach a different server.
             state.connections.remove(&connection.address);
             drop(state);
             self.leave(connection);

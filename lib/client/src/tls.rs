@@ -40,7 +40,8 @@ pub fn client_config(
             key_pem: key.to_owned(),
         })
     });
-    // Check this first, so that an empty file gets a specific error message.
+    // Parse the CA bundle before building the TLS configuration, so that an empty CA file gets a specific error
+    // message.
     certificates("CA certificate", ca_pem)?;
     config(TrustStore::of(ca_pem)?, identity.transpose()?)
 }
@@ -69,8 +70,8 @@ fn config(
     Ok(config)
 }
 
-/// Returns a configuration that only trusts the CA whose DER certificate has this SHA-256 hash. The configuration is
-/// used for joining, when the client knows only the hash in the join token. Servers must include the CA certificate in
+/// Returns a TLS configuration that trusts only the CA whose DER certificate has the given SHA-256 hash. A machine uses
+/// it to join a cluster, when it knows only the CA hash from the join token. Servers must include the CA certificate in
 /// their chain.
 ///
 /// The returned `watch::Receiver` lists the servers that have presented a different CA.
@@ -124,7 +125,7 @@ fn certificates(
 struct PinnedVerifier {
     ca_sha256: [u8; 32],
     provider: Arc<CryptoProvider>,
-    /// Servers that have presented another CA.
+    /// Names of the servers whose certificate chain did not contain the CA that the join token specifies.
     foreign_servers: watch::Sender<Vec<ServerName<'static>>>,
 }
 

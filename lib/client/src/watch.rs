@@ -29,9 +29,9 @@ pub struct WatchOptions {
 pub enum WatchEvent {
     Added(Value),
     Modified(Value),
-    /// The object's last state, with the `resourceVersion` of its deletion.
+    /// The object was deleted. The value is its last state, with the `resourceVersion` of the deletion.
     Deleted(Value),
-    /// All changes up to this object's `resourceVersion` have been delivered.
+    /// A watch bookmark. All changes up to the `resourceVersion` in this value have been delivered.
     Bookmark(Value),
 }
 
@@ -39,7 +39,8 @@ pub struct Watch {
     operation: String,
     connection: Arc<Connection>,
     confirmed: watch::Receiver<Option<Arc<Connection>>>,
-    /// `None` once the client has moved to another server.
+    /// The gRPC stream of watch events. It is set to `None`, which ends the watch, when the client fails over to
+    /// another server.
     stream: Option<Streaming<v1::WatchEvent>>,
 }
 
@@ -62,7 +63,7 @@ pub(crate) async fn open(
     let (stream, connection) = client
         .servers
         .call_in(Scope::Cluster, &operation, Repeat::Safe, |channel, _| {
-            // Set no deadline on the request, because it would cut off the stream.
+            // Do not set a gRPC deadline on the watch request, because it would also end the long-lived event stream.
             let request = tonic::Request::new(message.clone());
             async move { resources(channel).watch(request).await }
         })
@@ -75,8 +76,8 @@ pub(crate) async fn open(
     })
 }
 
-/// Completes when the client fails over from `watch_connection` to another connection. Only the client's current server
-/// is monitored, so a watch on any other server could stall unnoticed.
+/// Completes when the client fails over from `watch_connection` to another server. The watch must then end. The client
+/// monitors only its current server, so a watch on the previous server could stall unnoticed.
 async fn moved(
     confirmed: &mut watch::Receiver<Option<Arc<Connection>>>,
     watch_connection: &Arc<Connection>,
@@ -132,11 +133,13 @@ impl Watch {
                 v1::watch_event::Type::Modified => Ok(WatchEvent::Modified(object)),
                 v1::watch_event::Type::Deleted => Ok(WatchEvent::Deleted(object)),
                 v1::watch_event::Type::Bookmark => Ok(WatchEvent::Bookmark(object)),
-                v1::watch_event::Type::Error => {
-                    Err(Error::Status(Status::from_value(&object).unwrap_or_else(
-                        || Status::internal("the watch returned an error that is not a Status"),
-                    )))
-                }
+                v1::watch_event::Type::Error => Err(Error::Status(
+                    Status::from_value(&object).unwrap_or_else(|| {
+                        Status::internal(
+                            "the watch returned an ERROR event whose object is not a Status",
+                        )
+                    }),
+                )),
                 // Skip unknown event types, which newer servers may send. Such events do not describe a change to an
                 // object.
                 v1::watch_event::Type::Unspecified => continue,

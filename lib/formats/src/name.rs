@@ -21,7 +21,7 @@ macro_rules! matches_format {
     ($format:expr, $text:expr) => {{
         static PATTERN: OnceLock<Option<Regex>> = OnceLock::new();
         let pattern = PATTERN.get_or_init(|| Regex::new(&format!("^(?:{})$", $format)).ok());
-        // `$` alone would accept a trailing newline.
+        // Reject a trailing newline explicitly, instead of relying on the pattern's `$` anchor to exclude it.
         pattern
             .as_ref()
             .is_some_and(|pattern| pattern.is_match($text))

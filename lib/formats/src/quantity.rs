@@ -8,7 +8,8 @@ use std::fmt;
 use std::str::FromStr;
 
 const NANOS_PER_UNIT: i128 = 1_000_000_000;
-/// Kubernetes caps parsed values at `i64::MAX`.
+/// Largest value of a quantity, in nano-units (10^-9). As in Kubernetes, parsed values are capped at `i64::MAX` whole
+/// units.
 const MAX_NANOS: i128 = (i64::MAX as i128) * NANOS_PER_UNIT;
 /// Maximum number of digits in a quantity. No value up to `MAX_NANOS` needs nearly this many digits. The limit keeps
 /// hostile input from making the arithmetic expensive.
@@ -93,7 +94,8 @@ fn decimal_nanos(digits: &[u8], exponent: i64) -> Option<i128> {
             .unwrap_or(usize::MAX)
             .min(significant.len());
         let (retained, dropped) = significant.split_at(significant.len() - drop);
-        // If all digits are below nano precision, the value is still nonzero and rounds up to one nano-unit.
+        // Record whether any nonzero digit smaller than 10^-9 was dropped, so that the value is rounded up. A tiny
+        // nonzero value thus becomes one nano-unit instead of zero.
         (retained, 0, dropped.iter().any(|d| *d != b'0'))
     };
     let mut value: i128 = 0;
@@ -262,7 +264,8 @@ impl Quantity {
     }
 }
 
-/// Returns true if `suffix` consists of suffix letters, an optional sign and digits, in that order.
+/// Returns true if `suffix` has the syntax of a quantity suffix such as `Mi` or `e-3`: unit or exponent letters, then
+/// an optional sign, then digits. The suffix may still be unknown.
 fn well_formed_suffix(suffix: &str) -> bool {
     let rest =
         suffix.trim_start_matches(['e', 'E', 'i', 'n', 'u', 'm', 'k', 'K', 'M', 'G', 'T', 'P']);
@@ -270,7 +273,8 @@ fn well_formed_suffix(suffix: &str) -> bool {
     rest.bytes().all(|b| b.is_ascii_digit())
 }
 
-/// Returns `digits` × 2^`bits` in nano-units, rounded up. The last `fraction` digits are decimal places.
+/// Converts a number with a binary suffix, such as `1.5Gi`, to nano-units (10^-9), rounded up. The last `fraction`
+/// entries of `digits` follow the decimal point, and the suffix multiplies the number by 2^`bits`.
 fn binary_nanos(digits: &[u8], fraction: usize, bits: u32) -> Option<i128> {
     let mut value: i128 = 0;
     // Handle the integer and fractional parts separately, because only the integer part can exceed the maximum value.
@@ -289,8 +293,9 @@ fn binary_nanos(digits: &[u8], fraction: usize, bits: u32) -> Option<i128> {
     }
     let mut nanos = value * NANOS_PER_UNIT;
     if !fraction_digits.is_empty() {
-        // Compute 0.ddd × 2^bits × 10^9 by long multiplication from the last digit. Each step keeps the value below
-        // 2^60 × 10^9 < 2^90 and records whether it dropped a remainder.
+        // Convert the fractional digits to nano-units: multiply them by 2^bits × 10^9, one digit at a time, starting
+        // from the last. The running value stays below 2^90, so it fits in an `i128`. `inexact` records whether the
+        // result must be rounded up.
         let unit = (1i128 << bits) * NANOS_PER_UNIT;
         let mut accumulated: i128 = 0;
         let mut inexact = false;

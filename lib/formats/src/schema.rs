@@ -6,7 +6,8 @@ use base64::Engine;
 
 use crate::{name, time, uri};
 
-/// String formats that a CRD schema can use, with dashes removed.
+/// The values of the `format` keyword that a CRD schema can use for strings. They are listed without dashes, so
+/// `date-time` appears as `datetime`.
 const STRING_FORMATS: [&str; 26] = [
     "bsonobjectid",
     "uri",
@@ -141,7 +142,8 @@ fn cidr(text: &str) -> bool {
             || address.parse::<Ipv6Addr>().is_ok() && bits <= 128)
 }
 
-/// Returns true for a MAC address of 6, 8 or 20 bytes, in groups of two hex digits, or in dot-separated groups of four.
+/// Returns true for a MAC address of 6, 8 or 20 bytes. It can be written as pairs of hex digits separated by colons or
+/// dashes, or as groups of four hex digits separated by dots.
 fn mac(text: &str) -> bool {
     let (separator, size) = match (text.as_bytes().get(2), text.as_bytes().get(4)) {
         (Some(b':'), _) => (':', 2),

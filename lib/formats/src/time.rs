@@ -75,7 +75,7 @@ fn unit(name: &str) -> Option<i64> {
 
 /// Parses a date such as `2026-01-02`.
 pub fn date(text: &str) -> Option<Date> {
-    // The date parser also accepts other ISO 8601 layouts, which are invalid here.
+    // Require the layout `YYYY-MM-DD` before parsing, because jiff's date parser also accepts other ISO 8601 layouts.
     let plain = text.len() == 10 && text.as_bytes()[4] == b'-' && text.as_bytes()[7] == b'-';
     plain.then(|| text.parse().ok()).flatten()
 }

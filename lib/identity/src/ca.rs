@@ -39,8 +39,9 @@ pub enum AuthorityError {
     Tls(#[from] rustls::Error),
 }
 
-/// A CA: a root certificate and its key. After a rotation, its bundle also contains the previous roots and the
-/// cross-signed certificates that link them.
+/// A certificate authority: a root certificate and its key. After a CA rotation, its certificate bundle also contains
+/// the previous root certificates. It then also contains cross-signed certificates, in which each previous root signs
+/// its successor.
 pub struct CertificateAuthority {
     pub(crate) issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
@@ -59,10 +60,10 @@ pub struct Credential {
 /// The subject and subject alternative names of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subject {
-    /// The user name.
+    /// The certificate's common name (CN), which Kubernetes interprets as the user name.
     pub common_name: String,
-    /// The organization, which Kubernetes interprets as the user's group. Only one organization is supported, because
-    /// rcgen keeps only one attribute of each type and no built-in identity needs two groups.
+    /// The certificate's organization (O), which Kubernetes interprets as the user's group. Only one is supported,
+    /// because the `rcgen` crate keeps only one attribute of each type. No built-in identity needs two groups.
     pub organization: Option<String>,
     /// IP addresses and DNS names for server authentication; empty for a client certificate.
     pub addresses: Vec<String>,
@@ -76,9 +77,9 @@ impl CertificateAuthority {
         Self::from_pem(&certificate_pem, &key.serialize_pem())
     }
 
-    /// Creates a new CA that replaces this CA (the old CA) in a rotation. The old CA cross-signs the new CA's
-    /// certificate, and the new CA includes the cross-signed certificate in every chain that it issues. Clients that
-    /// trust only the old CA therefore also accept those chains. Certificates that the old CA issued stay valid.
+    /// Creates the successor of this CA for a CA rotation. The old CA cross-signs the new CA's certificate. Every chain
+    /// that the new CA issues includes that cross-signed certificate, so clients that trust only the old CA also accept
+    /// it. Certificates that the old CA issued stay valid.
     pub fn rotate(&self, common_name: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
         let parameters = root(common_name);
@@ -134,8 +135,8 @@ impl CertificateAuthority {
         })
     }
 
-    /// Generates a key and issues a SPIFFE workload certificate for it: an empty subject, `uri` as the only SAN, and
-    /// both client and server usage.
+    /// Generates a key and issues a SPIFFE workload certificate for it. The certificate has an empty subject and `uri`
+    /// as its only SAN. It is valid for both client and server authentication.
     pub fn issue_spiffe(&self, uri: &str) -> Result<Credential, AuthorityError> {
         let key = KeyPair::generate()?;
         let certificate = self.spiffe_params(uri)?.signed_by(&key, &self.issuer)?;
@@ -179,7 +180,8 @@ impl CertificateAuthority {
     }
 }
 
-/// Generates a key and a CSR for it, and returns both as PEM. The signer chooses the subject.
+/// Generates a private key and a CSR for it, and returns them in that order as PEM. The CSR carries no identity,
+/// because the CA that signs it chooses the subject.
 pub fn certificate_request() -> Result<(String, String), AuthorityError> {
     let key = KeyPair::generate()?;
     let parameters = CertificateParams::default();

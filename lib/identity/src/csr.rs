@@ -25,7 +25,9 @@ pub enum CsrError {
     Pem,
     #[error("failed to parse the certificate request: {0}")]
     Unreadable(String),
-    #[error("the certificate request is not signed by its own key")]
+    #[error(
+        "the signature of the certificate request does not match the public key in the request"
+    )]
     Unsigned,
     #[error("the certificate request has {0} common names; at most one is allowed")]
     Names(usize),
@@ -34,8 +36,8 @@ pub enum CsrError {
 /// A parsed CSR whose signature was verified, which proves possession of the key.
 #[derive(Clone, Debug)]
 pub struct Csr {
-    /// The raw DER encoding of the subject. It is kept so that it can be copied into the certificate, because the
-    /// subject may contain several organizations and rcgen writes at most one.
+    /// The raw DER encoding of the CSR's subject, which is copied unchanged into the issued certificate. The subject
+    /// cannot be rebuilt with the `rcgen` crate, which writes at most one organization.
     subject: Vec<u8>,
     key: SubjectPublicKeyInfo,
     pub common_name: String,
@@ -50,8 +52,9 @@ fn unreadable(error: impl ToString) -> CsrError {
     CsrError::Unreadable(error.to_string())
 }
 
-/// Returns the attribute values as strings. A value that cannot be decoded is an error and is not skipped, because
-/// another X.509 parser might be able to decode and use it.
+/// Decodes the attributes of a CSR's subject, such as its organizations, as strings. An attribute that cannot be
+/// decoded is an error. Skipping it would be unsafe, because another X.509 parser might decode it and treat it as part
+/// of the identity.
 fn attribute_strings<'a, 'b: 'a>(
     all: impl Iterator<Item = &'a AttributeTypeAndValue<'b>>,
 ) -> Result<Vec<String>, CsrError> {
@@ -171,13 +174,14 @@ fn serial_number() -> Result<Vec<u8>, AuthorityError> {
     let mut number = [0; 16];
     let filled = SystemRandom::new().fill(&mut number);
     filled.map_err(|_| rcgen::Error::RingUnspecified)?;
-    // A serial number must be positive and have no leading zero.
+    // Clear the top bit and set the next one, because a DER-encoded serial number must be positive and must not start
+    // with a zero byte.
     number[0] = (number[0] & 0x7f) | 0x40;
     Ok(number.to_vec())
 }
 
-/// Replaces the certificate's subject and signs the certificate again. This step is needed for a subject with several
-/// organizations, because rcgen writes at most one organization.
+/// Replaces the subject of a DER certificate and signs the certificate again. The `rcgen` crate writes at most one
+/// organization, so this is how a certificate gets a subject with several.
 fn with_subject(
     certificate: &[u8],
     subject: &[u8],
@@ -198,7 +202,7 @@ fn with_subject(
     Ok(element(SEQUENCE, &[&tbs, algorithm, &signature]))
 }
 
-/// DER tags.
+/// ASN.1 DER tags of the SEQUENCE and BIT STRING types.
 const SEQUENCE: u8 = 0x30;
 const BIT_STRING: u8 = 0x03;
 
@@ -272,8 +276,8 @@ mod tests {
     use crate::untrusted_clients::OptionalClientAuth;
     use crate::validity::Validity;
 
-    /// Generated with `openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj
-    /// /O=red/O=blue/CN=eve`.
+    /// A CSR for the user `eve` with two organizations (groups). It was generated with `openssl req -new -newkey ec
+    /// -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /O=red/O=blue/CN=eve`.
     const TWO_GROUPS: &str = include_str!("request.pem");
 
     fn usages() -> Vec<String> {

@@ -18,10 +18,12 @@ use crate::ca::{AuthorityError, private_key};
 /// Prefix of every encrypted value. It starts with a NUL byte, so it cannot be confused with the start of JSON or any
 /// other text.
 const MAGIC: &[u8] = b"\0se1";
-/// Position of the encryption key's number (big-endian) in an encrypted value.
+/// Byte range, within an encrypted value, of the big-endian number that identifies which of the cluster's encryption
+/// keys was used.
 const NUMBER: std::ops::Range<usize> = 4..8;
 const SALT: std::ops::Range<usize> = 8..32;
-/// Domain separation label for deriving key material from a CA key.
+/// Fixed HMAC input for deriving an encryption key from a CA's private key. It separates this use of the private key
+/// from any other (domain separation).
 const PURPOSE: &[u8] = b"trireme: sealing of stored values";
 
 /// The secret bytes of an encryption key.
@@ -40,7 +42,8 @@ pub fn new_material() -> Result<KeyMaterial, EncryptionError> {
     Ok(material)
 }
 
-/// Derives key material from a private key. Only holders of the private key can derive the same material.
+/// Derives the secret bytes of an encryption key from a private key, with HMAC-SHA-256. Every holder of the private key
+/// derives the same bytes, and nobody else can.
 pub fn derived_material(key_pem: &str) -> Result<KeyMaterial, AuthorityError> {
     let key = private_key(key_pem)?;
     let key = hmac::Key::new(HMAC_SHA256, key.secret_der());
@@ -60,7 +63,8 @@ pub struct EncryptionKey {
     key: hmac::Key,
 }
 
-/// Returns the number of the key that encrypted `value`, or `None` if it is not encrypted.
+/// Reads the header of a stored value, and returns the number that identifies the key that encrypted it. Returns `None`
+/// if the value is not encrypted.
 pub fn encryption_key_number(value: &[u8]) -> Option<u32> {
     if !value.starts_with(MAGIC) {
         return None;
@@ -116,8 +120,8 @@ impl EncryptionKey {
         Some(value)
     }
 
-    /// Derives the cipher for a value from the value's salt. Each value has a unique salt, and therefore its own
-    /// cipher.
+    /// Derives the AES-256-GCM key for one stored value from this encryption key and the value's random salt. Each
+    /// value has a unique salt, and therefore its own AES key.
     fn cipher(&self, salt: &[u8]) -> Option<LessSafeKey> {
         let key = UnboundKey::new(&AES_256_GCM, &digest(&self.key, salt));
         key.ok().map(LessSafeKey::new)

@@ -1,4 +1,4 @@
-//! PKI of a cluster: CAs, certificates, renewal without restarts, and encryption at rest.
+//! PKI of a cluster: CAs, certificates, certificate renewal without restarts, and encryption at rest.
 //!
 //! - A [`ReloadableCertificate`] can be replaced while TLS configurations are using it. [`Validity`] determines when a
 //!   certificate is due for renewal.
@@ -10,7 +10,7 @@
 //!   error instead of a TLS error.
 //! - An [`EncryptionKey`] encrypts stored values that only servers may read.
 //!
-//! File storage, request handling and deciding which names a client may request are deliberately out of scope.
+//! This crate does not store files or handle requests. It also does not decide which names a client may request.
 
 #![forbid(unsafe_code)]
 

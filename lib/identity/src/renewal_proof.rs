@@ -16,7 +16,7 @@ use crate::ca::{
 use crate::untrusted_clients::OptionalClientAuth;
 use crate::validity::Validity;
 
-/// The contents of a renewal request.
+/// A request to renew a certificate. It proves that the sender holds the private key of the current certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RenewalProof {
     /// The current certificate, which may have expired.
@@ -33,12 +33,13 @@ pub enum ProofError {
     Unreadable(#[from] AuthorityError),
     #[error("the certificate was not issued by this cluster: {0}")]
     Foreign(rustls::Error),
-    #[error("the request is not signed by the certificate's key")]
+    #[error("the renewal request is not signed by the private key of the presented certificate")]
     Unsigned,
 }
 
 impl RenewalProof {
-    /// Returns a renewal proof and the private key for the new certificate.
+    /// Builds a request to renew the certificate `last`, signed with that certificate's key. Returns the request and
+    /// the newly generated private key for the new certificate.
     pub fn make(last: &Credential) -> Result<(RenewalProof, String), AuthorityError> {
         let (key_pem, request_pem) = certificate_request()?;
         let signature = KeyPair::from_pem(&last.key_pem)?.sign(request_pem.as_bytes())?;
@@ -50,8 +51,9 @@ impl RenewalProof {
         Ok((proof, key_pem))
     }
 
-    /// Verifies the proof, and returns the subject and validity of the current certificate. An expired certificate is
-    /// verified as of the last second of its validity.
+    /// Verifies that this renewal request comes from the holder of a certificate that the cluster issued. Returns that
+    /// certificate's subject and validity period. An expired certificate is accepted: its chain is verified as of the
+    /// last second in which it was valid.
     pub fn check(&self, verifier: &OptionalClientAuth) -> Result<(Subject, Validity), ProofError> {
         let chain = certificates(&self.certificate_pem)?;
         let validity = Validity::of(&self.certificate_pem)?;

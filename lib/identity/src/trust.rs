@@ -193,7 +193,8 @@ mod tests {
         for ca in [&first, &second, &third] {
             assert!(trusts(&old, ca));
         }
-        // Previous CAs stay trusted until they are removed from the bundle.
+        // After two rotations, the newest CA's bundle still trusts certificates from the earlier CAs, until
+        // `without_predecessors` removes them.
         let new = TrustStore::of(third.certificate_pem()).unwrap();
         assert!(trusts(&new, &first) && trusts(&new, &third));
         let finished = third.without_predecessors().unwrap();

@@ -28,9 +28,9 @@ const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
 /// | Empty string in a key | a value | the same as a missing member |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
-    /// For the API server: service account tokens and OIDC.
+    /// The JWT rules that the API server applies to service account tokens and OIDC tokens.
     Standard,
-    /// For the proxy: compatible with Envoy's `jwt_authn` filter.
+    /// The JWT rules that the mesh proxy applies. They match those of Envoy's `jwt_authn` filter.
     Envoy,
 }
 

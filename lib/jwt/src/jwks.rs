@@ -16,7 +16,8 @@ const P384_COORDINATE_BYTES: usize = 48;
 #[derive(PartialEq)]
 pub struct Key {
     pub(crate) id: Option<String>,
-    /// The `alg` member, which restricts the key to one algorithm.
+    /// The `alg` field of the JSON Web Key. If it is set, the key verifies only tokens that are signed with that
+    /// algorithm.
     pub(crate) algorithm: Option<String>,
     pub(crate) material: Material,
 }
@@ -53,7 +54,7 @@ pub fn parse_jwks(jwks: &Value, dialect: Dialect) -> Vec<Key> {
 }
 
 impl Key {
-    /// Returns the `kid` member.
+    /// Returns the key ID, which is the `kid` field of the JSON Web Key.
     pub fn id(&self) -> Option<&str> {
         self.id.as_deref()
     }

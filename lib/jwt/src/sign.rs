@@ -50,7 +50,8 @@ impl SigningKey {
 
     /// Returns a JWKS document that contains the public key.
     pub fn jwks(&self) -> Value {
-        // An uncompressed point is a format byte followed by both coordinates.
+        // The public key is an uncompressed elliptic curve point: one format byte, then the x and y coordinates. Skip
+        // the format byte.
         let coordinates = &self.pair.public_key().as_ref()[1..];
         let (x, y) = coordinates.split_at(coordinates.len() / 2);
         json!({ "keys": [{

@@ -44,7 +44,8 @@ pub enum VerifyError {
 #[derive(Debug)]
 pub struct Token {
     dialect: Dialect,
-    /// `None` if the caller does not accept the token's algorithm.
+    /// The signature algorithm from the token's `alg` header. It is `None` if that algorithm was not among those
+    /// accepted by `Token::parse`, in which case verification fails.
     algorithm: Option<Algorithm>,
     key_id: Option<String>,
     claims: Arc<Value>,
@@ -54,12 +55,11 @@ pub struct Token {
 }
 
 impl Token {
-    /// Parses a token without verifying it. Later verification succeeds only if the token is signed with one of the
+    /// Parses a JWT without verifying it. Later verification succeeds only if the token is signed with one of the
     /// `accepted` algorithms.
     ///
-    /// The checks run in the same order as in Envoy, because the proxy reports the first error to the client and must
-    /// report the same error as Envoy. The caller must limit the length of `encoded`; the JSON parser limits the
-    /// nesting depth.
+    /// The checks run in the same order as in Envoy, so that the mesh proxy reports the same error as Envoy for a
+    /// malformed token. The caller must limit the length of `encoded`. The JSON parser limits the nesting depth.
     pub fn parse(
         encoded: &str,
         dialect: Dialect,
@@ -175,7 +175,8 @@ fn audiences(claims: &Value) -> &[Value] {
     }
 }
 
-/// Checks the types of the registered claims. The `expected` texts are part of Envoy's error messages.
+/// Checks that the registered JWT claims, such as `iss` and `exp`, have the correct JSON types. The type descriptions
+/// in the errors, such as "a string", must match Envoy's error messages.
 fn check_claim_types(claims: &Value) -> Result<(), ParseError> {
     let reject = |name, expected| Err(ParseError::ClaimType { name, expected });
     for name in ["iss", "sub", "jti"] {

@@ -104,7 +104,8 @@ impl<'a> Encoder<'a> {
         self
     }
 
-    /// Writes a series without labels as `name{}` instead of `name`, as Envoy does.
+    /// Makes the encoder write a series that has no labels as `name{}`, which is Envoy's format. By default it is
+    /// written as `name`.
     #[must_use]
     pub fn with_empty_braces(mut self) -> Encoder<'a> {
         self.empty_braces = true;
@@ -149,8 +150,8 @@ impl Family<'_> {
 
     /// Writes one series of a histogram.
     ///
-    /// `buckets` yields `(bound, observations)` pairs for the finite upper bounds, in ascending order. The numbers are
-    /// not cumulative: `observations` counts only the values that are greater than the previous bound and at most
+    /// `buckets` yields one `(bound, observations)` pair for each finite upper bound, in ascending order.
+    /// `observations` is not cumulative: it counts only the values above the previous bound, up to and including
     /// `bound`. `count` is the total number of observations, including those above the last bound.
     pub fn histogram(
         &mut self,

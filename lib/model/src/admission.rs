@@ -1,12 +1,12 @@
 //! Dynamic admission control (`admissionregistration.k8s.io`): the parts of admission webhooks and policies that need
 //! no I/O.
 //!
-//! Given the stored configuration and a request, this module matches the request against rules and selectors
-//! ([`Constraints`]), evaluates match conditions ([`Conditions`]), runs policies ([`Validating`], [`Mutating`]) and
+//! This module matches a request against the rules and selectors of a webhook or policy ([`Constraints`]), and
+//! evaluates its match conditions ([`Conditions`]). It also runs admission policies ([`Validating`], [`Mutating`]) and
 //! type-checks their expressions ([`check_types`]).
 //!
-//! Expressions are subject to Kubernetes' CEL cost limits. An evaluation error is returned as a message, to which the
-//! `failurePolicy` of the webhook or policy applies.
+//! Expressions are subject to Kubernetes' CEL cost limits. If an evaluation fails, the error is returned as a message.
+//! The `failurePolicy` of the webhook or policy then determines whether the request is rejected.
 
 mod condition;
 mod constraints;

@@ -1,8 +1,9 @@
-//! API aggregation. Each API group version is served either locally or by an extension API server. If an extension API
-//! server serves it, the group version's APIService names the Service through which that server is reached.
+//! API aggregation. Each API group version is served either by this server or by an extension API server. In the second
+//! case, the group version's APIService names the Service in front of the extension API server.
 //!
-//! This module computes which local APIServices must exist and whether remote APIServices are available, and it merges
-//! discovery and OpenAPI documents ([`documents`]). The requests to extension API servers are made in `server/api`.
+//! This module computes the APIServices that must exist for locally served groups, and the `Available` condition of the
+//! other APIServices. [`documents`] merges discovery and OpenAPI documents. The requests to extension API servers are
+//! made in `server/api`.
 
 pub mod documents;
 
@@ -18,12 +19,14 @@ pub const AVAILABLE: &str = "Available";
 /// The `Available` reason of APIServices that are served locally.
 pub const LOCAL: &str = "Local";
 pub(crate) const LOCAL_MESSAGE: &str = "Local APIServices are always available";
-/// Label on the APIServices that the server manages. The value is `onstart` for the APIServices of built-in groups,
-/// which are created once. It is `true` for the APIServices of CRD groups, which are kept in sync with the CRDs.
+/// Label that marks an APIService as managed by the API server. For a built-in API group, the value is `onstart` and
+/// the APIService is created once. For a CRD's group, the value is `true` and the APIService is kept in sync with the
+/// CRDs.
 const AUTO_MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
-/// Discovery priorities; clients prefer higher values. Built-in groups have the highest priorities, ranked by their
-/// order in the table of built-in kinds. CRD groups have lower priorities, with the same values as in Kubernetes.
+/// Priorities that order API groups and versions in discovery; clients prefer higher values. The first built-in group
+/// gets `BUILT_IN_PRIORITY`, and later built-in groups get lower values. All CRD groups rank below them, with the same
+/// values as in Kubernetes.
 const BUILT_IN_PRIORITY: usize = 18_000;
 const BUILT_IN_PRIORITY_STEP: usize = 50;
 const BUILT_IN_VERSION_PRIORITY: usize = 100;
@@ -104,8 +107,8 @@ pub fn is_available(api_service: &Value) -> bool {
     conditions.any(|it| it["type"] == AVAILABLE && it["status"] == "True")
 }
 
-/// Checks the Service of an APIService and the Service's EndpointSlices. Returns an `Available` condition with status
-/// `False` if no request can reach the extension API server through that Service.
+/// Checks whether requests can reach an extension API server through the Service that its APIService names, given that
+/// Service's EndpointSlices. If they cannot, returns an `Available=False` condition with the reason.
 pub fn check_service(
     api_service: &Value,
     service: Option<&Value>,

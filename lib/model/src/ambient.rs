@@ -12,9 +12,9 @@ pub const LABEL: &str = "istio.io/dataplane-mode";
 pub const AMBIENT: &str = "ambient";
 /// The label value that opts a pod out.
 pub const NONE: &str = "none";
-/// Marks a pod that was enrolled in ambient mode at creation because its namespace had the ambient label. A node's
-/// watches may deliver the new pod before they deliver the namespace's label. This marker tells the node to fetch the
-/// namespace instead of relying on its watch.
+/// Marks a pod that was enrolled in ambient mesh mode when it was created, because its namespace had the ambient label.
+/// A node may learn of the pod before its Namespace watch delivers that label. The marker tells the node to fetch the
+/// Namespace from the API server instead of using its cached copy.
 pub const ENROLLED_AT_CREATION: &str = "mesh.trireme.io/created-ambient";
 /// Pod condition set by the node. True while the pod's traffic is redirected through the node proxy.
 pub const CONDITION: &str = "mesh.trireme.io/Ambient";
@@ -23,7 +23,8 @@ pub const PROXY_CONTAINER: &str = "istio-proxy";
 /// System namespaces that the mesh itself depends on. Their pods are never enrolled.
 const EXCLUDED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
 
-/// The pod properties that determine enrollment.
+/// The properties of a pod that determine whether it is enrolled in ambient mode, in which the node's shared proxy
+/// handles its traffic.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Candidate<'a> {
     pub namespace: &'a str,
@@ -67,7 +68,7 @@ impl Candidate<'_> {
     }
 }
 
-/// Returns true if pods in this namespace are never enrolled.
+/// Returns true for a system namespace whose pods are never enrolled in ambient mesh mode.
 pub fn is_excluded_namespace(namespace: &str) -> bool {
     EXCLUDED_NAMESPACES.contains(&namespace)
 }

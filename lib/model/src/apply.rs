@@ -102,7 +102,8 @@ pub fn apply(
     apply_subresource(kind, live, applied, manager, "", force, now)
 }
 
-/// Like [`apply`], for a subresource such as `status`. Only the fields of that subresource are merged.
+/// Server-side apply to a subresource such as `status`. It works like [`apply`], but merges only the fields that the
+/// subresource can change.
 pub fn apply_subresource(
     kind: &Kind,
     live: Option<&Value>,
@@ -219,8 +220,9 @@ pub(crate) fn merge_untracked(kind: &Kind, live: &Value, applied: &Value) -> Res
     Ok(merge(live, applied, root))
 }
 
-/// Records in `new` which fields a create, update or patch by `manager` changed. `old` is the stored object, and
-/// `subresource` is the target of the write (`""`, `"status"`, `"scale"`).
+/// Updates the `managedFields` of `new` after a create, update or patch, so that `manager` owns the fields that the
+/// write changed. `old` is the stored object. `subresource` is the target of the write, such as `"status"`, or empty
+/// for the main resource.
 pub fn track(
     kind: &Kind,
     old: Option<&Value>,
@@ -242,7 +244,8 @@ pub fn track(
     };
     let empty_object = kind.rules().empty_object();
     let (empty, has_status) = (Map::new(), kind.subresource("status").is_some());
-    // Selects the same top-level fields as [`writable_fields`], without copying the object.
+    // Track ownership only for the top-level fields that this write can change. This is the same selection as in
+    // [`writable_fields`], but it does not copy the object.
     let is_tracked = |name: &str| match subresource {
         "status" | "approval" => name == "status" || name == "metadata",
         _ => !(has_status && name == "status"),
@@ -283,8 +286,9 @@ pub fn track(
     managers.write(new);
 }
 
-/// Returns the fields that this write can change. If the kind has a status subresource, a write to the main resource
-/// cannot change the status, and a write to the status subresource cannot change the rest of the object.
+/// Returns a copy of `object` with only the top-level fields that a write to `subresource` can change. If the kind has
+/// a status subresource, a write to the main resource cannot change `status`. A write to the status subresource can
+/// change only `status` and `metadata`.
 fn writable_fields(kind: &Kind, subresource: &str, object: &Value) -> Value {
     let Some(map) = object.as_object() else {
         return json!({});

@@ -72,7 +72,8 @@ pub struct Policy {
     omit_managed_fields: bool,
 }
 
-/// A policy rule. An empty list matches everything.
+/// A rule of an audit policy. If one of its lists, such as `users` or `verbs`, is empty, the rule does not filter
+/// requests by that attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
     level: Level,

@@ -80,7 +80,8 @@ struct Rule {
     message: String,
 }
 
-/// The source of a user attribute.
+/// Where an attribute of an authenticated user, such as the name or the groups, comes from: a claim of the OIDC token,
+/// or a CEL expression.
 #[derive(Debug)]
 enum Source {
     Unset,
@@ -106,8 +107,8 @@ pub struct InvalidConfiguration {
 }
 
 impl Configuration {
-    /// Parses a configuration in YAML or JSON. `cluster_issuer` is the issuer of the cluster's own tokens, and must not
-    /// appear among the issuers in the configuration.
+    /// Parses an AuthenticationConfiguration in YAML or JSON. `cluster_issuer` is the issuer URL of the tokens that the
+    /// cluster itself signs. The configuration must not list it as an OIDC issuer.
     ///
     /// # Errors
     /// Returns every validation error, each with its field path.

@@ -22,7 +22,7 @@ pub const GROUP: &str = "system:bootstrappers";
 /// token can verify the ConfigMap.
 pub const CLUSTER_INFO: &str = "cluster-info";
 pub const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
-/// The key of the signed entry in the `cluster-info` ConfigMap.
+/// Key in the `cluster-info` ConfigMap whose value, a kubeconfig, is signed with each bootstrap token.
 pub const KUBECONFIG: &str = "kubeconfig";
 /// The prefix of the signature keys in the `cluster-info` ConfigMap. The rest of each key is the token ID.
 pub const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
@@ -62,8 +62,8 @@ pub fn expiration(secret: &Value) -> Option<Timestamp> {
     Some(expires_at.unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
-/// Authenticates a presented token against its Secret. Returns the user's groups if the token is valid for
-/// authentication at `now`.
+/// Authenticates a bootstrap token, given as its `id` and its secret part `presented`, against the token's Secret
+/// object. Returns the user's groups, or `None` if the token is not valid for authentication at `now`.
 pub fn groups(secret: &Value, id: &str, presented: &str, now: Timestamp) -> Option<Vec<String>> {
     let has_entry =
         |name: &str, expected: &str| entry(secret, name).is_some_and(|it| it == expected);
@@ -92,7 +92,8 @@ pub fn signer(secret: &Value) -> Option<(String, String)> {
     signs.then_some((id, key))
 }
 
-/// Returns a token's detached JWS signature of `content` (RFC 7515, appendix F; HS256).
+/// Signs `content` with a bootstrap token, using HS256. Returns a detached JWS, which omits the payload (RFC 7515,
+/// appendix F).
 pub fn signature(id: &str, secret: &str, content: &str) -> String {
     let header = json!({"alg": "HS256", "kid": id}).to_string();
     let [header, content] = [header.as_str(), content].map(|part| URL_SAFE_NO_PAD.encode(part));
@@ -191,7 +192,7 @@ mod tests {
 
     #[test]
     fn signature_is_standard_jws() {
-        // RFC 4231, test case 2.
+        // Check `hmac_sha256` against test case 2 of RFC 4231.
         let code = hmac_sha256(b"Jefe", b"what do ya want for nothing?");
         let digits: String = code.iter().map(|byte| format!("{byte:02x}")).collect();
         let expected = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";

@@ -19,7 +19,8 @@ pub const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 
 /// The conditions that can only be set through the `approval` subresource.
 pub const APPROVAL_CONDITIONS: [&str; 2] = ["Approved", "Denied"];
-/// The conditions that must be `True` if present and cannot be removed.
+/// The CertificateSigningRequest conditions that are permanent. Their status must be `True`, and an update cannot
+/// remove them.
 const PERMANENT_CONDITIONS: [&str; 3] = ["Approved", "Denied", "Failed"];
 
 /// The valid values of `spec.usages`.
@@ -49,7 +50,7 @@ pub const USAGES: [&str; 23] = [
     "timestamping",
 ];
 
-/// The common name prefix and the organization of node certificates.
+/// A node's certificate has the common name `system:node:<name>` and the organization `system:nodes`.
 const NODE_USER_PREFIX: &str = "system:node:";
 const NODES_GROUP: &str = "system:nodes";
 
@@ -58,7 +59,8 @@ const NODES_GROUP: &str = "system:nodes";
 pub struct RequestedNames {
     pub common_name: String,
     pub organizations: Vec<String>,
-    /// The number of DNS SANs. The following fields count the other SAN types.
+    /// Number of DNS names among the CSR's subject alternative names (SANs). The next three fields are the counts of
+    /// the other SAN types.
     pub dns_names: usize,
     pub ip_addresses: usize,
     pub email_addresses: usize,

@@ -1,7 +1,7 @@
 //! CIDR arithmetic for allocating pod CIDRs to nodes and cluster IPs to Services.
 //!
-//! A cluster has one pod CIDR and one Service CIDR per IP family. [`Ipv6`] holds the two IPv6 CIDRs, which can be added
-//! to a running cluster.
+//! A cluster has one pod CIDR and one Service CIDR per IP family. [`Ipv6`] holds the IPv6 pod CIDR and the IPv6 Service
+//! CIDR, which can be added to a running IPv4 cluster.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -48,7 +48,8 @@ impl IpRange {
         if self.is_ipv6 { 128 } else { 32 }
     }
 
-    /// Returns the offset of the last address. The first address has offset 0.
+    /// Returns the offset of the CIDR's last address from its first address, which is the number of addresses minus
+    /// one.
     pub fn last(&self) -> u128 {
         let fixed = 128 - u32::from(self.bits() - self.prefix);
         u128::MAX.checked_shr(fixed).unwrap_or(0)
@@ -82,8 +83,8 @@ impl IpRange {
         self.offset_of(other.at(0)).is_some() || other.offset_of(self.at(0)).is_some()
     }
 
-    /// Returns all subnets with the given prefix length, in order. The iterator is empty if the CIDR is smaller than a
-    /// subnet with that prefix length.
+    /// Splits this CIDR into subnets of prefix length `prefix`, and returns them in order. The iterator is empty if
+    /// `prefix` is shorter than this CIDR's own prefix length.
     pub fn subnets(self, prefix: u8) -> impl Iterator<Item = IpRange> {
         let is_part = (self.prefix..=self.bits()).contains(&prefix);
         let part = IpRange { prefix, ..self };
@@ -173,7 +174,9 @@ impl FromStr for Ipv6 {
             services: read(services, 16, 124)?,
         };
         if ipv6.pods.overlaps(&ipv6.services) {
-            return Err(format!("{pods} and {services} overlap"));
+            return Err(format!(
+                "the pod CIDR {pods} and the Service CIDR {services} overlap"
+            ));
         }
         Ok(ipv6)
     }

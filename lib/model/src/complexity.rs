@@ -1,8 +1,9 @@
-//! Structural limits on an object. They are checked before any processing whose cost depends on the object's structure.
+//! Limits on the structure of an API object, such as its nesting depth. They are checked before any processing whose
+//! cost depends on that structure.
 //!
-//! The limit on request size is not enough to bound that cost, for three reasons. First, pruning, validation and field
-//! tracking build a field path for each value. Second, defaulting and validation add data for each list item. Third, a
-//! regular expression of a few bytes can compile to a megabyte.
+//! The limit on request size does not bound the processing cost, for three reasons. First, schema pruning, validation
+//! and `managedFields` tracking build a field path for each value. Second, defaulting and validation add data for each
+//! list item. Third, a regular expression of a few bytes can compile to a megabyte.
 
 use serde_json::Value;
 use trireme_cel as cel;
@@ -19,12 +20,13 @@ pub const MAX_DEPTH: usize = trireme_yaml::MAX_DEPTH;
 /// are reserved for the lists, tables, watch events and admission reviews that wrap the object.
 pub const MAX_STORED_DEPTH: usize = 120;
 
-/// Maximum total number of list items that are themselves objects. Such items are limited because each one gets
-/// defaults, a `managedFields` entry and possibly several validation errors. Ordinary objects stay below the limit:
-/// even an object of the maximum stored size reaches it only if its list items average 15 bytes or less.
+/// Maximum number of JSON objects that appear as list items anywhere in one API object. Each such item costs memory: it
+/// gets defaults, a `managedFields` entry and possibly several validation errors. Ordinary objects stay below the
+/// limit. Even an object of the maximum stored size reaches it only if its list items average 15 bytes or less.
 pub const MAX_LIST_OBJECTS: usize = 100_000;
 
-/// Limit on the sum of the lengths of all field paths in an object. For a CRD of 1.5 MiB, the sum is about 15 MiB.
+/// Maximum total length of the field paths of all values in one object, such as `spec.containers[0].name`. For
+/// comparison, the total for a CRD of 1.5 MiB is about 15 MiB.
 pub const MAX_PATH_BYTES: usize = 128 * 1024 * 1024;
 
 /// Limit on the estimated cost of compiling all regular expressions in an object (see [`Cost`]). It allows about 10,000
@@ -111,7 +113,7 @@ pub(crate) fn encoded_bytes(value: &Value) -> usize {
         }
     }
     let mut count = Count(0);
-    // Counting cannot fail, and a Value always serializes.
+    // Ignore the result: the byte-counting writer never fails, and a JSON `Value` always serializes.
     let _ = serde_json::to_writer(&mut count, value);
     count.0
 }
@@ -157,9 +159,9 @@ pub(crate) fn check_regex_cost(
     Err(FieldError::forbidden("spec", detail))
 }
 
-/// Sums the compilation cost of all regular expressions in a value, including the constant patterns in CEL expressions.
-/// Regular expressions and CEL expressions are recognized by field name. The recognized names are the field names of
-/// the kinds for which [`contains_patterns`] is true.
+/// Estimates the total cost of compiling the regular expressions in an object, including the literal patterns in its
+/// CEL expressions. Fields that hold a regular expression or a CEL expression are recognized by name, such as `pattern`
+/// or `regex`. The names cover the kinds for which [`contains_patterns`] is true.
 fn regex_cost(value: &Value) -> u64 {
     match value {
         Value::Array(items) => items.iter().map(regex_cost).sum(),

@@ -11,7 +11,8 @@ use jiff::{SignedDuration, Timestamp, ToSpan, Zoned};
 
 pub use trireme_formats::time::zone;
 
-/// How far to search for the next time. The rarest date, February 29, occurs at least once in eight years.
+/// Number of years to search ahead for the next time that a cron schedule fires. The rarest date, February 29, occurs
+/// at least once in eight years.
 const MAX_YEARS_AHEAD: i16 = 9;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,8 +29,8 @@ pub struct Fields {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// True if the day of month or the day of week is `*`. If true, a date must match both day fields; otherwise it
-    /// must match either one.
+    /// True if the day-of-month field or the day-of-week field is `*`. A date must then match both fields. If neither
+    /// field is `*`, a date only needs to match one of them, as in standard cron.
     has_wildcard_day: bool,
 }
 
@@ -195,7 +196,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
         }
         _ => return Err(format!("too many slashes: {text}")),
     };
-    // `*/2` does not count as a wildcard.
+    // A `*` with a step, such as `*/2`, restricts the values, so it does not count as a wildcard.
     is_wildcard &= step == 1;
     let (min, max) = (bounds.min, bounds.max);
     match () {
@@ -275,7 +276,7 @@ mod tests {
                     "2026-07-31T00:00:00Z",
                 ],
             ),
-            // The 13th, and every Friday.
+            // Both day fields are set, so this schedule fires on the 13th of each month and also on every Friday.
             (
                 "0 0 13 * 5",
                 [

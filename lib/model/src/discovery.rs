@@ -108,7 +108,7 @@ pub fn aggregated_apis(kinds: &Kinds) -> Value {
     aggregated(kinds, |group| !group.is_empty())
 }
 
-/// Returns the serialized aggregated discovery response for `/apis`. It is cached in the kind table, because every
+/// Returns the serialized aggregated discovery response for `/apis`. The response is cached in `kinds`, because every
 /// kubectl invocation requests it.
 pub fn aggregated_document(kinds: &Kinds) -> Document {
     let make = || Document::new(&aggregated_apis(kinds).to_string());

@@ -32,9 +32,9 @@ pub const MAX_ALLOCATION_RESULTS: usize = 32;
 /// Maximum number of pods that can reserve one claim at a time, as in Kubernetes.
 pub const MAX_CONSUMERS: usize = 256;
 
-/// Returns each entry of the pod's `spec.resourceClaims` with the name of its ResourceClaim object. The name is `None`
-/// if the ResourceClaim has not been generated from its template yet. Entries that the pod's status marks as not needed
-/// are skipped.
+/// Returns each entry of the pod's `spec.resourceClaims`, paired with the name of the ResourceClaim object that it
+/// refers to. The name is `None` if that object has not been generated from its template yet. An entry is skipped if
+/// the pod's status says that it needs no ResourceClaim.
 pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&PodResourceClaim, Option<&str>)> {
     let entries = pod
         .spec

@@ -21,8 +21,9 @@ pub const CATCH_ALL: &str = "catch-all";
 
 /// Maximum number of requests waiting in one queue.
 const QUEUE_LENGTH: i64 = 50;
-/// The priority levels of type `Limited`, as (name, nominal concurrency shares, lendable percent, optional (queue
-/// count, hand size)). A level without queues rejects requests when it has reached its concurrency limit.
+/// The default API Priority and Fairness priority levels of type `Limited`. Each tuple has the name, the nominal
+/// concurrency shares, the lendable percentage and the queuing settings. The queuing settings are the number of queues
+/// and the hand size. A level without them rejects requests when it reaches its concurrency limit.
 const LEVELS: [(&str, i64, i64, Option<(i64, i64)>); 7] = [
     (CATCH_ALL, 5, 0, None),
     ("global-default", 20, 50, Some((128, 6))),

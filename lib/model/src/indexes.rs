@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// Inclusive ranges in ascending order, neither overlapping nor adjacent.
+/// A set of Job completion indexes, stored as inclusive ranges in ascending order. The ranges neither overlap nor
+/// touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(Vec<(i64, i64)>);
 
@@ -11,7 +12,7 @@ pub struct Indexes(Vec<(i64, i64)>);
 pub enum IndexesError {
     #[error("{0:?} is not a valid completion index")]
     NotAnIndex(String),
-    #[error("{0:?} is not in increasing order")]
+    #[error("the completion indexes are not in increasing order at {0:?}")]
     OutOfOrder(String),
     #[error("index {index} exceeds the highest completion index, {last}")]
     OutOfRange { index: i64, last: i64 },
@@ -140,8 +141,14 @@ mod tests {
     fn invalid_set_reports_the_cause() {
         for (text, expected) in [
             ("a", "\"a\" is not a valid completion index"),
-            ("3,1", "\"1\" is not in increasing order"),
-            ("5-3", "\"5-3\" is not in increasing order"),
+            (
+                "3,1",
+                "the completion indexes are not in increasing order at \"1\"",
+            ),
+            (
+                "5-3",
+                "the completion indexes are not in increasing order at \"5-3\"",
+            ),
             ("1-9", "index 9 exceeds the highest completion index, 4"),
         ] {
             assert_eq!(Indexes::parse(text, 5).unwrap_err().to_string(), expected);

@@ -18,9 +18,9 @@ const SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 const FORCE_SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/force-ssl-redirect";
 const SUPPORTED: [&str; 4] = [REWRITE_TARGET, USE_REGEX, SSL_REDIRECT, FORCE_SSL_REDIRECT];
 
-/// Size limit for a compiled path regex. The limit is half of the limit that the gateway proxies enforce, so that a
-/// proxy never rejects a regex that was accepted here. A proxy that rejects one regex rejects its whole route
-/// configuration, which contains the routes of all Ingresses.
+/// Maximum compiled size of a regex in an Ingress path. It is half of the gateway proxies' own limit, so that a proxy
+/// never rejects a regex that was accepted here. One rejected regex would make the proxy reject its whole route
+/// configuration, with the routes of all Ingresses.
 const MAX_REGEX_BYTES: usize = 128 * 1024;
 
 /// Returns the message that explains why the built-in gateway does not serve an Ingress with these access-control
@@ -43,7 +43,8 @@ pub struct Annotations<'a> {
     force_ssl_redirect: bool,
 }
 
-/// How a rule's path is matched and rewritten, given the annotations.
+/// How the gateway matches and rewrites one path of an Ingress rule, according to the Ingress's ingress-nginx
+/// annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Location {
     /// If the path is a regular expression, the regex that must match the whole request path.
@@ -54,7 +55,7 @@ pub struct Location {
 /// A path rewrite in RE2 syntax.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rewrite {
-    /// Matches the whole path.
+    /// Regular expression that matches the whole request path, which `substitution` then replaces.
     pub pattern: String,
     /// The replacement, in which `\1` is the pattern's first capture group.
     pub substitution: String,
@@ -82,8 +83,9 @@ impl<'a> Annotations<'a> {
         self.force_ssl_redirect || (self.ssl_redirect && has_certificate)
     }
 
-    /// Returns how a path is matched and rewritten, or an error if it is an invalid regex. A regex matches a prefix of
-    /// the request path, ignoring case. If `is_exact` is true, the path is never treated as a regex.
+    /// Returns how the gateway matches and rewrites the Ingress path `path`. If the annotations make the path a regex,
+    /// it matches a prefix of the request path, ignoring case. An invalid regex is an error. With `is_exact`, the path
+    /// is never treated as a regex.
     pub fn location(&self, path: &str, is_exact: bool) -> Result<Location, InvalidPath> {
         let is_expression = !is_exact && (self.use_regex || self.rewrite_target.contains('$'));
         let (expression, groups) = match is_expression {
@@ -125,7 +127,8 @@ fn compile_regex(expression: &str) -> Result<Regex, InvalidPath> {
     })
 }
 
-/// Converts `$1` to `\1`. References to groups that do not exist are dropped.
+/// Converts the capture group references in a `rewrite-target` annotation from nginx syntax (`$1`) to RE2 syntax
+/// (`\1`). A reference to a group number above `groups` is dropped.
 fn substitution(target: &str, groups: usize) -> String {
     let mut out = String::with_capacity(target.len());
     let mut chars = target.chars().peekable();

@@ -1,8 +1,10 @@
 //! The kinds that the API serves, and their kind-specific behaviour.
 //!
-//! A [`Kind`] is a cheap handle to a kind's metadata (its `Row`: names, scope, verbs and subresources) and to its
-//! [`Rules`]: defaulting, create and update strategy, validation, table columns, field selectors and RBAC grants. Each
-//! built-in kind has one file below this module and one line in [`built_in!`]. Custom kinds come from CRDs
+//! A [`Kind`] is a cheap handle to two things. The first is the kind's metadata (a `Row`): its names, scope, verbs and
+//! subresources. The second is its [`Rules`], which implement defaulting, validation, create and update handling, table
+//! columns, field selectors and default RBAC permissions.
+//!
+//! Each built-in kind has one file below this module and one line in [`built_in!`]. Custom kinds come from CRDs
 //! ([`custom`]). Kinds are never looked up by name alone, because two groups can use the same name.
 //!
 //! [`Kinds`] is an immutable snapshot of all served kinds. A request uses one snapshot for its whole duration. When
@@ -78,9 +80,8 @@ enum Origin {
     Custom(Custom),
 }
 
-/// Declares a constant for each built-in kind, and a table of all built-in kinds. API discovery follows the order of
-/// the entries when it lists the groups, the versions of each group and the resources in each version. The first
-/// version of a group is its preferred version.
+/// Declares a constant for each built-in kind, and a table of all built-in kinds. The order of the entries matters: API
+/// discovery lists groups, versions and resources in this order. The first version of a group is its preferred version.
 macro_rules! built_in {
     ($($name:ident: $row:path,)*) => {
         $(pub const $name: &Kind = &Kind(Origin::BuiltIn(&$row));)*
@@ -215,7 +216,8 @@ built_in! {
 impl PartialEq for Kind {
     fn eq(&self, other: &Kind) -> bool {
         match (&self.0, &other.0) {
-            // Each built-in kind has exactly one row, so comparing pointers is enough.
+            // Each built-in kind has exactly one static metadata record (`Row`), so two built-in kinds are equal if
+            // they point to the same record.
             (Origin::BuiltIn(one), Origin::BuiltIn(other)) => std::ptr::eq(*one, *other),
             _ => self.identity() == other.identity(),
         }
@@ -243,7 +245,8 @@ impl fmt::Debug for Kind {
     }
 }
 
-/// Declares getters that read a field from the built-in row or from the CRD.
+/// Declares string getters on `Kind`. Each getter reads its value from the static metadata of a built-in kind, or from
+/// the CRD of a custom kind.
 macro_rules! named {
     ($($(#[$doc:meta])* $name:ident,)*) => {
         $($(#[$doc])* pub fn $name(&self) -> &str {
@@ -272,8 +275,9 @@ impl Kind {
         /// Returns the plural resource name, as used in URL paths and RBAC rules.
         plural,
         singular,
-        /// Returns the storage key prefix, without a trailing slash. Kinds with the same prefix are views of the same
-        /// objects. Empty for kinds that are never stored.
+        /// Returns the prefix of this kind's keys in the datastore, such as `/registry/pods`, without a trailing slash.
+        /// Kinds with the same prefix share the same stored objects. The prefix is empty for kinds that are never
+        /// stored.
         storage,
         /// Returns the package of the type in Kubernetes' OpenAPI, such as `io.k8s.api.core.v1`.
         package,
@@ -314,7 +318,7 @@ impl Kind {
         }
     }
 
-    /// Returns the kind-specific behaviour.
+    /// Returns the hooks that implement this kind's own behaviour, such as defaulting, validation and table columns.
     pub fn rules(&self) -> &dyn Rules {
         match &self.0 {
             Origin::BuiltIn(row) => row.rules,
@@ -389,8 +393,8 @@ impl Kind {
         }
     }
 
-    /// Returns the kind under which this kind's objects are stored, which is usually this kind itself. If this kind is
-    /// only another view of stored objects, such as an older API version, returns the kind that it is a view of.
+    /// Returns the kind in which this kind's objects are stored. That is usually this kind itself. For a kind that only
+    /// presents objects stored in another form, such as an older API version, it is the kind of that stored form.
     pub fn stored(&self) -> Kind {
         match &self.0 {
             Origin::BuiltIn(row) => row.stored.map_or_else(|| self.clone(), Kind::built_in),
@@ -398,9 +402,9 @@ impl Kind {
         }
     }
 
-    /// Returns the kind in the API version in which objects are modified and validated. For a built-in kind, this is
-    /// the storage version. For a CRD kind, it is the kind's own version, because each version of a CRD has its own
-    /// rules.
+    /// Returns the API version of this kind in which the server modifies and validates objects. For a built-in kind,
+    /// this is the storage version. For a custom resource, it is this same version, because each version of a CRD has
+    /// its own schema.
     pub fn working_version(&self) -> Kind {
         match self.is_from_crd() {
             true => self.clone(),
@@ -408,7 +412,8 @@ impl Kind {
         }
     }
 
-    /// Converts an object from this kind's version to the version that [`Kind::working_version`] returns.
+    /// Converts an object from this kind's API version to the version in which the server modifies and validates it
+    /// ([`Kind::working_version`]).
     pub fn to_stored(&self, object: &mut Value) {
         let working = self.working_version();
         if working != *self {
@@ -417,7 +422,8 @@ impl Kind {
         }
     }
 
-    /// Converts an object from the version that [`Kind::working_version`] returns to this kind's version.
+    /// Converts an object to this kind's API version. The input is in the version in which the server modifies and
+    /// validates objects ([`Kind::working_version`]).
     pub fn to_served(&self, object: &mut Value) {
         if self.working_version() != *self {
             self.rules().to_served(object);
@@ -448,8 +454,8 @@ impl Kind {
         matches!(&self.0, Origin::Custom(custom) if custom.is_terminating())
     }
 
-    /// Returns true if clients treat this kind as a custom resource, which has no protobuf encoding and no strategic
-    /// merge patch.
+    /// Returns true if clients treat this kind as a custom resource, and therefore use neither protobuf nor strategic
+    /// merge patch for it. This includes built-in kinds that Kubernetes itself does not have, such as Istio's.
     pub fn is_custom(&self) -> bool {
         let is_third_party = [coscheduling::GROUP, crate::metallb::GROUP].contains(&self.group());
         self.is_from_crd() || self.is_istio() || self.is_metrics() || is_third_party
@@ -460,8 +466,8 @@ impl Kind {
         self.storage().is_empty()
     }
 
-    /// Returns true if objects are computed on each read. This applies to metrics, and to read-only views of state that
-    /// Trireme does not store as objects of this kind.
+    /// Returns true if the server computes this kind's objects on each read. This applies to metrics, and to read-only
+    /// views of state that Trireme does not store as objects of this kind.
     pub fn is_computed(&self) -> bool {
         self.is_virtual() && self.has_verb("list")
     }
@@ -481,7 +487,8 @@ impl Kind {
         self.verbs().contains(&verb)
     }
 
-    /// Returns group, version and kind of a subresource's request and response bodies.
+    /// Returns the group, version and kind of the objects that a subresource accepts and returns, such as `Scale` for
+    /// `scale`. A subresource without its own type, such as `status`, uses the parent resource's kind.
     pub fn subresource_gvk(&self, subresource: &Subresource) -> (&str, &str, &str) {
         match &subresource.answer {
             Some(other) => (other.group, other.version, other.kind),

@@ -1,17 +1,17 @@
 //! The Kubernetes API object model: types, defaulting, validation, patching, conversion and printing.
 //!
-//! Functions take JSON values (or their encoded bytes) and return the processed values, or a [`status::Status`] with
-//! the same error text as Kubernetes.
+//! Functions take JSON values or their encoded bytes, and return the processed values. On failure they return a
+//! [`status::Status`] with the same error text as Kubernetes.
 //!
 //! A single registry of kinds ([`kinds`]) drives discovery, OpenAPI, schema checks, storage keys, protobuf decoding and
-//! printing. Each kind has a file there with its registry entry and its rules. Logic shared between kinds is in
-//! `defaults/` and `validate/`.
+//! printing. Each kind has a file in that module with its registry entry and its rules. Logic shared between kinds is
+//! in `defaults/` and `validate/`.
 //!
-//! Invariants: every function is pure (no clock or randomness: `now` and `uid` are parameters), handles any input, and
-//! is deterministic. Maps are sorted, so equal objects encode to the same bytes on every server.
+//! Every function is pure and deterministic, and handles any input. No function reads a clock or uses randomness: `now`
+//! and `uid` are parameters. Maps are sorted, so equal objects encode to the same bytes on every server.
 //!
-//! Storage, HTTP, admission that depends on other objects (such as service accounts) and IP address allocation are in
-//! `server/`.
+//! Storage, HTTP and IP address allocation are in `server/`. So is any admission that depends on other objects, such as
+//! service accounts.
 
 #![forbid(unsafe_code)]
 

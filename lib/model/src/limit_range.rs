@@ -14,7 +14,7 @@ use crate::quota::{Amounts, limits, read, requests};
 use crate::typed::Typed;
 use crate::validate::text;
 
-/// Annotation that lists the requests and limits that were set by defaulting.
+/// The pod annotation that lists the requests and limits that were set from a LimitRange's defaults.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
 /// Returns the LimitRange violations of a pod or PersistentVolumeClaim. Other kinds have none.
@@ -67,7 +67,8 @@ pub fn apply_defaults(pod: &mut Value, range: &Range) {
     }
 }
 
-/// Adds the requests or limits that a container lacks, and returns their resource names.
+/// Copies each default in `amounts` that the container lacks into its `requests` or `limits`, as selected by `field`.
+/// Returns the names of the resources that were added.
 fn set_missing<'a>(
     container: &mut Value,
     field: &str,
@@ -107,7 +108,8 @@ fn check_pod(item: &LimitRangeItem, pod: &Pod) -> Vec<String> {
     }
 }
 
-/// Checks a PersistentVolumeClaim. Only its requests are constrained; it has no limits.
+/// Returns a PersistentVolumeClaim's violations of one LimitRange item. Only the claim's requests are checked, because
+/// a claim has no limits.
 fn check_claim(item: &LimitRangeItem, claim: &PersistentVolumeClaim) -> Vec<String> {
     if item.type_ != "PersistentVolumeClaim" {
         return Vec::new();

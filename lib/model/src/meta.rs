@@ -104,7 +104,7 @@ pub fn labels(object: &Value) -> BTreeMap<String, String> {
     text_map(object, "labels")
 }
 
-/// Returns one label without copying the map.
+/// Returns the value of the label `key`, without copying the object's label map.
 pub fn label<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     object.get("metadata")?.get("labels")?.get(key)?.as_str()
 }
@@ -113,7 +113,7 @@ pub fn annotations(object: &Value) -> BTreeMap<String, String> {
     text_map(object, "annotations")
 }
 
-/// Returns one annotation without copying the map.
+/// Returns the value of the annotation `key`, without copying the object's annotation map.
 pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     object
         .get("metadata")?

@@ -14,14 +14,15 @@ use serde_json::Value;
 use crate::selector::LabelSelector;
 use crate::{cidr, meta};
 
-/// API group of these kinds.
+/// API group of MetalLB's `IPAddressPool` and `L2Advertisement` kinds.
 pub const GROUP: &str = "metallb.io";
 
 /// The Service condition that reports whether the Service has an address from a pool. The condition is true if and only
 /// if the addresses in the Service's status are reserved for that Service.
 pub const ADDRESS_FROM_POOL: &str = "AddressFromPool";
 
-/// Service annotations, each with its current and its legacy name.
+/// MetalLB annotations on a Service. Each constant holds the current name of an annotation, followed by its legacy
+/// name.
 const ADDRESSES: [&str; 2] = [
     "metallb.io/loadBalancerIPs",
     "metallb.universe.tf/loadBalancerIPs",
@@ -48,7 +49,8 @@ pub struct IpAddressPool {
 pub struct IpAddressPoolSpec {
     /// Address ranges, each in the syntax of [`AddressRange`].
     pub addresses: Vec<String>,
-    /// Unless false, addresses are also assigned to Services that do not request this pool.
+    /// Controls whether the pool's addresses are also assigned to Services that do not request this pool. `None` counts
+    /// as true.
     pub auto_assign: Option<bool>,
     /// Skips addresses that end in 0 or 255, which some old routers treat as broadcast addresses.
     #[serde(rename = "avoidBuggyIPs")]
@@ -60,7 +62,8 @@ pub struct IpAddressPoolSpec {
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ServiceAllocation {
-    /// Pools with a lower value are tried first, except that 0 is tried last.
+    /// Allocation priority of the address pool. Pools with a lower value are tried first, but a pool with priority 0 is
+    /// tried last.
     pub priority: i64,
     pub namespaces: Vec<String>,
     pub namespace_selectors: Vec<Value>,
@@ -83,7 +86,8 @@ pub struct L2AdvertisementSpec {
     #[serde(rename = "ipAddressPoolSelectors")]
     pub pool_selectors: Vec<Value>,
     pub node_selectors: Vec<Value>,
-    /// Interfaces to announce on. If empty, the interface on the address's subnet is used.
+    /// Network interfaces on which a node announces a load balancer address. If the list is empty, the node uses the
+    /// interface that is on the address's subnet.
     pub interfaces: Vec<String>,
 }
 
@@ -131,7 +135,8 @@ impl IpAddressPool {
         self.spec.auto_assign != Some(false)
     }
 
-    /// Returns the sort key for allocation: pools with a `serviceAllocation` come first, ordered by priority.
+    /// Returns the sort key that decides the order in which address pools are tried. Pools with a `serviceAllocation`
+    /// come first, ordered by priority.
     pub fn rank(&self) -> (bool, bool, i64) {
         let allocation = self.spec.service_allocation.as_ref();
         let priority = allocation.map_or(0, |it| it.priority);
@@ -309,7 +314,8 @@ fn is_allocated(condition: &Value) -> bool {
     condition["type"] == ADDRESS_FROM_POOL && condition["status"] == "True"
 }
 
-/// Returns the pool addresses allocated to a typed Service.
+/// Returns the load balancer addresses that were allocated to a Service from an `IPAddressPool`. Takes a `Service`
+/// struct instead of JSON.
 pub fn allocated_ips_typed(service: &Service) -> Vec<IpAddr> {
     let Some(status) = &service.status else {
         return Vec::new();

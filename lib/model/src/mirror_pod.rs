@@ -10,9 +10,9 @@ use crate::validate::items;
 /// The annotation that holds the pod's source, which is `file` for a static pod. If the annotation is absent, the
 /// source is `api`.
 pub const SOURCE: &str = "kubernetes.io/config.source";
-/// Annotation with a hash of the manifest's content.
+/// Annotation that holds a hash of the content of a static pod's manifest.
 pub const HASH: &str = "kubernetes.io/config.hash";
-/// Annotation with the time at which the node first read the manifest.
+/// Annotation that holds the time at which the node first read a static pod's manifest.
 pub const SEEN: &str = "kubernetes.io/config.seen";
 /// Annotation that marks a mirror pod. Its value is the static pod's hash.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";

@@ -1,4 +1,5 @@
-//! OpenAPI documents: v3 per group version, and v2 as a single document in JSON and protobuf.
+//! Builds the OpenAPI documents. There is one v3 document per API group version. There is a single v2 document, which
+//! is served as JSON and as protobuf.
 //!
 //! kubectl uses the documents for validation, `explain` and patch computation. They are built on first request and
 //! cached as bytes in each table of served kinds ([`Kinds`]). A server that never receives an OpenAPI request therefore
@@ -31,7 +32,7 @@ pub struct Document {
     pub hash: String,
 }
 
-/// The cached documents for one table of served kinds ([`Kinds`]).
+/// The cached OpenAPI and discovery documents that describe one snapshot of the served kinds ([`Kinds`]).
 #[derive(Default)]
 pub(crate) struct Documents {
     /// The hash of each group's v3 document, by path under `/openapi/v3/`, such as `apis/apps/v1`.
@@ -98,7 +99,8 @@ fn common_definitions() -> &'static Map<String, Value> {
     })
 }
 
-/// Computes FNV-1a twice with different seeds. Identifies content; not a cryptographic hash.
+/// Returns a hash that identifies the content of an OpenAPI or discovery document. It concatenates two FNV-1a hashes
+/// with different seeds, and is not cryptographic.
 fn hash(parts: &[&[u8]]) -> String {
     let fnv = |start: u64| {
         parts.iter().copied().flatten().fold(start, |hash, byte| {
@@ -183,7 +185,7 @@ pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
     })
 }
 
-/// Returns the `/openapi/v2` document in JSON. Its hash is the ETag for both encodings.
+/// Returns the `/openapi/v2` document in JSON. Its hash is the ETag of both the JSON and the protobuf response.
 pub fn v2(kinds: &Kinds) -> Document {
     let make = || {
         let (mut paths, mut definitions) = (Vec::new(), Vec::new());
@@ -304,7 +306,7 @@ mod tests {
         super::v3(&Kinds::built_in(), path).map(|document| parsed(&document))
     }
 
-    /// Collects every `$ref` target in the value, without the prefix.
+    /// Appends every `$ref` target in `value` to `found`, with `prefix` removed.
     fn references(value: &Value, prefix: &str, found: &mut Vec<String>) {
         match value {
             Value::Object(map) => {
@@ -406,7 +408,7 @@ mod tests {
             if !seen.insert(name.clone()) {
                 continue;
             }
-            // Kubernetes does not describe the fields of these types, which come from JSON Schema.
+            // Skip the types that mirror JSON Schema, because Kubernetes has no descriptions for their fields.
             if name.ends_with(".JSONSchemaProps") || name.ends_with(".ExternalDocumentation") {
                 continue;
             }

@@ -18,8 +18,9 @@ use crate::status::Status;
 /// the whole document.
 pub const JSON_PATCH_MAX_OPERATIONS: usize = 10_000;
 
-/// Maximum total bytes that a JSON patch may copy, or move to a deeper nesting level. The limit is needed because each
-/// `copy` operation can double the size of the document. Kubernetes has the same limit on copies.
+/// Maximum total size of the values that a JSON patch may copy. Values that the patch moves to a deeper nesting level
+/// also count. The limit is needed because each `copy` operation can double the size of the document. Kubernetes has
+/// the same limit on copies.
 pub const JSON_PATCH_MAX_BYTES: usize = 3 * 1024 * 1024;
 
 /// Maximum total number of list items that a JSON patch may shift. An insertion or removal shifts all the items that
@@ -61,7 +62,7 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
     Ok(patched)
 }
 
-/// Tracks a JSON patch's consumption of the copy and shift limits.
+/// Counts the bytes that a JSON patch has copied and the list items that it has shifted, so that both can be limited.
 #[derive(Default)]
 struct Usage {
     copied_bytes: usize,
@@ -69,7 +70,8 @@ struct Usage {
 }
 
 impl Usage {
-    /// Accounts for an operation before it is applied to `document`.
+    /// Checks a JSON patch operation against the limits on copied bytes, shifted list items and nesting depth. Must be
+    /// called before the operation is applied to `document`.
     fn add(
         &mut self,
         operation: &json_patch::PatchOperation,
@@ -149,7 +151,7 @@ fn replace_as_add(
     })
 }
 
-/// Returns true if the path's parent is a map that lacks the final member.
+/// Returns true if the JSON pointer `path` names a key that is missing from an existing map in `document`.
 fn is_missing_member(path: &str, document: &Value) -> bool {
     let parent = path
         .rsplit_once('/')

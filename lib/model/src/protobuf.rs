@@ -37,7 +37,8 @@ pub fn is_envelope(bytes: &[u8]) -> bool {
     bytes.starts_with(MAGIC)
 }
 
-/// Decodes an envelope into the JSON object, with its apiVersion and kind.
+/// Decodes a Kubernetes protobuf body (`k8s\0` followed by `runtime.Unknown`) into a JSON object that includes
+/// `apiVersion` and `kind`.
 pub fn decode(bytes: &[u8]) -> Result<Value, Error> {
     let body = bytes.strip_prefix(MAGIC).ok_or(Error::NotAnEnvelope)?;
     let envelope = Envelope::read(body).map_err(Error::Malformed)?;
@@ -105,7 +106,7 @@ pub fn encode_event(event: &Value) -> Result<Vec<u8>, Error> {
 
 enum MessageType {
     Object(usize),
-    /// A list of objects of this type.
+    /// A list message, such as `PodList`. The value is the index of the item type in the table of built-in types.
     List(usize),
 }
 
@@ -131,7 +132,8 @@ fn find(api_version: &str, kind: &str) -> Option<MessageType> {
             ("authentication.k8s.io/v1", "TokenRequest") => {
                 "io.k8s.api.authentication.v1.TokenRequest".to_owned()
             }
-            // Every API group registers these kinds under its own version, so any `apiVersion` is accepted.
+            // Every API group registers `Status` and the options kinds under its own version, so any `apiVersion` is
+            // accepted for them.
             (
                 _,
                 "DeleteOptions" | "CreateOptions" | "UpdateOptions" | "PatchOptions" | "Status",

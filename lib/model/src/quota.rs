@@ -28,7 +28,8 @@ pub type Amounts = BTreeMap<String, Quantity>;
 /// The compute resources. A quota can name these resources with or without the `requests.` prefix. If a quota limits
 /// CPU or memory, every container must specify the limited resource.
 const COMPUTE_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-/// Resources with legacy object count quotas, named without the `count/` prefix.
+/// Resources whose object count a ResourceQuota can also limit under a legacy name without the `count/` prefix, such as
+/// `secrets`.
 const LEGACY_COUNTED: [&str; 4] = [
     "configmaps",
     "replicationcontrollers",
@@ -45,12 +46,12 @@ pub enum Subject<'a> {
     Service(&'a Service),
     Claim(&'a PersistentVolumeClaim),
     Devices(&'a ResourceClaim),
-    /// An object that only contributes to object counts.
+    /// An object of any other kind. It counts only towards object count quotas.
     Other,
 }
 
 impl Subject<'_> {
-    /// Decodes an object and passes it to `callback`.
+    /// Decodes a JSON object into the typed `Subject` that quota usage is calculated from, and passes it to `callback`.
     pub fn read<T>(
         kind: &Kind,
         object: &Value,
@@ -79,7 +80,7 @@ pub struct Tally<'a> {
 }
 
 impl<'a> Tally<'a> {
-    /// Creates a tally for the given quota resource names.
+    /// Creates an empty usage accumulator for a ResourceQuota. It counts only the quota resources in `names`.
     pub fn new(spec: &'a ResourceQuotaSpec, names: impl Iterator<Item = &'a str>) -> Tally<'a> {
         Tally {
             spec,
@@ -302,7 +303,8 @@ fn limits_of(resources: &ResourceRequirements) -> Option<&BTreeMap<String, Raw>>
     resources.limits.as_ref()
 }
 
-/// Returns a pod's effective requests: the peak total of its containers, plus overhead.
+/// Returns a pod's effective resource requests: the most that its containers request at any one time, plus the pod
+/// overhead.
 pub fn requests(pod: &Pod) -> Amounts {
     let Some(spec) = &pod.spec else {
         return Amounts::new();
@@ -364,8 +366,8 @@ fn max_assign(total: &mut Amounts, other: &Amounts) {
     }
 }
 
-/// Checks that every container sets the requests and limits that a quota on the resources in `names` requires. Returns
-/// the Kubernetes error message if any are missing.
+/// Checks that every container sets the requests and limits that a ResourceQuota requires. `names` lists the resources
+/// that the quota limits. Returns the Kubernetes error message if a request or limit is missing.
 pub fn missing_requirements<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if spec.resources.is_some() {

@@ -1,5 +1,5 @@
-//! In-place pod resize (`pods/resize`): which fields the subresource may change, and the resources that a pod reserves
-//! on its node during a resize.
+//! In-place pod resize (`pods/resize`). This module defines which fields the subresource may change. It also calculates
+//! the resources that a pod reserves on its node during a resize.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ pub const INFEASIBLE: &str = "Infeasible";
 pub const DEFERRED: &str = "Deferred";
 
 const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
-/// The resizable resources.
+/// The resources that an in-place pod resize can change.
 const RESOURCES: [&str; 2] = ["cpu", "memory"];
 
 /// Prepares an update through the `resize` subresource: takes resources and resize policies from the request and
@@ -170,7 +170,7 @@ type Amounts = BTreeMap<String, Raw>;
 
 static EMPTY: Amounts = Amounts::new();
 
-/// Selects requests or limits.
+/// Selects either the `requests` or the `limits` of a `ResourceRequirements` value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     Requests,
@@ -204,7 +204,8 @@ pub fn effective_resources<'a>(
     )
 }
 
-/// Returns the effective pod-level resources, calculated like those of a container. Empty if the pod has none.
+/// Returns the effective pod-level requests or limits: the maximum of the desired, allocated and actual values, as for
+/// a container. The result is empty if the pod spec sets none.
 pub fn effective_pod_resources(pod: &Pod, side: Side) -> Cow<'_, Amounts> {
     let pod_level = pod.spec.as_ref().and_then(|it| it.resources.as_ref());
     let Some(desired) = pod_level.and_then(|it| side.of(it)) else {

@@ -28,10 +28,11 @@ pub const CONFIG_NAMESPACE: &str = "kube-system";
 
 const API_VERSION: &str = "kubescheduler.config.k8s.io/v1";
 const KIND: &str = "KubeSchedulerConfiguration";
-/// Prefix of the configuration's type names in the type table.
+/// Prefix of the OpenAPI type names of KubeSchedulerConfiguration and its nested types.
 const PACKAGE: &str = "io.k8s.kube-scheduler.config.v1.";
 
-/// Settings for a standalone kube-scheduler process, which do not apply to the embedded scheduler.
+/// KubeSchedulerConfiguration fields that are ignored. They configure a standalone kube-scheduler process and do not
+/// apply to the embedded scheduler.
 const IGNORED: [&str; 9] = [
     "parallelism",
     "leaderElection",
@@ -76,11 +77,12 @@ pub struct Scheduler {
 /// Arguments of the NodeResourcesFit plugin.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fit {
-    /// Extended resources that the filter ignores. `ignored_groups` does the same for whole resource groups.
+    /// Extended resources that the NodeResourcesFit filter does not check. `ignored_groups` excludes whole resource
+    /// groups in the same way.
     ignored: Vec<String>,
     ignored_groups: Vec<String>,
     pub strategy: Strategy,
-    /// The scored resources, with their weights.
+    /// The resources by which the NodeResourcesFit plugin scores a node, each with its weight.
     pub resources: Vec<(Resource, i64)>,
 }
 
@@ -88,7 +90,8 @@ pub struct Fit {
 pub enum Strategy {
     LeastAllocated,
     MostAllocated,
-    /// Points of (utilization percentage, score) in increasing order of utilization, interpolated linearly.
+    /// Scores a node with a piecewise linear function of its utilization. The points are (utilization percentage,
+    /// score), in increasing order of utilization.
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
@@ -112,7 +115,7 @@ impl Resource {
 }
 
 impl Fit {
-    /// Returns true if the filter ignores this extended resource.
+    /// Returns true if the NodeResourcesFit filter is configured to ignore this extended resource.
     pub fn ignores(&self, resource: &str) -> bool {
         let group = resource.split_once('/').map_or("", |(group, _)| group);
         self.ignored.iter().any(|it| it == resource)
@@ -212,7 +215,8 @@ impl Schedulers {
         self.0.keys().map(String::as_str)
     }
 
-    /// Parses [`CONFIG_MAP`]. If there are errors, the default profiles are returned.
+    /// Parses the scheduling profiles from the scheduler's ConfigMap ([`CONFIG_MAP`]). If the configuration has errors,
+    /// returns the default profiles together with the errors.
     pub fn from_config_map(object: &Value) -> (Schedulers, Diagnostics) {
         let mut diagnostics = Diagnostics::default();
         let entries = |field: &str| object[field].as_object().into_iter().flatten();

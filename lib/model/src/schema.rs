@@ -26,7 +26,7 @@ const ISTIO_PACKAGE: &str = "io.istio.";
 /// The schema of a kind.
 #[derive(Clone, Copy, Debug)]
 pub enum Schema<'a> {
-    /// A built-in type, by its index in the [`tree`].
+    /// The schema of a built-in type. The value is the type's index in the table of built-in types ([`tree`]).
     Type(usize),
     /// The structural schema from a CRD.
     Structural(&'a Structural),
@@ -75,7 +75,8 @@ pub fn check(
     check_parsed(kind, object, Vec::new(), mode)
 }
 
-/// Like [`check`], but also reports the duplicate fields that [`parse_json`] or [`parse_yaml`] found.
+/// Checks an object against its kind's schema, like [`check`]. Also reports the duplicate fields that [`parse_json`] or
+/// [`parse_yaml`] found.
 pub fn check_parsed(
     kind: &Kind,
     object: &mut Value,
@@ -124,7 +125,8 @@ fn check_custom(
     apply_field_validation(unknown, duplicates, Vec::new(), mode)
 }
 
-/// Like [`check_parsed`], for any built-in type given by its OpenAPI name (`io.k8s.api.autoscaling.v1.Scale`).
+/// Checks an object against the schema of a built-in type, like [`check_parsed`]. `definition` is the type's OpenAPI
+/// name, such as `io.k8s.api.autoscaling.v1.Scale`.
 pub fn check_type(
     definition: &str,
     version: &str,
@@ -140,7 +142,8 @@ pub fn check_type(
     })
 }
 
-/// Like [`check_parsed`], for the result of a patch. Errors are attributed to the patch, as in Kubernetes.
+/// Checks a patched object against its kind's schema, like [`check_parsed`]. As in Kubernetes, an error reports the
+/// patch as invalid.
 pub fn check_patched(
     kind: &Kind,
     object: &mut Value,
@@ -155,7 +158,8 @@ pub fn check_patched(
     check_patched_type(&kind.openapi_name(), object, duplicates, mode, patch)
 }
 
-/// Like [`check_patched`], for any built-in type given by its OpenAPI name.
+/// Checks a patched object against the schema of a built-in type, like [`check_patched`]. `definition` is the type's
+/// OpenAPI name.
 pub fn check_patched_type(
     definition: &str,
     object: &mut Value,
@@ -176,7 +180,9 @@ fn invalid_patch(patch: &Value, reason: String) -> Status {
 fn root(definition: &str) -> Result<(usize, &'static str), Status> {
     match tree::tree().index(definition) {
         Some(root) => Ok((root, tree::tree().types[root].short_name())),
-        None => Err(Status::internal(format!("no schema for {definition}"))),
+        None => Err(Status::internal(format!(
+            "no OpenAPI schema was found for {definition}"
+        ))),
     }
 }
 

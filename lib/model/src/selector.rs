@@ -36,7 +36,7 @@ pub struct Requirement {
     pub values: BTreeSet<String>,
 }
 
-/// A conjunction of requirements, or the selector that matches nothing.
+/// A label selector. It matches if all of its requirements match, unless `matches_nothing` is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LabelSelector {
     requirements: Vec<Requirement>,
@@ -151,7 +151,8 @@ impl LabelSelector {
                 .all(|r| r.matches(labels.get(&r.key).map(String::as_str)))
     }
 
-    /// Like [`LabelSelector::matches`], reading `metadata.labels` of an object in place.
+    /// Returns true if the object's labels match the selector. Unlike [`LabelSelector::matches`], reads
+    /// `metadata.labels` directly from the JSON object.
     pub fn matches_object(&self, object: &Value) -> bool {
         let labels = &object["metadata"]["labels"];
         !self.matches_nothing

@@ -12,7 +12,7 @@ use crate::typed::Typed;
 
 type Labels = BTreeMap<String, String>;
 
-/// A pod, or a workload with a pod template.
+/// A source of pods that a Service could select: either a pod or a workload with a pod template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
     /// Display name, such as `Deployment web`.
@@ -63,15 +63,15 @@ impl Source {
         !selector.is_empty() && selector.iter().all(has)
     }
 
-    /// Returns true if `selector`, which matches no pod, was probably meant to select this source's pods. Three
-    /// conditions must hold: the pods have a label key that the selector uses, they declare ports, and they match none
-    /// of the other Services' selectors (`others`).
+    /// Returns true if a Service `selector` that matches no pod was probably meant for the pods of this pod template or
+    /// pod. Three conditions must hold. The pods have a label key that the selector uses. They declare ports. They
+    /// match none of the other Services' selectors (`others`).
     pub fn is_likely_target(&self, selector: &Labels, others: &[Labels]) -> bool {
         let shares_key = selector.keys().any(|key| self.labels.contains_key(key));
         shares_key && !self.ports.is_empty() && !others.iter().any(|other| self.is_selected(other))
     }
 
-    /// Formats those labels of the source whose keys appear in the selector.
+    /// Formats the pod labels whose keys appear in `selector`, as comma-separated `key=value` pairs.
     pub fn labels_for(&self, selector: &Labels) -> String {
         let labels = selector
             .keys()

@@ -14,7 +14,7 @@ use crate::kinds::Kind;
 /// message, for every few bytes of input.
 pub const MAX_CAUSES: usize = 256;
 
-/// Maximum length of a quoted field path in messages that can contain many paths.
+/// Maximum length of one field path in an error message that can quote many paths. Longer paths are truncated.
 const MAX_QUOTED_BYTES: usize = 1024;
 
 /// Returns the text, cut at [`MAX_QUOTED_BYTES`] and marked with `...` if it is longer.
@@ -43,8 +43,8 @@ pub struct Status {
     pub warnings: Vec<String>,
 }
 
-/// Builds the `details` that identify an object. `kind` is the resource name for most errors, and the kind for
-/// `Invalid`.
+/// Builds the `details` of a `Status`, which identify the affected object. For most errors, `kind` is the resource
+/// name, such as `pods`. For `Invalid` errors it is the kind, such as `Pod`.
 fn details(group: &str, kind: &str, name: &str) -> Map<String, Value> {
     let mut details = Map::new();
     if !name.is_empty() {
@@ -99,7 +99,8 @@ impl Status {
         )
     }
 
-    /// Returns the 404 for a Kubernetes API that Trireme does not serve. `reason` describes the alternative.
+    /// Returns the 404 error for a Kubernetes API that Trireme does not serve. `reason` tells the user what to use
+    /// instead.
     pub fn not_served(reason: &str) -> Status {
         let mut status = Status::path_not_found();
         status.message = format!("{}: {reason}", status.message);

@@ -1,5 +1,5 @@
-//! Create and update strategies, as in the Kubernetes registry: they set the server-managed fields (UID, timestamps,
-//! generation) and restrict a request to either spec or status.
+//! Create and update strategies, as in the Kubernetes registry. They set the server-managed fields (UID, timestamps,
+//! generation). They also ensure that a request changes only the spec or only the status.
 
 pub mod dual_stack;
 pub(crate) mod service;
@@ -200,9 +200,9 @@ fn dedup_owner_references(metadata: &mut Map<String, Value>) {
     }
 }
 
-/// Returns true if two objects are equal in all the fields that affect the generation, which are all fields except
-/// `apiVersion`, `kind`, `metadata` and `status`. As an exception, `status` is also compared for a custom resource
-/// without a status subresource.
+/// Returns true if two objects are equal in all the fields that affect `metadata.generation`. The comparison ignores
+/// `apiVersion`, `kind`, `metadata` and `status`. As an exception, `status` is compared for a custom resource without a
+/// status subresource.
 fn same_content(kind: &Kind, one: &Value, other: &Value) -> bool {
     let ignores_status = has_status(kind) || !kind.is_from_crd();
     let affects_generation = |name: &str| match name {
@@ -220,7 +220,8 @@ fn same_content(kind: &Kind, one: &Value, other: &Value) -> bool {
     fields(one) == fields(other) && one.as_object().into_iter().flatten().all(is_equal)
 }
 
-/// Restores a top-level field to its stored value.
+/// Copies a top-level field from the stored object `old` to `new`. Removes the field from `new` if `old` does not have
+/// it.
 pub(crate) fn restore_field(new: &mut Value, old: &Value, field: &str) {
     match old.get(field) {
         Some(value) => map_mut(new).insert(field.to_owned(), value.clone()),
@@ -306,8 +307,8 @@ pub fn scale_of(kind: &Kind, object: &Value) -> Value {
     })
 }
 
-/// Fails if a custom resource does not set the field that holds its desired replica count. The Scale of a custom
-/// resource has no default for this count.
+/// Fails if a custom resource does not set the field that holds its desired replica count. The `scale` subresource of a
+/// custom resource has no default for that count.
 pub fn check_scale(kind: &Kind, object: &Value) -> Result<(), Status> {
     let (path, _) = kind.rules().replica_paths();
     let found = path

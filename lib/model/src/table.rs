@@ -1,6 +1,6 @@
-//! Tables as `kubectl get` shows them: `meta.k8s.io/v1` Table with Kubernetes' own columns.
+//! Builds the `meta.k8s.io/v1` Table responses that `kubectl get` prints, with the same columns as Kubernetes.
 //!
-//! Columns of priority 1 are those that `-o wide` adds.
+//! kubectl shows the columns of priority 1 only with `-o wide`.
 
 pub(crate) mod cells;
 mod columns;
@@ -21,7 +21,7 @@ pub use pod::{PodSummary, summarize as summarize_pod};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IncludeObject {
     None,
-    /// The object's metadata as a PartialObjectMetadata.
+    /// Each table row includes only the object's metadata, as a PartialObjectMetadata.
     #[default]
     Metadata,
     Object,
@@ -47,9 +47,9 @@ pub struct Table {
 }
 
 impl Table {
-    /// Starts a table. `metadata` is the list metadata (`resourceVersion`, `continue`, `remainingItemCount`), or the
-    /// `resourceVersion` of a single object. If `include_columns` is false, the column definitions are omitted; a watch
-    /// sends them only once.
+    /// Starts encoding a Table response. For a list, `metadata` holds `resourceVersion`, `continue` and
+    /// `remainingItemCount`. For a single object, it holds only `resourceVersion`. If `include_columns` is false, the
+    /// column definitions are omitted, because a watch sends them only once.
     pub fn begin(kind: &Kind, metadata: &Value, include_columns: bool) -> Table {
         let columns: Value = match include_columns {
             true => {
@@ -67,8 +67,8 @@ impl Table {
         }
     }
 
-    /// Appends an object's row. The object does not need its `managedFields`. `write_object`, if given, writes the
-    /// row's `object` field.
+    /// Appends the table row of `object`. The cells do not use `managedFields`, so the caller may omit that field. If
+    /// `write_object` is given, it writes the row's `object` field.
     pub fn row(
         &mut self,
         kind: &Kind,

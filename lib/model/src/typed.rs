@@ -34,9 +34,9 @@ macro_rules! typed {
     };
 }
 
-/// Sets a missing `lastTransitionTime` of a status condition to the Unix epoch. For the kinds that use this function,
-/// Kubernetes accepts conditions without the field, but the Rust type requires the field. Without this default, a
-/// Service with one incomplete condition would fail to decode, and traffic to that Service would stop.
+/// Sets a missing `lastTransitionTime` of each status condition to the Unix epoch. For some kinds, Kubernetes accepts
+/// conditions without this field, but the Rust type requires it. Without this default, a Service with one incomplete
+/// condition would fail to decode, and traffic to that Service would stop.
 fn default_transition_times(mut object: Value) -> Value {
     let conditions = object.pointer_mut("/status/conditions");
     let conditions = conditions.and_then(Value::as_array_mut).into_iter();

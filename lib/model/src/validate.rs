@@ -1,9 +1,9 @@
 //! Validation of objects and updates. All errors are collected, each with its field path and the same message as
 //! Kubernetes.
 //!
-//! Kind-specific rules are in `kinds/`, and shared ones in this module's submodules. Objects are expected to have
-//! passed [`crate::schema`] and [`crate::defaults`]; other input still yields well-formed errors, but less precise
-//! ones.
+//! Kind-specific rules are in `kinds/`. Shared rules are in this module's submodules. Objects are expected to have
+//! passed the schema check ([`crate::schema`]) and defaulting ([`crate::defaults`]). Other input still yields
+//! well-formed errors, but they are less precise.
 
 pub(crate) mod address;
 pub(crate) mod admission;
@@ -96,7 +96,8 @@ pub(crate) fn ratcheted_errors(kind: &Kind, new: &Value, old: &Value, errors: &m
     errors.extend(found);
 }
 
-/// Removes the errors that are also in `existing`. Uses a set to avoid comparing every pair.
+/// Removes from `errors` each error that also appears in `existing`, the errors of the stored object. Uses a set to
+/// avoid comparing every pair.
 fn remove_existing(errors: &mut Errors, existing: &[FieldError]) {
     fn key(error: &FieldError) -> (&str, FieldErrorKind, String, &str) {
         (
@@ -110,8 +111,8 @@ fn remove_existing(errors: &mut Errors, existing: &[FieldError]) {
     errors.retain(|error| !existing.contains(&key(error)));
 }
 
-/// Checks the object's fields against the kind's field formats. If `in_status` is true, checks only the fields under
-/// `status`; otherwise checks all other fields.
+/// Checks that the object's fields have the formats that its kind requires, such as DNS label or IP address. If
+/// `in_status` is true, checks only the fields under `status`. Otherwise checks all other fields.
 fn check_field_formats(kind: &Kind, in_status: bool, object: &Value, errors: &mut Errors) {
     let all = kind.rules().field_formats().iter();
     let selected = all.filter(|(path, _)| path.starts_with("status.") == in_status);
@@ -237,7 +238,8 @@ pub(crate) fn items(value: &Value) -> &[Value] {
 /// The items of a list, indexed by one of their string fields.
 pub(crate) type Index<'a> = BTreeMap<&'a str, &'a Value>;
 
-/// Indexes a list, so that checking another list against it takes linear time. For duplicate keys, the first item wins.
+/// Builds a map from the string `field` of each list item to that item. The map avoids a quadratic search when two
+/// lists are compared. If several items have the same key, the first one is kept.
 pub(crate) fn index_by<'a>(list: &'a Value, field: &str) -> Index<'a> {
     let mut index = Index::new();
     for item in items(list) {

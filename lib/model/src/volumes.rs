@@ -1,27 +1,30 @@
 //! The names, annotations and finalizers of persistent volumes that both servers and nodes use.
 //!
-//! If a claim's StorageClass has the provisioner [`LOCAL_PATH`], the claim is backed by a directory on the node that
-//! runs the claim's first pod. The controller creates the PersistentVolume with the [`LOCAL_PATH`] finalizer, and the
-//! node creates the directory on first mount. When the volume is deleted, that node deletes the directory and then
-//! removes the finalizer. The controller removes the finalizer only if the Node object has been deleted. Because the
-//! finalizer is removed last, it still shows that the directory must be deleted if the controller or the node crashes
-//! partway.
+//! If a PersistentVolumeClaim's StorageClass has the provisioner [`LOCAL_PATH`], the claim is backed by a directory on
+//! the node that runs the claim's first pod. The controller creates the PersistentVolume with the [`LOCAL_PATH`]
+//! finalizer, and the node creates the directory on first mount.
+//!
+//! When the volume is deleted, that node deletes the directory and then removes the finalizer. If the Node object has
+//! been deleted, the controller removes the finalizer instead. The finalizer is removed last, so that an unfinished
+//! cleanup is still recorded after a crash of the controller or the node.
 
 use std::borrow::Cow;
 
 use k8s_openapi::api::core::v1::Volume;
 use sha2::{Digest, Sha256};
 
-/// Name of the local-path provisioner, and the finalizer on its volumes.
+/// Name of the local-path provisioner. The same string is used as the finalizer on the PersistentVolumes that it
+/// creates.
 pub const LOCAL_PATH: &str = "trireme.dev/local-path";
-/// Volume label whose value is the name of the node that holds the directory.
+/// Label on a local-path PersistentVolume. Its value is the name of the node that holds the volume's directory.
 pub const NODE_LABEL: &str = "trireme.dev/node";
 /// The node annotation that holds the root directory for local volumes. A node without this annotation cannot provision
 /// local volumes.
 pub const DIRECTORY: &str = "trireme.dev/volumes";
-/// Volume annotation whose value is the name of the provisioner.
+/// Annotation on a PersistentVolume. Its value is the name of the provisioner that created the volume.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// Claim annotation whose value is the name of the node selected for the claim's first pod.
+/// Annotation on a PersistentVolumeClaim. Its value is the name of the node that was selected for the first pod that
+/// uses the claim.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Finalizer that protects a claim while a pod uses it.
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -62,8 +65,8 @@ pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     )
 }
 
-/// Returns true if the name has the prefix that the controller uses for the VolumeAttachments that it creates. A
-/// VolumeAttachment with any other name is managed by the client that created it.
+/// Returns true if a VolumeAttachment name starts with `csi-`, the prefix of the attachments that the built-in
+/// controller creates. A VolumeAttachment with any other name is managed by the client that created it.
 pub fn is_attachment_name(name: &str) -> bool {
     name.starts_with(ATTACHMENT_PREFIX)
 }
@@ -71,10 +74,11 @@ pub fn is_attachment_name(name: &str) -> bool {
 /// Returns a CSI volume's name in the `volumesInUse` and `volumesAttached` lists of a Node's status.
 ///
 /// The two lists prevent a volume from being detached while a pod uses it. The node first adds the volume to
-/// `volumesInUse`, and mounts the volume once both lists contain it. Before the controller detaches a volume, it checks
-/// that the volume is not in `volumesInUse` and removes the volume from `volumesAttached`. The removal is based on the
-/// version of the Node that the controller checked, so it fails with a conflict if the node has added the volume to
-/// `volumesInUse` in the meantime.
+/// `volumesInUse`, and mounts the volume once both lists contain it.
+///
+/// Before the controller detaches a volume, it checks that the volume is not in `volumesInUse`. It then removes the
+/// volume from `volumesAttached`, using the resource version of the Node that it checked. That update fails with a
+/// conflict if the node has added the volume to `volumesInUse` in the meantime.
 pub fn status_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
@@ -85,7 +89,8 @@ mod tests {
 
     #[test]
     fn attachment_names_match_kubernetes() {
-        // `printf vdn | sha256sum`
+        // The expected digest is the output of `printf vdn | sha256sum`, where `vdn` is the volume handle, driver and
+        // node name concatenated.
         let digest = "f6543f8bea2891cc00a459964655191915ab214b9a56d0f1d7bd1a2d56de77d7";
         assert_eq!(attachment_name("d", "v", "n"), format!("csi-{digest}"));
         assert_eq!(status_name("d", "v"), "kubernetes.io/csi/d^v");

@@ -15,7 +15,8 @@ use trireme_model::schema::FieldValidation;
 use trireme_model::status::Status;
 use trireme_model::{Value, defaults, meta, schema, strategy, validate};
 
-/// Returns the object as the API server would store it, and the warnings.
+/// Runs a manifest through parsing, defaulting and validation. Returns the object as the API server would store it,
+/// together with the warnings.
 fn admit(
     table: &Kinds,
     manifest: &str,
@@ -34,7 +35,8 @@ fn admit(
     })?;
     let mut warnings =
         schema::check_parsed(kind, &mut object, duplicates, FieldValidation::Strict)?;
-    // If several API versions of a kind share the same storage, the object is converted to a single working version.
+    // If several API versions of a kind share the same storage, convert the object to the one version in which
+    // defaulting and validation run (the working version).
     let kind = &kind.working_version();
     object["apiVersion"] = kind.api_version().into();
     if kind.is_namespaced() && meta::namespace(&object).is_empty() {

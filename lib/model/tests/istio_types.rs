@@ -47,7 +47,8 @@ fn assert_fields_kept(before: &Value, after: &Value, path: &str) {
                     Value::Bool(flag) => !flag,
                     Value::Number(number) => number.as_f64() == Some(0.0),
                     Value::String(text) => {
-                        // The first value of each enum is its default.
+                        // The round trip may drop an empty string or an enum's default value. The listed strings are
+                        // the defaults, which are the first value of each enum.
                         text.is_empty()
                             || ["NONE", "V1", "DISABLE", "PASSTHROUGH", "MESH_EXTERNAL"]
                                 .contains(&text.as_str())

@@ -1,5 +1,5 @@
-//! Robustness test: replaces each field of the golden manifests with a range of unexpected values, and checks that the
-//! write path does not panic, with or without the schema check.
+//! Robustness test: replaces each field of the objects in `tests/golden` with a range of unexpected values. Checks that
+//! processing such an object for a write never panics, whether or not the schema check runs first.
 
 use serde_json::json;
 use trireme_model::schema::FieldValidation;

@@ -6,13 +6,14 @@
 //!
 //! Costs are measured in NFA states: one unit is the cost of compiling one state.
 
-/// Fixed cost of building a matcher.
+/// Fixed part of the cost of compiling any regular expression, measured in NFA states.
 const BASE: u64 = 200;
 /// Number of NFA states for `.` or for a class with non-ASCII members, which are matched as UTF-8 sequences.
 const WIDE_STATES: u64 = 16;
 /// Number of NFA states for a Unicode class such as `\pL`.
 const UNICODE_CLASS_STATES: u64 = 1_000;
-/// Number of case-folded code points that cost one unit. Case folding visits every code point of a class.
+/// Number of code points that can be case-folded for the cost of compiling one NFA state. In a case-insensitive
+/// pattern, case folding visits every code point of a character class.
 const FOLDED_PER_UNIT: u64 = 50;
 const FOLD_ALL: u64 = char::MAX as u64 / FOLDED_PER_UNIT;
 /// Approximate number of NFA states at which compilation reaches the program size limit.
@@ -23,7 +24,7 @@ pub struct Cost {
     /// The estimated number of NFA states, with counted repetitions expanded. In the worst case, matching visits every
     /// state for every byte of input.
     pub states: u64,
-    /// Cost of building character classes.
+    /// The cost of building the pattern's character classes, in the same unit as `states`.
     pub classes: u64,
 }
 
@@ -59,7 +60,8 @@ impl Cost {
         let mut characters = pattern.chars();
         while let Some(character) = characters.next() {
             let rest = characters.as_str();
-            // The state count of this element, and the highest code point that it can match inside a class.
+            // Compute the number of NFA states for this element of the pattern. Also compute the highest code point
+            // that it matches inside a character class, which determines the cost of case folding.
             let (states, highest) = match (character, class) {
                 ('\\', _) => match characters.next() {
                     Some('p' | 'P') => {
@@ -120,14 +122,16 @@ impl Cost {
                     }
                     None => (1, 0),
                 },
-                // The previous element remains the target of any following repetition.
+                // The estimate counts no NFA states for `*`, `+` and `?`. A following counted repetition still applies
+                // to the element before the operator.
                 ('*' | '+' | '?', None) => continue,
                 ('.', None) => (WIDE_STATES, 0),
                 (other, _) => (other.len_utf8() as u64, u32::from(other)),
             };
             match &mut class {
                 Some(members) => {
-                    // All ASCII members of a class share one state.
+                    // Count only the members of the character class that need more than two NFA states. All ASCII
+                    // members of a class share one state.
                     *members += if states > 2 { states } else { 0 };
                     classes += if folds {
                         u64::from(highest) / FOLDED_PER_UNIT
@@ -151,7 +155,7 @@ impl Cost {
     }
 }
 
-/// Skips `{Greek}` or `{10FFFF}`.
+/// Skips the braced argument of an escape, such as `{Greek}` after `\p` or `{10FFFF}` after `\x`, if there is one.
 fn skip_braces(characters: &mut std::str::Chars<'_>) {
     if characters.as_str().starts_with('{') {
         characters.find(|it| *it == '}');

@@ -16,8 +16,8 @@ pub use cost::Cost;
 /// length avoids the cost of parsing it.
 pub const MAX_PATTERN_BYTES: usize = 64 * 1024;
 
-/// Limit on [`Cost::classes`]. The limit allows 500 Unicode classes, or 20 classes that are each so large that all
-/// Unicode code points must be case-folded.
+/// Limit on the estimated cost of building a pattern's character classes ([`Cost::classes`]). It allows 500 Unicode
+/// classes such as `\pL`, or 20 case-insensitive classes that each span all of Unicode.
 pub const MAX_CLASS_COST: u64 = 500_000;
 
 /// Maximum size of one compiled regular expression. The limit bounds total memory, because a cluster with 1,000 CRDs
@@ -49,7 +49,8 @@ pub fn compile(pattern: &str) -> Result<Regex, Error> {
     compile_with_limit(pattern, MAX_COMPILED_BYTES)
 }
 
-/// Compiles a pattern that must match the entire input, with the proxy's size limit.
+/// Compiles a pattern that must match the entire input. The compiled size is limited to `MAX_PROXY_COMPILED_BYTES`, the
+/// limit of the mesh proxy.
 pub fn compile_full_match(pattern: &str) -> Result<Regex, Error> {
     // Compile the unanchored pattern first, so that errors quote it as the user wrote it.
     compile_with_limit(pattern, MAX_PROXY_COMPILED_BYTES)?;
@@ -92,7 +93,7 @@ fn translate(pattern: &str) -> String {
             '\\' => {
                 let escaped = rest[1..].chars().next();
                 let escape_len = 1 + escaped.map_or(0, char::len_utf8);
-                // A named Unicode class such as `\p{Greek}`.
+                // A named Unicode class such as `\p{Greek}` extends to the closing brace.
                 let is_named_class =
                     matches!(escaped, Some('p' | 'P')) && rest[escape_len..].starts_with('{');
                 let escape_len = match is_named_class {
@@ -107,7 +108,7 @@ fn translate(pattern: &str) -> String {
                 continue;
             }
             '[' if class && rest.starts_with("[:") => {
-                // A POSIX class such as `[:alpha:]`.
+                // Copy a POSIX class such as `[:alpha:]` to the output unchanged.
                 let end = length + posix_class(&rest[1..]).map_or(0, str::len);
                 out.push_str(&rest[..end]);
                 rest = &rest[end..];

@@ -1,16 +1,17 @@
-//! YAML parsing with resource limits: the workspace's only entry point to `serde_yaml_ng` (see `clippy.toml`).
+//! YAML parsing with resource limits. This crate is the workspace's only entry point to `serde_yaml_ng` (see
+//! `clippy.toml`).
 //!
 //! `serde_yaml_ng` checks the nesting depth only after it has loaded a whole document, and loading takes time quadratic
 //! in the depth. It also expands aliases without a limit on their size. [`Checked::new`] therefore first streams the
-//! input through libyaml, the parser that `serde_yaml_ng` uses, and stops at the first exceeded limit. Because both use
-//! the same parser, brackets in strings, comments and block scalars never count as nesting, and no syntax can hide
-//! nesting from the check.
+//! input through libyaml and stops at the first exceeded limit. `serde_yaml_ng` also uses libyaml, so the check sees
+//! exactly the nesting that the deserializer will see. For example, brackets in strings, comments and block scalars
+//! never count as nesting.
 //!
 //! The input is text. The result is a deserializer, or a [`LimitError`] that names the limit and the line.
 //!
 //! Invariant: parsing a [`Checked`] input takes time and memory linear in its length plus [`MAX_ALIAS_BYTES`].
 //!
-//! This crate does not report syntax errors (the deserializer does) and does not write YAML.
+//! This crate does not write YAML. It leaves the reporting of syntax errors to the deserializer.
 
 mod libyaml;
 
@@ -25,9 +26,9 @@ use libyaml::{Event, EventKind, Parser};
 /// that any accepted YAML can be parsed again as JSON.
 pub const MAX_DEPTH: usize = 127;
 
-/// Maximum number of bytes that alias expansion may add, measured as the approximate size in JSON. This value exceeds
-/// the size of the largest stored object. If the input is longer than this value, alias expansion may add as many bytes
-/// as the input has.
+/// Maximum number of bytes that expanding YAML aliases may add, measured as the approximate size in JSON. This constant
+/// exceeds the size of the largest stored object. For an input that is longer than this constant, the limit is the
+/// input's length instead.
 pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
 
 /// Limit on the sum of the nesting depths of all nodes, because libyaml's cost for a token grows with its depth. A CRD
@@ -44,7 +45,8 @@ pub const MAX_TAG_DIRECTIVES: usize = 64;
 /// so a long prefix would multiply memory use.
 pub const MAX_TAG_BYTES: usize = 256;
 
-/// JSON bytes per node in addition to its content: quotes or brackets, and a separator.
+/// The number of bytes that a YAML node takes in JSON in addition to its content: two quotes or brackets, and a
+/// separator.
 const NODE_OVERHEAD_BYTES: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -55,7 +57,7 @@ pub enum Limit {
     TotalDepth(usize),
     #[error("excessive aliasing: aliases expand to more than the limit of {0} bytes")]
     AliasBytes(usize),
-    #[error("an alias refers to a node that contains it")]
+    #[error("a YAML alias refers to a node that contains the alias itself")]
     RecursiveAlias,
     #[error("an anchor is defined twice; give each anchor its own name")]
     RedefinedAnchor,
@@ -80,7 +82,8 @@ pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, serde_yaml_ng::Err
     T::deserialize(checked.deserializer())
 }
 
-/// YAML input that is within the limits.
+/// YAML text that has passed this crate's checks on nesting depth, alias expansion and tags, and is therefore safe to
+/// deserialize.
 #[derive(Debug)]
 pub struct Checked<'a>(Cow<'a, str>);
 
@@ -176,7 +179,8 @@ struct Usage {
 }
 
 impl Usage {
-    /// Returns the usage, and the byte offset up to which the input is valid YAML.
+    /// Parses YAML text and fails at the first exceeded limit. Otherwise returns how much of each limit the text uses,
+    /// and the byte offset up to which it is valid YAML.
     fn measure(text: &str) -> Result<(Usage, usize), LimitError> {
         let mut usage = Usage {
             input_bytes: text.len(),
@@ -256,7 +260,8 @@ impl Usage {
         Some(index)
     }
 
-    /// Adds a complete node to its parent.
+    /// Adds the size of a fully parsed YAML node to its parent, and records the size for the node's anchor. Fails if
+    /// the sum of all nesting depths exceeds its limit.
     fn complete(&mut self, size: Size, anchor: Option<usize>) -> Result<(), Limit> {
         if let Some(index) = anchor {
             self.sizes[index] = Some(size);

@@ -1,4 +1,4 @@
-//! Constructs the subsystems, starts their tasks, and waits for the tasks at shutdown.
+//! Constructs the node agent's subsystems and starts their tasks. At shutdown, waits for those tasks to finish.
 
 use crate::config::AgentConfig;
 use crate::context::object_cache::ObjectCache;
@@ -102,8 +102,8 @@ pub(crate) async fn run(
     config.data = std::fs::canonicalize(&config.data)
         .map_err(|error| AgentError::io(format!("resolving {}", config.data.display()), error))?;
     if let Err(error) = trireme_container::share(&config.data) {
-        tracing::warn!(%error, "failed to make the data directory a shared mount; CSI drivers cannot mount volumes until this node is \
-             restarted without pods");
+        tracing::warn!(%error, "failed to make the data directory a shared mount; CSI drivers cannot mount volumes until the node \
+             agent is restarted while no pods are running");
     }
     plugin_watcher::prepare(&config.data)
         .map_err(|error| AgentError::io("creating the CSI plugin directories", error))?;
@@ -149,7 +149,7 @@ pub(crate) async fn run(
     let range = ipam::recorded_cidr(&range_file);
     let ipv6 = ipv6::restore(&config.data).await;
     let records = checkpoint::records(&config.data).unwrap_or_else(|error| {
-        tracing::error!(%error, "failed to list the pod checkpoints of the previous agent");
+        tracing::error!(%error, "failed to list the pod checkpoints written by the previous agent process");
         Vec::new()
     });
     let cpus = std::thread::available_parallelism().map_or(1, |n| n.get());
@@ -237,9 +237,9 @@ pub(crate) async fn run(
     tracing::info!(node = context.config.name, listen = %context.config.listen, "node agent started");
     context.config.ready.notify_one();
 
-    // The event writer exits only when the last reference to `context` is dropped, and every subsystem holds such a
-    // reference. This function must therefore not keep the subsystems' handles. It moves each handle into the last task
-    // that uses the handle, so that the handle is dropped when that task ends. The exception is `pod_manager`, which is
+    // The event writer task exits only when the last reference to `context` is dropped, and every subsystem holds such
+    // a reference. This function must therefore not keep any subsystem alive. It moves each subsystem's handle into the
+    // last task that uses it, so that the handle is dropped when that task ends. Only `pod_manager` is kept, and it is
     // dropped at shutdown.
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(event_writer.run());

@@ -20,7 +20,7 @@ pub struct BuiltinImage {
     pub reference: String,
     /// The OCI image configuration, JSON.
     pub config: Vec<u8>,
-    /// One uncompressed layer, a tar archive.
+    /// The image's only layer, as an uncompressed tar archive.
     pub layer: Vec<u8>,
 }
 
@@ -33,8 +33,8 @@ pub struct AgentConfig {
     pub data: PathBuf,
     /// The configured API addresses, `host:port`.
     pub servers: Vec<String>,
-    /// The API server addresses known at startup. The agent publishes every change of cluster membership on this
-    /// channel.
+    /// The channel that holds the known API server addresses. It starts with the addresses known at startup, and the
+    /// agent updates it whenever cluster membership changes.
     pub known_servers: watch::Sender<KnownServers>,
     /// The cluster's CA bundle, used to verify API servers and the clients of the kubelet API (port 10250).
     pub trust: Arc<TrustStore>,
@@ -50,7 +50,7 @@ pub struct AgentConfig {
     pub second_ip: Option<IpAddr>,
     /// Directory of static pod manifests.
     pub manifests: PathBuf,
-    /// `registries.yaml` in k3s's format.
+    /// Path of the image registry configuration file, `registries.yaml`, in the format that k3s uses.
     pub registries: Option<PathBuf>,
     /// Path of the resolver configuration, usually `/etc/resolv.conf`. The node's DNS server takes its upstream servers
     /// from this file, and pods with `dnsPolicy: Default` take their DNS configuration from it.
@@ -59,7 +59,8 @@ pub struct AgentConfig {
     pub cluster_dns: IpAddr,
     /// Cluster DNS domain, usually `cluster.local`.
     pub cluster_domain: String,
-    /// Service CIDR, for example `10.43.0.0/16`. An IPv6 CIDR may be followed by a comma and an IPv4 CIDR.
+    /// The cluster's Service CIDR, for example `10.43.0.0/16`. To specify both IP families, give the IPv6 CIDR, a comma
+    /// and the IPv4 CIDR.
     pub service_cidr: String,
     /// CIDR of all pods in the cluster, in the same format as `service_cidr`.
     pub cluster_cidr: String,
@@ -67,7 +68,7 @@ pub struct AgentConfig {
     pub labels: BTreeMap<String, String>,
     /// Taints that the node registers with, `key=value:Effect`.
     pub taints: Vec<String>,
-    /// Path of the container shim. Defaults to this binary.
+    /// Path of the executable that runs as the container shim. Defaults to the agent's own executable.
     pub shim_binary: PathBuf,
     /// The arguments that are passed to `shim_binary` before the shim's own arguments. They are `["shim"]` when the
     /// shim is this binary.
@@ -97,7 +98,8 @@ impl AgentConfig {
         parse_ipv4(&self.cluster_cidr).zip(parse_ipv4(&self.service_cidr))
     }
 
-    /// Checks that the primary CIDRs are valid and in the same IP family as the node's internal address.
+    /// Checks that the first Service CIDR and the first pod CIDR are valid, and that both are in the same IP family as
+    /// the node's internal address.
     pub(crate) fn check_cidrs(&self) -> Result<(), String> {
         let address = self.internal_ip;
         for (name, all) in [

@@ -23,7 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for checking that a DRA driver is alive. The existence of its socket is not enough, because a killed driver
 /// leaves the socket behind.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
-/// Limit on the number of sockets, far above the number of drivers on a node.
+/// Maximum number of driver sockets that are tracked in `plugins_registry`. The limit is far above the number of
+/// drivers on a real node.
 const MAX_SOCKETS: usize = 100;
 /// Initial delay before retrying a failed registration. It doubles each time.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
@@ -37,7 +38,8 @@ pub(crate) struct PluginWatcher {
     pub dra: Arc<DraManager>,
 }
 
-/// Identifies one socket file. A new socket at the same path belongs to a different driver or to a restarted driver.
+/// Identifies a driver's socket file by inode and change time. If the socket at a path gets a new identity, it belongs
+/// to a different or restarted driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SocketId {
     inode: u64,
@@ -167,7 +169,8 @@ struct Plugins {
 }
 
 impl Plugins {
-    /// Deregisters the drivers whose sockets were removed or replaced. Returns the sockets that are due for a query.
+    /// Updates the known drivers from the sockets `found` in the registration directory. Deregisters each driver whose
+    /// socket was removed or replaced. Returns the sockets that are due for a registration attempt or a liveness check.
     fn scan(
         &mut self,
         watcher: &PluginWatcher,
@@ -205,7 +208,8 @@ impl Plugins {
         due
     }
 
-    /// Applies the result of a query. Returns true if a new driver was registered.
+    /// Records the result of a registration attempt or liveness check on a driver's socket. Returns true if a new
+    /// driver was registered.
     fn apply_result(
         &mut self,
         watcher: &PluginWatcher,

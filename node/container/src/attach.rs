@@ -1,4 +1,5 @@
-//! Container attach: the agent-side client, and the framing used on the shim's Unix socket.
+//! Attaching to a container's standard streams. This module holds the client that runs in the agent, and the frame
+//! format that the client and the container's shim exchange over a Unix socket.
 //!
 //! A frame consists of a one-byte type, a four-byte big-endian length, and the payload.
 
@@ -18,12 +19,14 @@ use crate::state::ATTACH_SOCKET;
 pub(crate) const FRAME_STDIN: u8 = 0;
 pub(crate) const FRAME_STDOUT: u8 = 1;
 pub(crate) const FRAME_STDERR: u8 = 2;
-/// The client closes stdin.
+/// The frame type that an attached client sends when it closes its stdin.
 pub(crate) const FRAME_STDIN_CLOSE: u8 = 3;
-/// Terminal resize. The payload is the columns and rows, each a big-endian `u16`.
+/// The frame type for a terminal resize. The payload is the number of columns followed by the number of rows, each a
+/// big-endian `u16`.
 pub(crate) const FRAME_RESIZE: u8 = 4;
 pub(crate) const FRAME_HEADER_BYTES: usize = 5;
-/// Maximum frame payload, equal to the size of one read in the shim.
+/// Maximum payload of one frame on the attach socket. It equals the most that the shim reads from a container's stream
+/// at once.
 pub(crate) const FRAME_MAX_BYTES: usize = 64 * 1024;
 
 /// Bytes buffered per stream before backpressure is applied to the socket.
@@ -41,15 +44,16 @@ pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
 
 /// A client attached to a container's standard streams. Dropping the handle detaches.
 pub struct AttachHandle {
-    /// The container's stdin, or `None` if the container has no stdin. If the container has `stdinOnce` and no TTY,
-    /// shutting down or dropping this writer makes the shim close the container's stdin. In all other cases, shutting
-    /// down or dropping the writer detaches the client.
+    /// Writes to the container's stdin. `None` if the container has no stdin. Shutting down or dropping this writer
+    /// normally detaches the client. If the container has `stdinOnce` and no TTY, it closes the container's stdin
+    /// instead.
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
-    /// `None` if the container has a TTY.
+    /// Reads the container's stderr. `None` if the container has a TTY, which merges stderr into stdout.
     pub stderr: Option<Reader>,
     pub terminal: Option<Terminal>,
-    /// The tasks that copy output and input, in that order.
+    /// The two tasks that copy data over the attach socket. The first copies the container's output, and the second
+    /// copies the client's input.
     pumps: [JoinHandle<()>; 2],
 }
 
@@ -161,8 +165,8 @@ async fn pump_input(
             },
             count = input => match count {
                 Ok(count) if count > 0 => frame(FRAME_STDIN, &buffer[..count]),
-                // The client's input has reached EOF. If EOF does not close the container's stdin, detach now, because
-                // nothing else would end the session.
+                // The client's input has reached EOF, and this container keeps its stdin open in that case. Detach now,
+                // because nothing else would end the session.
                 _ if !closes_stdin => return,
                 _ => {
                     stdin = None;

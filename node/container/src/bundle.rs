@@ -42,10 +42,10 @@ const READONLY_PATHS: &[&str] = &[
     "/proc/sysrq-trigger",
 ];
 
-/// Returns true if a volume mounted at `/dev`, such as the host's `/dev`, already contains device nodes. libcontainer
-/// fails if a device node that it wants to create already exists. If this function returns true, the shim therefore
-/// hides the volume under a temporary mount while libcontainer creates the device nodes. The temporary mount is removed
-/// before the entrypoint starts.
+/// Returns true if the container mounts a volume at `/dev` that already contains device nodes, such as the host's
+/// `/dev`. libcontainer fails if a device node that it wants to create already exists. The shim therefore hides such a
+/// volume under a temporary mount while libcontainer creates the nodes. The temporary mount is removed before the
+/// entrypoint starts.
 pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
     let mut volumes = spec.mounts.iter().zip(binds);
     volumes.any(|(mount, bind)| {
@@ -128,8 +128,9 @@ pub(crate) fn config(
         .collect();
     let masked = !spec.privileged && !spec.unmasked_proc;
     let paths = |list: &[&str]| -> Value { if masked { json!(list) } else { json!([]) } };
-    // Bidirectional mount propagation needs a rootfs with shared propagation. Otherwise libcontainer removes the
-    // volume's mount from the host's peer group, and mounts no longer propagate to the host.
+    // A volume with bidirectional mount propagation needs a root file system with shared propagation. Otherwise,
+    // libcontainer disconnects the volume's mount from the host, and mounts that the container creates in it do not
+    // appear on the host.
     let is_bidirectional = |mount: &Mount| mount.propagation == Propagation::Bidirectional;
     let propagation = match spec.mounts.iter().any(is_bidirectional) {
         true => "shared",
@@ -199,16 +200,16 @@ pub(crate) fn process(
         "oomScoreAdj": spec.oom_score_adj,
     });
     // Omit `noNewPrivileges` unless it is true. If the field is present, even as false, libcontainer drops capabilities
-    // before it loads the seccomp filter. Loading the filter would then fail, because without `no_new_privs` it
-    // requires a capability that has just been dropped.
+    // before it loads the seccomp filter. Without `no_new_privs`, loading the filter needs one of those dropped
+    // capabilities, so it would fail.
     if spec.no_new_privileges {
         process["noNewPrivileges"] = true.into();
     }
     if let Some(profile) = &spec.app_armor {
         process["apparmorProfile"] = profile.as_str().into();
     }
-    // libcontainer does not apply this label itself. It passes the label to the shim's executor, and the executor
-    // applies it.
+    // libcontainer does not apply the SELinux process label itself. It passes the label to the shim's code that
+    // executes the container process, and that code applies it.
     if let Some(label) = &spec.selinux.process {
         process["selinuxLabel"] = label.as_str().into();
     }
@@ -360,7 +361,8 @@ fn devices(spec: &ContainerSpec) -> Result<Vec<(Value, String)>, ContainerError>
     }
     for device in spec.devices.iter().flat_map(expand_device) {
         let node = device_node(&device)?;
-        // Create each path only once, even if a privileged container already gets it from the host.
+        // If the list already has a device node at this path, such as a host device of a privileged container, replace
+        // it. Each path must be created only once.
         list.retain(|(existing, _)| existing["path"] != node["path"]);
         list.push((node, device.permissions));
     }
@@ -411,7 +413,8 @@ pub(crate) fn device_rules(
 
 /// Maximum directory depth when scanning for device nodes such as `/dev/bus/usb/001/002`.
 const HOST_DEVICE_DEPTH: u32 = 5;
-/// Host devices that libcontainer creates itself or that are specific to a namespace.
+/// Paths in the host's `/dev` that are not passed to privileged containers. libcontainer either creates them itself, or
+/// they are specific to a namespace.
 const HOST_DEVICES_SKIPPED: &[&str] = &[
     "/dev/pts",
     "/dev/shm",

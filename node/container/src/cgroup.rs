@@ -1,7 +1,7 @@
-//! Pod and container cgroups, on cgroup v2 and on the hybrid layout (v1 controllers plus a v2 hierarchy without
-//! controllers).
+//! Manages the cgroups of pods and containers. Two host layouts are supported: pure cgroup v2, and the hybrid layout,
+//! which has v1 controllers plus a v2 hierarchy without controllers.
 //!
-//! A cgroup is identified by its absolute path, which is the same in every hierarchy. On the hybrid layout it is
+//! A cgroup is identified by its absolute path, which is the same in every hierarchy. On the hybrid layout, a cgroup is
 //! created in all hierarchies, because v2 provides `cgroup.kill` while v1 enforces the limits.
 
 use std::fs;
@@ -21,7 +21,7 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// CPU shares on the cgroup v1 scale, where 1024 is a request of one CPU. The minimum is 2.
     pub cpu_shares: Option<u64>,
-    /// Microseconds of CPU per period.
+    /// The CFS quota: how many microseconds of CPU time the cgroup may use in each period (`cpu_period_us`).
     pub cpu_quota_us: Option<u64>,
     /// CFS period in microseconds. Defaults to 100,000.
     pub cpu_period_us: Option<u64>,
@@ -55,7 +55,8 @@ const CPU_PERIOD_US: u64 = 100_000;
 /// running in it.
 const MAX_REMOVE_ATTEMPTS: u32 = 200;
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum depth to traverse in cgroups that a container created itself.
+/// Maximum depth to which child cgroups are traversed when listing processes or removing a cgroup. A container can
+/// create such children itself.
 const MAX_TREE_DEPTH: u32 = 16;
 
 /// A cgroup, across all mounted hierarchies.
@@ -150,8 +151,9 @@ impl Cgroup {
                 fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
             for name in ["cpu", "memory", "pids", "cpuset", "io"] {
                 if available.split_whitespace().any(|c| c == name) {
-                    // Ignore errors. The write fails if the parent cgroup itself contains processes. In that case,
-                    // setting the limits fails later with a more specific error.
+                    // Ignore a failure to enable the controller for child cgroups. The write fails if this cgroup
+                    // itself contains processes. In that case, setting the limits fails later with a more specific
+                    // error.
                     let _ = fs::write(directory.join("cgroup.subtree_control"), format!("+{name}"));
                 }
             }
@@ -196,7 +198,8 @@ impl Cgroup {
     /// it for pod cgroups, because an OOM kill would then also terminate containers that are within their limits.
     pub(crate) fn enable_oom_group_kill(&self) {
         if is_unified() {
-            // The file does not exist before Linux 4.19 or without the memory controller.
+            // Ignore errors, because `memory.oom.group` does not exist before Linux 4.19 or without the memory
+            // controller.
             let _ = self.write("memory", "memory.oom.group", "1");
         }
     }
@@ -230,7 +233,8 @@ impl Cgroup {
     fn apply_unified(&self, limits: &Limits) -> Result<(), ContainerError> {
         if let Some(bytes) = limits.memory_bytes {
             self.write("memory", "memory.max", &bytes.to_string())?;
-            // The file does not exist if swap accounting is disabled.
+            // Disable swap for the cgroup. Ignore errors, because `memory.swap.max` does not exist if swap accounting
+            // is disabled.
             let _ = self.write("memory", "memory.swap.max", "0");
         }
         if let Some(shares) = limits.cpu_shares {
@@ -271,7 +275,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// On cgroup v2, restricts device access to `rules`. On cgroup v1, libcontainer restricts device access.
+    /// On cgroup v2, allows the cgroup to access only the devices in `rules`. On cgroup v1, does nothing, because
+    /// libcontainer restricts device access there.
     pub(crate) fn restrict_devices(&self, rules: &[DeviceRule]) -> Result<(), ContainerError> {
         match layout() {
             Layout::Unified(root) => devices::restrict(&self.directory_in(root), rules)
@@ -289,8 +294,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Moves a process into this cgroup in the hierarchies that libcontainer does not manage: on the hybrid layout, the
-    /// v2 hierarchy and the named v1 hierarchies.
+    /// Moves a process into this cgroup in the hierarchies that libcontainer does not manage. These exist only on hosts
+    /// that use cgroup v1 controllers: they are the v2 hierarchy and the named v1 hierarchies.
     pub fn join_unmanaged(&self, pid: u32) -> Result<(), ContainerError> {
         let Layout::Hybrid {
             controllers,
@@ -420,7 +425,8 @@ impl Cgroup {
     }
 }
 
-/// Maximum rounds of SIGKILL, enough to stop a fork bomb that runs under a pids limit.
+/// Maximum number of times that a cgroup's processes are listed and sent SIGKILL. This many rounds stop even a fork
+/// bomb, provided that it runs under a PID limit.
 const MAX_KILL_ROUNDS: u32 = 20;
 
 fn make_directory(directory: &Path) -> std::io::Result<()> {

@@ -1,12 +1,12 @@
-//! Speeds up moving processes between cgroups (cgroup migration) with a warm-up of no-op migrations.
+//! Speeds up container starts by making cgroup migrations faster. A migration moves a process into another cgroup.
 //!
 //! In the kernel, a migration waits for every CPU to synchronize (an RCU grace period). The wait takes 5 to 20 ms after
 //! an idle period, but almost no time shortly after another migration. A container start performs three migrations,
 //! with idle gaps between them, so each would incur the full wait.
 //!
 //! While container starts are expected, the agent therefore moves itself into its current cgroup every few
-//! milliseconds. These no-op migrations change nothing, but they ensure that each real migration closely follows
-//! another migration and does not have to wait.
+//! milliseconds. This is called the warm-up. These no-op migrations change nothing, but each real migration then
+//! closely follows another one and does not have to wait.
 
 use std::fs;
 use std::fs::{File, OpenOptions};
@@ -16,15 +16,16 @@ use std::time::{Duration, Instant};
 use crate::cgroup::Cgroup;
 use crate::runtime::Runtime;
 
-/// Interval between no-op migrations. It is short enough that each migration still benefits from the previous one and
-/// does not wait for an RCU grace period.
+/// Interval at which the agent moves itself into its own cgroup to keep cgroup migrations fast. The kernel skips its
+/// wait for an RCU grace period if a migration follows the previous one this closely.
 const WARMUP_INTERVAL: Duration = Duration::from_millis(3);
-/// How long the no-op migrations continue after a pod or container begins to start. Migrations after this time still
-/// work, but are slower.
+/// How long the agent keeps performing no-op cgroup migrations, which speed up real ones, after a pod or container
+/// begins to start. Real migrations after this time still work, but are slower.
 const WARMUP_DURATION: Duration = Duration::from_millis(100);
 
 impl Runtime {
-    /// Starts or extends the warm-up, because a container is about to start.
+    /// Starts a background loop of no-op cgroup migrations, or extends the running one. Called before a container
+    /// starts, so that moving the container into its cgroup does not have to wait in the kernel.
     pub(crate) fn warm_cgroup_migration(&self) {
         let until = Instant::now() + WARMUP_DURATION;
         if self.warmup_deadline().replace(until).is_some() {
@@ -35,7 +36,8 @@ impl Runtime {
             let mut own = open_own_cgroup_procs();
             while runtime.is_warmup_active() {
                 if let Some(group) = &mut own {
-                    // Ignore errors, because a rejected write has the same warm-up effect as a successful write.
+                    // Writing `0` to `cgroup.procs` moves this process into the cgroup that it is already in. Ignore
+                    // errors, because a rejected write speeds up the next cgroup migration just as well.
                     let _ = group.write_all(b"0");
                 }
                 std::thread::sleep(WARMUP_INTERVAL);

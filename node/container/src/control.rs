@@ -1,5 +1,5 @@
-//! Control socket between the agent and a shim or exec helper. It carries JSON packets and file descriptors
-//! (`SCM_RIGHTS`).
+//! The control socket between the agent and a child process, which is either a container's shim or an exec helper. It
+//! carries JSON packets and file descriptors (`SCM_RIGHTS`).
 //!
 //! The socket is passed to the child process as its stdin. The agent can therefore spawn the child without calling
 //! `fork` and without making any other descriptor inheritable.
@@ -26,7 +26,8 @@ pub(crate) enum ShimReply {
     Failed(ContainerError),
 }
 
-/// Replies from an exec helper: `Started` followed by `Exited`, or `Failed`.
+/// The messages that the helper process of an exec sends to the agent. On success it sends `Started` and later
+/// `Exited`. Otherwise it sends `Failed`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelperReply {
     /// The process has started. For a TTY exec, the packet also carries the PTY master.
@@ -150,7 +151,8 @@ impl ControlSocket {
         })
     }
 
-    /// Sends descriptors with an empty JSON payload. The packet always fits in the socket buffer.
+    /// Sends file descriptors to the child process in a packet whose payload is `{}`. The packet always fits in the
+    /// socket buffer, so the call does not need to wait.
     pub fn send_descriptors(&self, descriptors: &[RawFd]) -> io::Result<()> {
         send(self.socket.as_raw_fd(), b"{}", descriptors)
     }

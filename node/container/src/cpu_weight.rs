@@ -10,14 +10,17 @@ use crate::cgroup::{Cgroup, Qos};
 use crate::error::ContainerError;
 use crate::hierarchy::is_unified;
 
-/// The weight file and its minimum and maximum values, for cgroup v2 and v1.
+/// The cgroup file that sets the CPU weight, as (file name, minimum value, maximum value). The first constant is for
+/// cgroup v2 and the second for v1.
 const V2_WEIGHT: (&str, u64, u64) = ("cpu.weight", 1, 10_000);
 const V1_SHARES: (&str, u64, u64) = ("cpu.shares", 2, 262_144);
 
-/// Serializes weight updates, so that the last update accounts for every pod created before it.
+/// Serializes updates of the QoS cgroups' CPU weights, so that the last update accounts for every pod that was created
+/// before it.
 static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
-/// Sets the weight of the QoS cgroup `parent` from the pods in it. Guaranteed pods have no QoS cgroup.
+/// Sets the CPU weight of `parent`, the cgroup that holds all pods of one QoS class. Burstable gets the sum of its
+/// pods' weights, and BestEffort gets the minimum. Does nothing for Guaranteed pods, which have no such cgroup.
 pub(crate) fn update_qos_weight(parent: &Cgroup, class: Qos) -> Result<(), ContainerError> {
     let (file, min, max) = if is_unified() { V2_WEIGHT } else { V1_SHARES };
     let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);

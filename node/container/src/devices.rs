@@ -1,8 +1,8 @@
-//! Device access control on cgroup v2, which uses an eBPF program attached to the cgroup instead of a devices
-//! controller. On v1, libcontainer writes `devices.allow`.
+//! Device access control on cgroup v2. That version has no devices controller, so an eBPF program is attached to the
+//! cgroup instead. On cgroup v1, libcontainer writes `devices.allow`.
 //!
-//! As in other container runtimes, the program compares the device type, access mode and major and minor numbers with
-//! each rule, and denies access if no rule matches.
+//! As in other container runtimes, the program compares each access with every rule by device type, access mode, major
+//! number and minor number. It denies the access if no rule matches.
 
 use std::fs::File;
 use std::io;
@@ -110,7 +110,8 @@ fn instruction(operation: u8, to: u8, from: u8, offset: i16, constant: u32) -> I
 }
 
 fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
-    // Register r1 points to the access request: `{ access << 16 | type, major, minor }`.
+    // The kernel passes the device access in eBPF register r1, as a pointer to `{ access << 16 | type, major, minor }`.
+    // Load the type into r2, the access mode into r3, and the major and minor numbers into r4 and r5.
     let mut code = vec![
         instruction(LOAD_WORD, 2, 1, 0, 0),
         instruction(AND_CONSTANT, 2, 0, 0, 0xffff),
@@ -120,7 +121,8 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
         instruction(LOAD_WORD, 5, 1, 8, 0),
     ];
     for rule in rules {
-        // Jump offsets are filled in below. Every jump skips to the end of this rule.
+        // Build the eBPF instructions for one device rule. On a mismatch, each jump skips to the end of this rule's
+        // instructions. The jump offsets are filled in below.
         let mut block = vec![
             instruction(JUMP_IF_NOT_CONSTANT, 2, 0, 0, rule.kind as u32),
             instruction(MOVE_REGISTER, 1, 3, 0, 0),
@@ -188,7 +190,8 @@ fn bpf<T>(command: i32, attributes: &T) -> io::Result<i32> {
     }
 }
 
-/// Restricts a v2 cgroup to `rules` for the lifetime of the cgroup.
+/// Attaches an eBPF program to a v2 cgroup, so that its processes can access only the devices in `rules`. The
+/// restriction lasts for the lifetime of the cgroup.
 pub(crate) fn restrict(cgroup: &Path, rules: &[DeviceRule]) -> io::Result<()> {
     let directory = File::open(cgroup)?;
     let code = program(rules);

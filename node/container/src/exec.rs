@@ -1,8 +1,8 @@
-//! Container exec: the agent side of running an additional process in a container.
+//! The agent's side of running an additional process in a container (exec).
 //!
-//! libcontainer runs in a helper process spawned from this binary. Pipes connect the agent directly to the new process,
-//! and a PTY master is passed back over the control socket. Dropping the handle closes that socket, which makes the
-//! helper kill the process.
+//! The agent spawns its own binary as a helper process, which starts the command through libcontainer. Without a TTY,
+//! pipes connect the agent directly to the command. With a TTY, the helper passes the PTY master to the agent over a
+//! control socket. Dropping the exec handle closes that socket, which makes the helper kill the command.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::terminal::PtyStream;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ExecSpec {
     pub args: Vec<String>,
-    /// Added to the container's own environment.
+    /// Environment variables that the process gets in addition to the container's own.
     #[serde(default)]
     pub env: Vec<(String, String)>,
     /// The user to run as. Defaults to the container's user.
@@ -60,7 +60,8 @@ pub struct Terminal(pub(crate) TerminalKind);
 #[derive(Clone)]
 pub(crate) enum TerminalKind {
     Local(Arc<OwnedFd>),
-    /// The shim owns the PTY, so resize events are sent over the attach socket.
+    /// The terminal of an attached container. The container's shim owns the PTY, so resize events are sent to the shim
+    /// over the attach socket.
     Attached(mpsc::Sender<TerminalSize>),
 }
 
@@ -79,10 +80,10 @@ impl Terminal {
 /// A running exec. Its streams may be moved out of the handle. The handle itself must live until `wait` returns,
 /// because dropping it kills the process.
 pub struct ExecHandle {
-    /// `None` if the spec did not request stdin. Dropping the writer closes stdin.
+    /// Writes to the process's stdin. `None` if the exec did not request stdin. Dropping the writer closes stdin.
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
-    /// `None` for a TTY exec.
+    /// Reads the process's stderr. `None` if the exec has a TTY, which merges stderr into stdout.
     pub stderr: Option<Reader>,
     pub terminal: Option<Terminal>,
     /// PID in the host's PID namespace.
@@ -168,7 +169,8 @@ pub(crate) async fn collect(
     let stdout = handle.stdout.take();
     let stderr = handle.stderr.take();
     let run = async {
-        // Each stream may use the whole limit. The combined output is truncated below.
+        // Read up to the full output limit from each of stdout and stderr. The combined output is truncated to the
+        // limit afterwards.
         let (first, second, status) = tokio::join!(
             read_limited(stdout, output_limit_bytes),
             read_limited(stderr, output_limit_bytes),
@@ -181,7 +183,7 @@ pub(crate) async fn collect(
     };
     match tokio::time::timeout(timeout, run).await {
         Ok(result) => result,
-        // Returning drops the handle, which makes the helper kill the process.
+        // The command timed out. Returning drops the exec handle, which makes the exec helper process kill the command.
         Err(_) => Err(ContainerError::Timeout {
             operation: "command".to_string(),
             timeout_ms: timeout.as_millis() as u64,

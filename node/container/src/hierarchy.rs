@@ -10,7 +10,8 @@ pub(crate) enum Layout {
     Hybrid {
         /// Maps each controller name to the mount point of its hierarchy.
         controllers: BTreeMap<String, PathBuf>,
-        /// Mount points of all v1 hierarchies, including named ones, without duplicates.
+        /// Mount points of all cgroup v1 hierarchies, without duplicates. Includes named hierarchies that have no
+        /// controller.
         mounts: Vec<PathBuf>,
         unified: Option<PathBuf>,
     },
@@ -26,8 +27,8 @@ pub(crate) fn layout() -> &'static Layout {
     })
 }
 
-/// Parses `/proc/self/mounts`. The layout is unified only if the v2 hierarchy has the cpu, memory and pids controllers,
-/// and hybrid otherwise.
+/// Determines the host's cgroup layout from the content of `/proc/self/mounts`. The layout is `Unified` only if the v2
+/// hierarchy has the cpu, memory and pids controllers. Otherwise it is `Hybrid`.
 fn parse_layout(mounts: &str, controllers_of: impl Fn(&Path) -> String) -> Layout {
     let mut controllers = BTreeMap::new();
     let mut list: Vec<PathBuf> = Vec::new();

@@ -18,7 +18,8 @@ pub struct MountPoint {
     pub shared: bool,
     id: u64,
     parent: u64,
-    /// The file system's `major:minor` number. `root` is the mounted directory within that file system.
+    /// The `major:minor` device number of the mounted file system. The next field, `root`, is the directory within that
+    /// file system that is mounted.
     device: String,
     root: PathBuf,
 }
@@ -90,7 +91,9 @@ pub fn share(directory: &Path) -> io::Result<()> {
         let inside = |mount: &MountPoint| mount.path.starts_with(&directory);
         if let Some(inner) = mount_points()?.into_iter().find(inside) {
             let inner = inner.path.display();
-            return Err(io::Error::other(format!("{inner} is already mounted")));
+            return Err(io::Error::other(format!(
+                "cannot make the directory a shared mount because {inner} is already mounted inside it"
+            )));
         }
         let none = None::<&str>;
         mount(Some(&directory), &directory, none, MsFlags::MS_BIND, none)?;
@@ -100,7 +103,7 @@ pub fn share(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Unmounts the bind mount that [`share`] created, if any, with all of its submounts.
+/// Undoes [`share`]. If `directory` is bind-mounted onto itself, unmounts it together with all of its submounts.
 pub fn unshare(directory: &Path) -> io::Result<()> {
     let directory = match directory.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -149,9 +152,9 @@ fn containing_mount(path: &Path) -> io::Result<MountPoint> {
         .ok_or_else(|| io::Error::other("the path is not on any mount visible to this process"))
 }
 
-/// Rejects a bidirectional volume that is not on a shared mount. Mounts that the container creates inside such a volume
-/// would not propagate to the host. A CSI driver in that container would appear to work, but other pods would see empty
-/// directories instead of the volumes that the driver mounted.
+/// Fails unless `path` is on a shared mount, which a volume with `mountPropagation: Bidirectional` requires. Otherwise,
+/// mounts that the container creates in the volume would not propagate to the host. A CSI driver in that container
+/// would appear to work, but other pods would see empty directories instead of their volumes.
 pub(crate) fn require_shared(path: &Path) -> Result<(), ContainerError> {
     let containing = containing_mount(path).map_err(|e| {
         ContainerError::create(format!(

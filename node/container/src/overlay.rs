@@ -14,8 +14,9 @@ use crate::error::ContainerError;
 /// The kernel's limit on layers in one overlay (`OVL_MAX_STACK`).
 const MAX_LAYERS: usize = 500;
 
-/// Mounts `layers` (base layer first) with `upper` and `work` at `target`, creating those three directories. If `label`
-/// is set, all files get that SELinux label regardless of their labels in the layers.
+/// Mounts an OverlayFS at `target`. `layers` are the image layers, base layer first. `upper` and `work` are the
+/// overlay's writable layer and work directory. Creates `upper`, `work` and `target` if necessary. If `label` is set,
+/// all files get that SELinux label regardless of their labels in the layers.
 pub(crate) fn mount(
     layers: &[PathBuf],
     upper: &Path,
@@ -46,7 +47,7 @@ pub(crate) fn mount(
     let work_handle = File::open(work).map_err(|e| ContainerError::io("open", work, e))?;
     match mount_with_fsopen(&lower, &upper_handle, &work_handle, target, label) {
         Ok(()) => Ok(()),
-        // Kernels before 6.5 do not support `lowerdir+`.
+        // Fall back to `mount(2)`, because kernels before 6.5 do not support the OverlayFS option `lowerdir+`.
         Err(_) => mount_legacy(&lower, &upper_handle, &work_handle, target, label)
             .map_err(|e| ContainerError::io("mount the root file system at", target, e)),
     }
@@ -104,8 +105,8 @@ fn mount_with_fsopen(
 fn set_directory(context: &OwnedFd, key: &str, directory: &File) -> Result<(), rustix::io::Errno> {
     match rustix::mount::fsconfig_set_fd(context.as_fd(), key, directory.as_fd()) {
         Ok(()) => Ok(()),
-        // The kernel is older than 6.5. Do not retry with the path as a string option, because such a kernel accepts
-        // any string in this call and then logs an error later.
+        // `OPNOTSUPP` means that the kernel is older than 6.5. Do not retry with the directory's path as a string
+        // option, because such a kernel accepts any string in this call and only logs an error later.
         Err(error @ rustix::io::Errno::OPNOTSUPP) => Err(error),
         Err(_) => rustix::mount::fsconfig_set_string(context.as_fd(), key, fd_path(directory)),
     }
@@ -135,7 +136,8 @@ fn mount_legacy(
         let (kind, flags) = (Some("overlay"), nix::mount::MsFlags::empty());
         nix::mount::mount(kind, target, kind, flags, Some(options))
     };
-    // Without `volatile`, every container exit syncs the node's whole file system.
+    // Try the OverlayFS option `volatile` first, because without it every container exit syncs the node's whole file
+    // system. Mount without the option if the kernel rejects it.
     match mount(&format!("{options},volatile")) {
         Err(nix::Error::EINVAL) => Ok(mount(&options)?),
         mounted => Ok(mounted?),

@@ -17,7 +17,8 @@ pub(crate) struct Pipes {
 }
 
 impl Pipes {
-    /// Creates the pipes and sends the other ends to the helper. For a TTY exec, sends a packet without descriptors.
+    /// Creates the stdio pipes of an exec. Keeps the agent's ends, and sends the opposite ends to the helper process
+    /// that starts the command. For an exec with a TTY, creates no pipes and sends a packet without descriptors.
     pub fn send(control: &ControlSocket, exec: &ExecSpec) -> std::io::Result<Self> {
         if exec.tty {
             control.send_descriptors(&[])?;

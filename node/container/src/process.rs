@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessIdentity {
     pub pid: u32,
-    /// Clock ticks since boot (field 22 of `/proc/pid/stat`).
+    /// The process's start time, in clock ticks since boot (field 22 of `/proc/pid/stat`).
     pub start_ticks: u64,
     /// Identifies the boot in which the process ran, because the same PID and start time can recur after a reboot.
     pub boot: u64,
@@ -92,7 +92,7 @@ fn start_ticks(pid: u32) -> Option<u64> {
     stat(pid).map(|stat| stat.start_ticks)
 }
 
-/// Fields 3, 20 and 22 of `/proc/pid/stat`.
+/// The state, thread count and start time of a process, which are fields 3, 20 and 22 of `/proc/pid/stat`.
 struct Stat {
     state: char,
     threads: u64,
@@ -101,7 +101,8 @@ struct Stat {
 
 fn stat(pid: u32) -> Option<Stat> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command name in field 2 may contain spaces and parentheses.
+    // Skip past the last `)` before splitting the fields, because the command name in field 2 may contain spaces and
+    // parentheses.
     let mut fields = stat.get(stat.rfind(')')? + 2..)?.split(' ');
     Some(Stat {
         state: fields.next()?.chars().next()?,

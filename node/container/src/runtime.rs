@@ -1,4 +1,5 @@
-//! The agent-side container runtime: starts shims, adopts them after an agent restart, and reports container exits.
+//! The node agent's side of the container runtime. It starts one shim process per container and reports container
+//! exits. After an agent restart, it adopts the shims that are still running.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -58,7 +59,7 @@ pub struct Started {
 
 /// Timeout for starting a container. A slower start indicates a hung mount or disk.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for an exec'd process to start.
+/// Timeout for starting an additional process (exec) in a running container.
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a killed container to be reaped. It is only exceeded if processes are stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,9 +77,11 @@ pub struct Runtime {
 struct Inner {
     config: RuntimeConfig,
     exits: broadcast::Sender<ContainerExit>,
-    /// Exit watchers of the containers that have not been deleted, by container ID.
+    /// For each container that has not been deleted, a channel that receives its exit status. The key is the container
+    /// ID.
     watchers: Mutex<BTreeMap<String, watch::Receiver<Option<Exit>>>>,
-    /// Deadline of the cgroup migration warm-up, or `None` if no warm-up task is running.
+    /// Time at which the background task that warms up cgroup migrations (moves of a process between cgroups) stops.
+    /// `None` if that task is not running.
     warmup_deadline: Mutex<Option<Instant>>,
 }
 
@@ -110,7 +113,8 @@ impl Runtime {
         &self.inner.config
     }
 
-    /// Subscribes to future container exits. After a `Lagged` error, call `list`.
+    /// Subscribes to future container exits. A receiver that gets a `Lagged` error has missed exits and must call
+    /// `list` to catch up.
     pub fn exits(&self) -> broadcast::Receiver<ContainerExit> {
         self.inner.exits.subscribe()
     }
@@ -149,7 +153,7 @@ impl Runtime {
         let spec = read_json::<ContainerSpec>(&directory.join(SPEC_FILE))?;
         let has_shim = spec.is_some() && shim_was_started(&directory, START_TIMEOUT).await;
         let Some(spec) = spec.filter(|_| has_shim) else {
-            // Creation was interrupted before a shim was started.
+            // The container's creation was interrupted before its shim was started, so remove the leftover directory.
             return fs::remove_dir_all(&directory)
                 .map_err(|e| ContainerError::io("remove", &directory, e));
         };
@@ -181,7 +185,8 @@ impl Runtime {
             let exit = tokio::task::spawn_blocking(move || read_exit(&directory, &spec))
                 .await
                 .unwrap_or_else(|e| lost_exit(&id, &e.to_string(), None));
-            // Having no receivers is fine, because the exit is recorded on disk.
+            // Ignore send errors. They only mean that there is no receiver, and the container's exit is also recorded
+            // on disk.
             let _ = sender.send(Some(exit.clone()));
             let _ = exits.send(ContainerExit { id, exit });
         });
@@ -200,8 +205,8 @@ impl Runtime {
     }
 
     /// Creates the container and starts its entrypoint. On error, everything except the container's log file is
-    /// removed. Cancelling the future does not stop the start: the container then appears in `list` and is watched as
-    /// usual.
+    /// removed. If the future is cancelled, the container still starts: it appears in `list`, and its exit is reported
+    /// as usual.
     pub fn create_and_start<'a>(
         &'a self,
         spec: &'a ContainerSpec,
@@ -518,7 +523,7 @@ impl Runtime {
             let pipes = Pipes::send(&control, exec).map_err(failed)?;
             let reply =
                 tokio::time::timeout(EXEC_START_TIMEOUT, control.receive::<HelperReply>()).await;
-            // The helper has read the exec spec by now, or has exited.
+            // The exec helper process has read the request file by now, or has exited, so the file can be removed.
             let _ = fs::remove_file(&request_path);
             match reply {
                 Ok(Ok(Some((HelperReply::Started { pid }, mut descriptors)))) => {
@@ -554,7 +559,8 @@ impl Runtime {
                 }
                 Ok(Err(e)) => Err(failed(e)),
                 Err(_) => {
-                    // Returning also closes the control socket, which makes the helper abort.
+                    // Kill the exec helper process after the timeout. Returning also closes the helper's control
+                    // socket, which makes it abort.
                     let _ = helper.start_kill();
                     Err(ContainerError::Timeout {
                         operation: "starting a command".to_string(),

@@ -49,7 +49,7 @@ pub struct SandboxSpec {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PodSandbox {
     pub spec: SandboxSpec,
-    /// The pod cgroup, for use as `ContainerSpec::cgroup_parent`.
+    /// Path of the pod's cgroup. The pod's containers use it as their `ContainerSpec::cgroup_parent`.
     pub cgroup_parent: String,
     /// The directory to bind-mount at `/dev/shm`.
     pub shm: PathBuf,
@@ -64,8 +64,8 @@ pub struct PodSandbox {
 }
 
 impl PodSandbox {
-    /// Returns the value for `ContainerSpec::namespaces`. `network` is the network namespace that `trireme-network`
-    /// created for the pod. It is ignored with `hostNetwork`.
+    /// Returns the namespaces that the pod's containers join, for `ContainerSpec::namespaces`. `network` is the network
+    /// namespace that `trireme-network` created for the pod. `network` is ignored for a `hostNetwork` pod.
     pub fn namespaces(&self, network: Option<&Path>) -> Namespaces {
         Namespaces {
             network: network
@@ -79,8 +79,9 @@ impl PodSandbox {
         }
     }
 
-    /// If the pod has a user namespace, returns the path of the network namespace that was created with it. The caller
-    /// must set up the pod's network in this network namespace, because the user namespace owns it.
+    /// Returns the path of the network namespace that was created together with the pod's user namespace, or `None` if
+    /// the pod has no user namespace. The caller must set up the pod's network in the returned namespace, because that
+    /// is the one that the user namespace owns.
     pub fn network(&self) -> Option<PathBuf> {
         let users = self.users.as_ref()?;
         Some(users.namespace.with_file_name("net"))
@@ -123,8 +124,8 @@ impl Runtime {
                     .unwrap_or_else(|e| {
                         Err(ContainerError::shim(uid, "creating the pod sandbox", e))
                     });
-            // Start the cgroup migration warm-up only after the sandbox has been created, because the warm-up's first
-            // migration would block the creation of the pod cgroup.
+            // Start the background task that warms up cgroup migrations (moves of a process between cgroups). It starts
+            // only after the sandbox exists, because its first migration would block the creation of the pod cgroup.
             self.warm_cgroup_migration();
             created
         })
@@ -160,7 +161,8 @@ impl Runtime {
             if let Some(sandbox) = read_json::<PodSandbox>(&entry.path().join(SANDBOX_FILE))? {
                 list.push(sandbox);
             } else if let Some(uid) = entry.file_name().to_str() {
-                // Sandbox creation was interrupted.
+                // The directory has no sandbox state file, so the sandbox's creation was interrupted. Remove what is
+                // left.
                 self.remove_sandbox_blocking(uid)?;
             }
         }
@@ -275,14 +277,16 @@ impl Runtime {
         cgroup.create()?;
         let mut arguments = vec!["pid-init".to_string(), cgroup.path().to_string()];
         arguments.extend(users.map(|users| users.namespace.display().to_string()));
-        // The helper forks and exits, leaving the namespace's init process running.
+        // The `pid-init` helper process forks and then exits. Its child keeps running as the init process of the PID
+        // namespace.
         self.run_helper(&arguments)
             .map_err(failed)?
             .and_then(|packet| serde_json::from_slice::<ProcessIdentity>(&packet).ok())
             .ok_or_else(|| failed(std::io::Error::other("no reply from the init process")))
     }
 
-    /// Runs a shim subcommand to completion and returns the packet that it sent.
+    /// Runs a subcommand of the shim binary to completion. Returns the reply packet that the subcommand sent on its
+    /// control socket, if any.
     pub(crate) fn run_helper(&self, arguments: &[String]) -> std::io::Result<Option<Vec<u8>>> {
         let (near, far) = control::pair()?;
         let mut child = Command::new(&self.config().shim_binary)
@@ -362,8 +366,8 @@ fn has_fs_type(path: &Path, magic: FsType) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == magic)
 }
 
-/// Creates the namespaces on a temporary thread, and bind-mounts their namespace files so that the namespaces outlive
-/// the thread.
+/// Creates the pod's IPC and UTS namespaces on a temporary thread. Their namespace files are bind-mounted at `ipc` and
+/// `uts`, so that the namespaces outlive the thread.
 fn pin_namespaces(
     ipc: Option<&Path>,
     uts: Option<&Path>,

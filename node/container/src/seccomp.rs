@@ -159,7 +159,8 @@ fn runtime_default(capabilities: &[String]) -> Value {
     let mut rules = vec![
         json!({"names": allowed, "action": "SCMP_ACT_ALLOW"}),
         json!({"names": denied, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::EPERM}),
-        // Deny `AF_ALG` and `AF_VSOCK`, which are not isolated by network namespaces.
+        // Allow `socket` for every address family except `AF_ALG` and `AF_VSOCK`. Network namespaces do not isolate
+        // those two families.
         allow("socket", "SCMP_CMP_LT", alg, 0),
         allow("socket", "SCMP_CMP_EQ", alg + 1, 0),
         allow("socket", "SCMP_CMP_GT", vsock, 0),

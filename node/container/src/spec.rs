@@ -14,7 +14,8 @@ use crate::error::ContainerError;
 pub struct ContainerSpec {
     /// Container ID, never reused on this node. At most 120 bytes of letters, digits, `-`, `_` and `.`.
     pub id: String,
-    /// Opaque labels for the agent (pod UID, namespace, name, attempt, spec hash), returned unchanged by `list`.
+    /// Labels that the node agent sets to identify the container: pod UID, namespace, name, attempt and spec hash. The
+    /// runtime does not interpret them, and `list` returns them unchanged.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// Layer directories, base layer first, as returned by `trireme-image`.
@@ -55,7 +56,7 @@ pub struct ContainerSpec {
     /// If true, the container's stdin is closed permanently when the first attached client closes its own stdin.
     #[serde(default)]
     pub stdin_once: bool,
-    /// True for `procMount: Unmasked`.
+    /// True if the container has `securityContext.procMount: Unmasked`, so that no paths under `/proc` are masked.
     #[serde(default)]
     pub unmasked_proc: bool,
     #[serde(default)]
@@ -78,7 +79,7 @@ pub struct SeLinux {
     /// Label of the rootfs and of other file systems mounted only for this container. Bind mount sources keep their
     /// labels.
     pub files: Option<String>,
-    /// Label of `/dev/mqueue`, which is shared with the pod's other containers.
+    /// SELinux label of `/dev/mqueue`. All containers of the pod share that file system.
     pub queues: Option<String>,
 }
 
@@ -152,7 +153,7 @@ pub struct Mount {
     pub source: MountSource,
     #[serde(default)]
     pub read_only: bool,
-    /// Makes submounts read-only as well.
+    /// If true, mounts nested under this mount are also read-only (`recursiveReadOnly`).
     #[serde(default)]
     pub recursive_read_only: bool,
     #[serde(default)]
@@ -171,8 +172,8 @@ pub enum MountSource {
         size_bytes: Option<u64>,
         mode: u32,
     },
-    /// A mount that contains the image's own files at the mount destination. If the image has nothing at that path, a
-    /// directory is created. The mount is writable even if the rootfs is read-only.
+    /// A writable mount that starts with the files that the container's image has at the mount destination. If the
+    /// image has nothing at that path, a directory is created. The mount is writable even if the rootfs is read-only.
     Image,
     /// An image volume: the layers of another image (base layer first), optionally restricted to `sub_path`.
     Layers {
@@ -195,7 +196,7 @@ pub enum Propagation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hook {
-    /// One of [`Hook::STEPS`].
+    /// The step of container startup at which the hook runs. It must be one of [`Hook::STEPS`].
     pub hook_name: String,
     pub path: PathBuf,
     pub args: Option<Vec<String>>,
@@ -436,7 +437,10 @@ impl ContainerSpec {
             return invalid("securityContext", &message);
         }
         if self.log.max_files == 0 || self.log.max_bytes == 0 {
-            return invalid("log", "limits must be positive");
+            return invalid(
+                "log",
+                "the maximum log file size and file count must be positive",
+            );
         }
         capability_names(&self.capabilities, self.privileged)?;
         Ok(())

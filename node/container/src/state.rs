@@ -31,7 +31,8 @@ pub struct Exit {
     pub oom_killed: bool,
     pub started_at: Option<Timestamp>,
     pub finished_at: Timestamp,
-    /// Set if the entrypoint never ran (for example `StartError`) or the shim was lost.
+    /// Set if the container's entrypoint never ran (for example `StartError`), or if the container's shim process
+    /// disappeared without recording an exit status.
     #[serde(default)]
     pub error: Option<ContainerError>,
 }
@@ -97,7 +98,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, C
         Ok(record) => Ok(Some(record)),
         Err(error) => {
             let aside = path.with_extension("broken");
-            tracing::error!(path = %path.display(), %error, aside = %aside.display(), "state file is corrupt, moving it aside");
+            tracing::error!(path = %path.display(), %error, aside = %aside.display(), "the state file is corrupt; renaming it with the extension .broken");
             match fs::rename(path, &aside) {
                 Ok(()) => Ok(None),
                 Err(e) => Err(ContainerError::io("rename corrupt state file", path, e)),

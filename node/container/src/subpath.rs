@@ -24,7 +24,8 @@ pub(crate) fn clone_or_create(
         .map(|status| Mode::from_raw_mode(status.st_mode & 0o3777))
         .map_err(|e| invalid(&e))?;
     let found = resolve(volume, sub_path, mode, owner).map_err(|e| invalid(&e))?;
-    // Clone from the resolved descriptor, so that the path is not resolved a second time.
+    // Clone the mount from the already resolved descriptor. Resolving the path a second time could follow a symlink
+    // that has changed in between.
     clone_tree(&found, "").map_err(|e| invalid(&e))
 }
 

@@ -44,7 +44,8 @@ impl Runtime {
         let directory = directory.display().to_string();
         let reply = self.run_helper(&["namespaces".to_string(), directory, spec_json]);
         let reply = reply.map_err(|e| failed(&e))?;
-        let reply = reply.ok_or_else(|| failed(&"the helper exited without replying"))?;
+        let reply = reply
+            .ok_or_else(|| failed(&"the user namespace helper process exited without replying"))?;
         serde_json::from_slice::<Result<(), ContainerError>>(&reply).map_err(|e| failed(&e))?
     }
 }

@@ -18,8 +18,9 @@ use crate::state::{
 
 /// Exit code reported if the container's real exit status was lost.
 pub(crate) const LOST_EXIT_CODE: i32 = 255;
-/// Polling interval for a shim that was spawned by a previous agent and is still starting. The shim writes `shim.json`
-/// within milliseconds, but it notifies only the agent that spawned it, so the current agent has to poll.
+/// Interval for polling a starting shim that was spawned before the node agent restarted. The shim writes `shim.json`
+/// within milliseconds. It notifies only the agent process that spawned it, so the restarted agent has to poll for the
+/// file.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) enum ShimProcess {
@@ -62,8 +63,8 @@ impl ShimProcess {
 pub(crate) async fn shim_was_started(directory: &Path, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     loop {
-        // Check the lock before the state files. A shim writes no files after it has released the lock, so if the lock
-        // is free, the state files that are checked next are final.
+        // Check the shim's lock on its log file before checking its state files. A shim writes no files after it has
+        // released that lock. If the lock is free, the state files are therefore final.
         let is_locked =
             File::open(directory.join(SHIM_LOG)).is_ok_and(|log| log.try_lock().is_err());
         let state_files = [SHIM_FILE, STATE_FILE, EXIT_FILE];
@@ -93,11 +94,11 @@ pub(crate) fn read_exit(directory: &Path, spec: &ContainerSpec) -> Exit {
     Cgroup::new(spec.cgroup_path()).kill();
     let exit = lost_exit(
         &spec.id,
-        "the shim exited before the container; the container was killed",
+        "the container was killed because its shim exited while the container was running",
         started_at,
     );
     if let Err(error) = write_json(&path, &exit, true) {
-        tracing::warn!(container = spec.id, %error, "failed to record the exit of a lost container");
+        tracing::warn!(container = spec.id, %error, "failed to record the exit status of a container whose shim has exited");
     }
     exit
 }

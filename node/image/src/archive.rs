@@ -28,7 +28,8 @@ pub(crate) struct Imported {
     pub id: String,
     pub names: Vec<Reference>,
     pub config: ConfigFile,
-    /// Digest of the image's manifest, if the store retains blobs.
+    /// Digest of the image's manifest. It is set only if the image store keeps the original manifests and compressed
+    /// layers (blobs).
     pub manifest: Option<String>,
 }
 
@@ -79,7 +80,7 @@ struct ExtractedArchive<'a> {
 
 impl Drop for ExtractedArchive<'_> {
     fn drop(&mut self) {
-        // Any leftovers are removed at the next startup.
+        // Ignore a failure to remove the temporary directory. Leftover directories are removed at the next startup.
         let _ = fs::remove_dir_all(&self.root);
     }
 }
@@ -161,8 +162,8 @@ impl<'a> ExtractedArchive<'a> {
         Ok(())
     }
 
-    /// If the store retains blobs, stores the image's config, layer blobs and manifest, and returns the manifest
-    /// digest. A manifest is generated if the archive has none.
+    /// Saves the image's config, layer blobs and manifest in the blob store, and returns the manifest digest. A
+    /// manifest is generated if the archive has none. Returns `None` if the image store has no blob store.
     fn store_blobs(
         &self,
         config: &[u8],
@@ -234,7 +235,8 @@ impl<'a> ExtractedArchive<'a> {
             let archive_names = annotated_name(entry)
                 .map(|text| Reference::parse(text))
                 .transpose()?;
-            // This entry is an additional name for an image that was already imported.
+            // If an earlier entry of the archive's index already imported this image, only add this entry's name to
+            // that image.
             if let Some(existing) = images.iter_mut().find(|it| it.id == manifest.config.digest) {
                 existing
                     .names
@@ -258,7 +260,8 @@ impl<'a> ExtractedArchive<'a> {
         Ok(images)
     }
 
-    /// Returns the manifest that an index entry refers to, selecting this host's platform from a nested index.
+    /// Returns the manifest that an entry of the archive's OCI index refers to. If the entry refers to another index,
+    /// selects the manifest for this host's platform from that index.
     fn manifest(&self, entry: &Descriptor) -> Result<Vec<u8>, ImageError> {
         let read = |entry: &Descriptor| {
             let bytes = self.read(&self.blob(entry))?;
@@ -271,7 +274,8 @@ impl<'a> ExtractedArchive<'a> {
         }
     }
 
-    /// Returns the requested name, or else the names recorded in the archive.
+    /// Returns the names to give an imported image: the name that the user requested, or else the names recorded in the
+    /// archive.
     fn names(
         &self,
         archive_names: Vec<Reference>,
@@ -280,7 +284,7 @@ impl<'a> ExtractedArchive<'a> {
     ) -> Result<Vec<Reference>, ImageError> {
         match requested_name {
             Some(_) if images > 1 => Err(self.invalid(format!(
-                "the archive contains {images} images, so a single name cannot be applied"
+                "the archive contains {images} images, but an image name can only be specified for an archive with one image"
             ))),
             Some(requested_name) => Ok(vec![requested_name.clone()]),
             None if archive_names.is_empty() => {

@@ -135,7 +135,7 @@ impl Blobs {
         Ok(freed)
     }
 
-    /// Takes the store lock in shared mode. The caller holds the lock while it adds an image, so that the image's blobs
+    /// Takes the blob store's file lock in shared mode. Hold the lock while adding an image, so that the image's blobs
     /// are not pruned before the image is tagged.
     pub fn lock_shared(&self) -> Result<File, ImageError> {
         self.lock(FlockOperation::LockShared)

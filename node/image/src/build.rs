@@ -1,12 +1,13 @@
-//! Dockerfile image builder.
+//! Builds container images from Dockerfiles.
 //!
-//! **Input:** a build context with a Dockerfile, and a [`BuildExecutor`] that runs commands and receives progress.
-//! **Output:** an image in the store, or a [`BuildError`] with the line number.
+//! **Input:** a build context with a Dockerfile, and a [`BuildExecutor`]. The executor runs the `RUN` commands and
+//! receives progress events. **Output:** an image in the image store, or a [`BuildError`] with the Dockerfile line
+//! number.
 //!
 //! Every instruction that changes files creates a layer. The build cache is keyed by the instruction, its parent layers
 //! and its input files. Builds are reproducible: the same input yields the same digests.
 //!
-//! Out of scope: running containers, which the [`BuildExecutor`] does. `RUN --mount`, `ONBUILD` and URLs in `ADD` are
+//! This module does not run containers; the [`BuildExecutor`] does. `RUN --mount`, `ONBUILD` and URLs in `ADD` are
 //! unsupported and rejected with a specific error.
 
 mod cache;
@@ -70,9 +71,11 @@ pub struct RunRequest {
 #[derive(Debug, Clone)]
 pub struct RunResult {
     pub exit_code: i32,
-    /// The OverlayFS upper directory with the command's changes. It is valid until the next run.
+    /// The OverlayFS upper directory with the files that the `RUN` command changed. The directory is valid until the
+    /// next `RUN` command starts.
     pub changes: PathBuf,
-    /// Mount points that were created for the command, relative to the rootfs.
+    /// Mount points that the container runtime created for the `RUN` command, relative to the rootfs. They are excluded
+    /// from the new layer.
     pub mounted: Vec<PathBuf>,
 }
 
@@ -143,14 +146,15 @@ struct Builder<'a> {
     globals: BTreeMap<String, String>,
     /// The names of the `--build-arg` options that have been used by an `ARG` instruction.
     used_args: BTreeSet<String>,
-    /// Completed stages, by index.
+    /// The image that each completed build stage produced, keyed by the stage's index in the Dockerfile.
     built: BTreeMap<usize, Draft>,
     /// The value of `SOURCE_DATE_EPOCH`. File modification times that are later than this value are clamped to it.
     source_date_epoch: Option<u64>,
 }
 
 impl ImageStore {
-    /// Builds and tags an image. The store must be configured to retain blobs.
+    /// Builds an image from a Dockerfile and tags it. The image store must have been opened with a blob store, which
+    /// keeps manifests and compressed layers.
     pub fn build<'a>(
         &'a self,
         options: &'a BuildOptions,
@@ -170,7 +174,8 @@ impl ImageStore {
                         digest: Some(_), ..
                     } => Err(ImageError::InvalidReference {
                         reference: tag.clone(),
-                        cause: "a build target must be a tag, not a digest".to_owned(),
+                        cause: "the name of the image to build must have a tag, not a digest"
+                            .to_owned(),
                     }),
                     reference => Ok(key(&reference)),
                 })
@@ -267,7 +272,7 @@ fn dockerfile(
         fs::read(path).map_err(|e| BuildError::Context(format!("{}: {e}", path.display())))
     };
     if let Some(path) = explicit_path {
-        // Try the path as given, then relative to the build context.
+        // Look for the explicitly specified Dockerfile at the given path first, and then relative to the build context.
         let inside = context.join(path);
         let path = match path.exists() {
             true => path.to_path_buf(),
@@ -284,7 +289,7 @@ fn dockerfile(
             return Ok((path, bytes));
         }
     }
-    // Suggest a similar name, because editors often add a file extension.
+    // No Dockerfile was found. Suggest a file with a similar name, because editors often add a file extension.
     let names = fs::read_dir(context).into_iter().flatten().flatten();
     let similar = names
         .filter_map(|entry| entry.file_name().into_string().ok())
@@ -292,7 +297,7 @@ fn dockerfile(
         .min();
     let hint = match similar {
         Some(name) => format!("rename {name} to Dockerfile, or pass -f {name}"),
-        None => "create one, or specify its path with -f".to_owned(),
+        None => "create a Dockerfile, or specify its path with -f".to_owned(),
     };
     Err(BuildError::Context(format!(
         "there is no Dockerfile in {}: {hint}",
@@ -421,7 +426,7 @@ impl<'a> Builder<'a> {
             }
             self.built.insert(number, stage_builder.draft);
         }
-        // The target is the last stage that was built.
+        // Return the image of the target stage, which was built last.
         self.built.remove(&target).ok_or_else(|| DockerfileError {
             line: 1,
             message: "nothing was built".to_owned(),
@@ -437,7 +442,8 @@ impl<'a> Builder<'a> {
         });
     }
 
-    /// Returns an `ARG`'s value: the `--build-arg` value, else its default, else the global `ARG` of the same name.
+    /// Returns the value of the `ARG` called `name`. A `--build-arg` value takes precedence over the instruction's
+    /// default. If there is neither, the value comes from the `ARG` of that name before the first `FROM`.
     fn argument(
         &mut self,
         name: &str,
@@ -468,7 +474,8 @@ impl<'a> Builder<'a> {
         by_name.or_else(|| word.parse().ok().filter(|number| *number < before))
     }
 
-    /// Returns the stage that stage `number` is based on, if any.
+    /// Returns the index of the earlier build stage that the `FROM` instruction of stage `number` names. Returns `None`
+    /// if it names no stage.
     fn base_stage(&self, number: usize) -> Option<usize> {
         let image = self.expand(self.stages[number].image, &self.globals).ok()?;
         let stage_name = image.to_lowercase();

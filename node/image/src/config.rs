@@ -11,13 +11,14 @@ pub struct ImageConfig {
     pub cmd: Vec<String>,
     /// Environment variables as `NAME=value`.
     pub env: Vec<String>,
-    /// The user in its original form: `user`, `uid`, `user:group`, `uid:gid`, or empty.
+    /// The user that the container runs as, exactly as the image config specifies it: `user`, `uid`, `user:group`,
+    /// `uid:gid`, or empty.
     pub user: String,
     /// The working directory. Empty means `/`.
     pub working_dir: String,
     /// Exposed ports, such as `80/tcp`.
     pub exposed_ports: Vec<String>,
-    /// Paths declared as volumes.
+    /// Container paths that the image declares as volumes, for example with the Dockerfile `VOLUME` instruction.
     #[serde(default)]
     pub volumes: Vec<String>,
     /// The stop signal, such as `SIGQUIT` or `3`. Empty if unset.
@@ -25,7 +26,7 @@ pub struct ImageConfig {
     pub labels: BTreeMap<String, String>,
 }
 
-/// An OCI or Docker image config in its registry format.
+/// An OCI or Docker image config, in the JSON format in which registries serve it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ConfigFile {
     #[serde(default)]

@@ -15,9 +15,9 @@ pub enum Credential {
         username: String,
         password: String,
     },
-    /// An identity (refresh) token.
+    /// The `identitytoken` of a Docker config entry. It is a refresh token that is exchanged for an access token.
     Identity(String),
-    /// A registry token that is sent unchanged.
+    /// The `registrytoken` of a Docker config entry. It is sent to the registry unchanged, as a bearer token.
     Bearer(String),
 }
 
@@ -32,7 +32,7 @@ impl std::fmt::Debug for Credential {
     }
 }
 
-/// The pull secrets of a pod, in order.
+/// The registry credentials from a pod's image pull secrets, in the order in which they are tried.
 #[derive(Debug, Clone, Default)]
 pub struct PullSecrets {
     /// Credentials, each with the registry and optional path that it applies to.
@@ -56,18 +56,18 @@ struct DockerAuth {
 }
 
 impl PullSecrets {
-    /// Returns an empty set, for anonymous pulls.
+    /// Returns an empty set of registry credentials, for anonymous image pulls.
     pub fn none() -> Self {
         PullSecrets::default()
     }
 
-    /// Adds the content of a `.dockerconfigjson` key.
+    /// Adds the registry credentials from the `.dockerconfigjson` key of an image pull Secret.
     pub fn add_docker_config_json(&mut self, json: &[u8]) -> Result<(), ImageError> {
         let config: DockerConfig = serde_json::from_slice(json).map_err(invalid_secret)?;
         self.add_auths(config.auths)
     }
 
-    /// Adds the content of a legacy `.dockercfg` key.
+    /// Adds the registry credentials from the legacy `.dockercfg` key of an image pull Secret.
     pub fn add_docker_cfg(&mut self, json: &[u8]) -> Result<(), ImageError> {
         let auths: BTreeMap<String, DockerAuth> =
             serde_json::from_slice(json).map_err(invalid_secret)?;
@@ -136,7 +136,8 @@ pub(crate) fn decode_basic(encoded: &str) -> Option<Credential> {
     })
 }
 
-/// Returns true if an entry's `key` (`host`, `https://host/v1/`, `host/path` or `*.host`) applies to the image.
+/// Returns true if the Docker config `auths` entry named `key` applies to the image `reference`. The key has the form
+/// `host`, `https://host/v1/`, `host/path` or `*.host`.
 fn key_matches(key: &str, reference: &Reference) -> bool {
     let bare = key
         .trim_start_matches("https://")

@@ -48,7 +48,7 @@ impl<T> Hashing<T> {
         self.finish().1
     }
 
-    /// Returns the inner reader or writer and the digest.
+    /// Returns the wrapped reader or writer, and the SHA-256 digest of all bytes that passed through it.
     pub fn finish(self) -> (T, String) {
         let digest = format!("sha256:{}", hex::encode(self.state.finalize()));
         (self.inner, digest)

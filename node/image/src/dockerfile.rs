@@ -1,8 +1,11 @@
 //! Dockerfile parser. It performs no I/O.
 //!
-//! `text` decodes the bytes, `lines` joins continuation lines and heredocs, `instruction` parses each instruction,
-//! `words` expands variables at build time, and `pattern` implements globs and `.dockerignore`. Any input yields either
-//! the instructions or one [`DockerfileError`] with the line number and a suggested fix.
+//! The `text` module decodes the file's bytes. The `lines` module joins continuation lines and heredocs. The
+//! `instruction` module parses each instruction. The `words` module expands variables at build time. The `pattern`
+//! module implements globs and `.dockerignore`.
+//!
+//! Parsing returns either the instructions or one [`DockerfileError`]. The error has the line number and a suggested
+//! fix.
 
 mod instruction;
 mod lines;

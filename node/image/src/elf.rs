@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::ImageError;
 
-/// The dynamic linker's cache of library names.
+/// Path of the dynamic linker's cache, which maps shared library names to file paths.
 const CACHE: &str = "/etc/ld.so.cache";
 const CACHE_MAGIC: &[u8] = b"glibc-ld.so.cache1.1";
 const CACHE_HEADER_BYTES: usize = 48;
@@ -40,7 +40,8 @@ struct Headers {
     machine: u16,
     interpreter: Option<String>,
     needed: Vec<String>,
-    /// Directories from `DT_RUNPATH` or `DT_RPATH`, which are searched first. `$ORIGIN` is not expanded.
+    /// Library search directories from the ELF file's `DT_RUNPATH` or `DT_RPATH`. They are searched before the linker
+    /// cache and the default directories. `$ORIGIN` is not yet expanded in them.
     paths: Vec<String>,
 }
 
@@ -161,7 +162,8 @@ fn read_cache(bytes: &[u8]) -> BTreeMap<String, Vec<PathBuf>> {
     found
 }
 
-/// An interpreter or shared library that a binary needs. It has the same path on the host and in the image.
+/// An ELF interpreter or shared library that a host binary needs. It is copied into a container image at the same path
+/// that it has on the host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Dependency {
     pub path: PathBuf,

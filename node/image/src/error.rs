@@ -24,7 +24,7 @@ pub enum ImageError {
         platform: String,
         available: String,
     },
-    /// The content does not match its digest.
+    /// Image content, such as a manifest, config or layer, does not match its expected digest.
     #[error("{what}: expected digest {expected}, got {actual}")]
     Digest {
         what: String,
@@ -48,7 +48,8 @@ pub enum ImageError {
     /// the index.
     #[error("layer {layer} was removed while its image was being added; try again")]
     LayerRemoved { layer: String },
-    /// The store has only the image's unpacked layers, or lacks some of its blobs.
+    /// The local image store lacks some or all of the image's original blobs (manifest, config and compressed layers).
+    /// It may have only the unpacked layers.
     #[error(
         "image {reference:?} is incomplete in the local store; run `trireme image pull` to fetch the missing blobs"
     )]

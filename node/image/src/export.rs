@@ -14,14 +14,16 @@ use crate::manifest::{self, Descriptor, INDEX_TYPE, MANIFEST_TYPE};
 use crate::reference::Reference;
 use crate::store::{ImageStore, key};
 
-/// Annotations for the full image name (used by containerd and Docker) and for the tag (used by other tools).
+/// The two OCI index annotations that name an exported image. The first holds the full image name, which containerd and
+/// Docker read. The second holds only the tag, which other tools read.
 const NAME_ANNOTATIONS: [&str; 2] = [
     "io.containerd.image.name",
     "org.opencontainers.image.ref.name",
 ];
 
 impl ImageStore {
-    /// Writes the given images to `target` under the given names. The output is reproducible.
+    /// Writes the images named by `references` to `target` as a tar archive, and records those names in the archive.
+    /// The output is reproducible.
     pub fn export(&self, references: &[String], target: impl Write) -> Result<(), ImageError> {
         let mut archive = tar::Builder::new(target);
         let mut written = BTreeSet::new();

@@ -29,7 +29,8 @@ pub(crate) struct Record {
     pub layers: Vec<String>,
     /// True if the image was imported or built locally. Node image GC never removes it.
     pub kept: bool,
-    /// Digest of the manifest, if the store retains blobs.
+    /// Digest of the image's manifest. It is set only if the image store keeps the original manifests and compressed
+    /// layers (blobs).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
 }
@@ -46,7 +47,8 @@ impl Index {
     }
 }
 
-/// Identifies a version of the index file. Every write renames a new file into place, which changes the stamp.
+/// The inode, modification time and size of the index file `images.json`, used to detect changes. Every write renames a
+/// new file into place, which changes these values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     inode: u64,
@@ -77,7 +79,7 @@ impl std::ops::Deref for IndexGuard<'_> {
 }
 
 impl IndexFile {
-    /// Creates a handle for the index in `root`, which must exist.
+    /// Creates a handle for the image index file in the directory `root`. The directory must exist.
     pub fn new(root: &Path) -> Self {
         IndexFile {
             root: root.to_path_buf(),
@@ -113,8 +115,8 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Applies `change` and persists the result before updating the in-memory copy. Holds the store lock, so no other
-    /// process can change the index or remove layers meanwhile.
+    /// Applies `change` to the image index. The result is written to disk before the in-memory copy is updated. The
+    /// image store's file lock is held throughout, so no other process can change the index or remove layers.
     pub fn change<T>(
         &self,
         layers: &Layers,

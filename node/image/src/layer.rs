@@ -23,7 +23,7 @@ struct Record {
     size_bytes: u64,
 }
 
-/// The directory of layers.
+/// The layer store: a directory that contains one unpacked image layer per diff ID.
 pub(crate) struct Layers {
     root: PathBuf,
     staging: StagingDir,
@@ -59,7 +59,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Layers {
-    /// Opens the layer store. `staging` holds incomplete work and must be on the same file system.
+    /// Opens the layer store in `root`. Layers are unpacked in the `staging` directory and then renamed into `root`, so
+    /// both must be on the same file system.
     pub fn open(root: PathBuf, staging: StagingDir) -> Result<Self, ImageError> {
         fs::create_dir_all(&root).map_err(|e| ImageError::io("create", &root, e))?;
         Ok(Layers {
@@ -111,7 +112,7 @@ impl Layers {
 
     pub fn lock_for(&self, digest: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = lock(&self.locks);
-        // Drop the locks that no task holds or waits for.
+        // Remove the per-layer locks that no task holds or waits for, so that the map does not keep growing.
         locks.retain(|_, l| Arc::strong_count(l) > 1);
         locks.entry(digest.to_string()).or_default().clone()
     }
@@ -153,7 +154,8 @@ impl Layers {
         };
         let mut plain = Hashing::new(decompress(archive).map_err(damaged)?);
         let size_bytes = unpack::unpack(&mut plain, &content, short)?;
-        // Bytes after the end-of-archive marker are part of the digest too.
+        // Read the rest of the stream, because the layer's digest also covers any bytes after the tar end-of-archive
+        // marker.
         io::copy(&mut plain, &mut io::sink()).map_err(damaged)?;
         digest::compare(&format!("layer {short}"), &plain.digest(), digest)?;
 
@@ -165,14 +167,14 @@ impl Layers {
         Ok(size_bytes)
     }
 
-    /// Commits a fully staged layer to the store.
+    /// Moves a completely unpacked layer from the temporary directory `building` into the layer store.
     fn commit(&self, building: &Path, digest: &str) -> Result<(), ImageError> {
         // Sync all of the layer's files with one `syncfs` call, then publish the layer by renaming its directory.
         let handle = File::open(building).map_err(|e| ImageError::io("open", building, e))?;
         rustix::fs::syncfs(&handle).map_err(|e| ImageError::io("sync", building, e))?;
         let target = self.directory(digest);
         match fs::rename(building, &target) {
-            // Another process stored the same layer first.
+            // The rename failed because another process stored the same layer first. Discard this process's copy.
             Err(_) if self.size_bytes(digest).is_some() => {
                 let _ = fs::remove_dir_all(building);
             }
@@ -210,13 +212,13 @@ impl Layers {
             .collect())
     }
 
-    /// Moves a layer to a temporary path, unless a pull in this process has pinned the layer. Returns the temporary
-    /// path and the layer's size. The caller must delete the temporary path.
+    /// Moves a layer out of the store to a temporary path, which the caller must delete. Returns that path and the
+    /// layer's size. Returns `None` if an image pull in this process is using (has pinned) the layer.
     pub fn move_for_deletion(&self, digest: &str) -> Result<Option<(PathBuf, u64)>, ImageError> {
         let trash = self.temporary("removed");
         let size_bytes = self.size_bytes(digest).unwrap_or(0);
-        // Hold the lock across the rename, so that no pull can pin the layer after the check below but before the layer
-        // is moved.
+        // Hold the `pinned` mutex until the layer has been renamed. Otherwise an image pull could start using the layer
+        // between the check below and the rename.
         let pinned = lock(&self.pinned);
         if pinned.contains_key(digest) {
             return Ok(None);

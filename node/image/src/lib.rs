@@ -1,18 +1,18 @@
-//! Container images: pulls them from registries or builds them from Dockerfiles, unpacks them into layer directories
-//! that all containers share, and garbage-collects unused images.
+//! Container image management. This crate pulls images from registries and builds them from Dockerfiles. It unpacks
+//! them into layer directories that all containers share, and garbage-collects unused images.
 //!
-//! **Input:** an image reference from a pod spec, pull secret credentials, and a k3s-format `registries.yaml`; for
-//! [builds](BuildOptions), a build context. **Output:** an [`Image`] with its OverlayFS layer directories (base layer
-//! first) and config; exported archives; registry pushes.
+//! **Input:** a pull takes an image reference from a pod spec, pull secret credentials, and a `registries.yaml` in k3s
+//! format. [Builds](BuildOptions) take a build context. **Output:** an [`Image`], which has a config and OverlayFS
+//! layer directories (base layer first). Images can also be exported as archives or pushed to registries.
 //!
 //! Invariants:
 //! - A layer directory appears atomically: it is unpacked in a staging directory, synced, and renamed.
 //! - The digest of every blob and layer is verified against the manifest.
 //! - Unpacking never writes outside the target directory, whatever the archive contains.
 //! - Concurrent pulls of a layer download it once.
-//! - Several processes can share a store. An image is complete before any process records a name for it.
+//! - Several processes can share an image store. An image is complete before any process records a name for it.
 //!
-//! Out of scope: pull policies and backoff, which the agent handles, and mounting (see `trireme-container`).
+//! The node agent handles pull policies and backoff. `trireme-container` mounts the layers.
 
 // Unsafe code is allowed in tests, because one test reads the CPU time of its thread through libc.
 #![cfg_attr(not(test), forbid(unsafe_code))]

@@ -56,7 +56,8 @@ struct Raw {
     manifests: Option<Vec<Descriptor>>,
 }
 
-/// Parses a manifest or index. The type is detected from the fields, because the media type is often missing.
+/// Parses an image manifest or an image index. The JSON fields that are present determine which of the two it is,
+/// because the media type is often missing.
 pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageError> {
     let invalid = |cause: String| ImageError::InvalidImage {
         reference: reference.to_string(),
@@ -103,7 +104,7 @@ pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageErro
         Raw {
             schema_version: 1, ..
         } => Err(invalid(
-            "manifest: schema 1 is not supported; push the image again with a current tool"
+            "manifest: schema 1 is not supported; push the image again with a tool that writes schema 2 or OCI manifests"
                 .to_string(),
         )),
         _ => Err(invalid(
@@ -166,7 +167,7 @@ pub(crate) fn select_platform(
     if let Some(descriptor) = matching.first() {
         return Ok((*descriptor).clone());
     }
-    // Archives often have an index with a single entry and no platform.
+    // Accept the only entry of the image index if it specifies no platform. Image archives often have such an index.
     if let [only] = list
         && only.platform.is_none()
     {

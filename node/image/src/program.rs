@@ -20,7 +20,8 @@ const CA_BUNDLE_PATHS: [&str; 3] = [
 /// Path of the CA bundle in the image.
 const CA_BUNDLE_TARGET: &str = "etc/ssl/certs/ca-certificates.crt";
 
-/// A layer built from a host binary, and the library path that the image must set.
+/// An image layer that contains a host binary and its shared libraries, together with the `LD_LIBRARY_PATH` value that
+/// the image must set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProgramLayer {
     /// An uncompressed tar archive. It is reproducible for the same binary and libraries.
@@ -57,8 +58,8 @@ pub fn program_layer(
 }
 
 impl ProgramLayer {
-    /// Builds a layer like [`program_layer`]. Also adds the given `links`, and copies each of `tools` that exists on
-    /// this host to `/bin`.
+    /// Builds an image layer from a host binary, like [`program_layer`], and also adds the given `links` to it. `tools`
+    /// names further host binaries. Each one that exists on this host is copied to the layer's `/bin`.
     ///
     /// # Errors
     /// Fails if the binary is unreadable or not ELF, or if one of its libraries is missing.

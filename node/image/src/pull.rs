@@ -53,7 +53,8 @@ impl PullProgress {
 }
 
 pub(crate) enum Resolution {
-    /// The reference still resolves to the local image.
+    /// The registry resolves the image reference to the image that is already in the local store, so there is nothing
+    /// to download.
     UpToDate(Image),
     Remote(RemoteImage),
 }
@@ -64,13 +65,15 @@ pub(crate) struct RemoteImage {
     /// Digest of the manifest or index that the reference resolves to.
     pub digest: String,
     manifest: Manifest,
-    /// The manifest for this host's platform, even if the reference resolves to an index.
+    /// The raw bytes of the image manifest. If the image reference resolves to a multi-platform index, this is the
+    /// manifest for this host's platform.
     pub manifest_bytes: Vec<u8>,
     pub config: ConfigFile,
     pub config_bytes: Vec<u8>,
 }
 
-/// Resolves a reference by trying each endpoint with each credential, in order, until one succeeds.
+/// Resolves an image reference to a manifest. Tries the mirrors and then the registry itself, each with every
+/// applicable credential in order, until one attempt succeeds.
 pub(crate) async fn resolve(
     registries: &Registries,
     reference: &Reference,
@@ -120,8 +123,8 @@ pub(crate) async fn resolve(
     Err(pull_error(reference, &failures))
 }
 
-/// Returns the credentials to try for an endpoint. Pull secrets are only sent to the image's own registry, never to a
-/// mirror.
+/// Returns the credentials to try for one registry or mirror endpoint. A `None` entry means anonymous access. A pod's
+/// pull secrets are sent only to the image's own registry, never to a mirror.
 fn candidates(
     endpoint: &Endpoint,
     configured: Option<&Credential>,
@@ -330,8 +333,8 @@ async fn fetch_layer(
     let digest = descriptor.digest.clone();
     let reference = reference.to_string();
     tokio::task::spawn_blocking(move || {
-        // Move the layer lock into the blocking task. The task keeps running if the pull is cancelled, and the layer
-        // must stay locked until the task ends.
+        // Move the lock of the layer being unpacked into the blocking task. That task keeps running if the image pull
+        // is cancelled, and the layer must stay locked until the task ends.
         let _layer_lock = layer_lock;
         if store.layers.size_bytes(&diff_id).is_none() {
             let file = File::open(&blob.0).map_err(|e| ImageError::io("open", &blob.0, e))?;
@@ -355,7 +358,8 @@ struct TemporaryFile(PathBuf);
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        // Ignore errors: the file was already moved, or will be removed at the next startup.
+        // Ignore a failure to remove the temporary file. Either it was already moved into the blob store, or it will be
+        // removed at the next startup.
         let _ = fs::remove_file(&self.0);
     }
 }

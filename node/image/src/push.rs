@@ -46,7 +46,8 @@ impl ImageStore {
             digests.push(&manifest.config.digest);
             let tag = parsed.tag.as_deref().unwrap_or(&digest);
             let mut failures: Vec<RegistryError> = Vec::new();
-            // Mirrors are only used for pulls.
+            // Push only to the image's own registry and skip its mirrors, which are used only for pulls. Mirror
+            // endpoints have `namespace` set.
             let registries = &self.inner.registries;
             let endpoints = registries.endpoints(&parsed.registry, &parsed.repository);
             for endpoint in endpoints.into_iter().filter(|it| it.namespace.is_none()) {

@@ -93,7 +93,8 @@ impl Reference {
         })
     }
 
-    /// Returns the manifest reference to request: the digest if there is one, otherwise the tag.
+    /// Returns the value that identifies the image in a manifest request to the registry: the digest if the image
+    /// reference has one, otherwise the tag.
     pub(crate) fn version(&self) -> &str {
         self.digest
             .as_deref()

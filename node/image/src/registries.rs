@@ -1,4 +1,5 @@
-//! `registries.yaml` in k3s's format: mirrors, credentials and TLS.
+//! Parser for `registries.yaml`, which configures the mirrors, credentials and TLS settings of image registries. The
+//! file has the same format as in k3s.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,14 +38,17 @@ pub(crate) struct HostConfig {
 /// A registry or mirror endpoint from which an image can be requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {
-    /// Base URL without a trailing slash: `https://host:port/v2`, or the configured path in place of `/v2`.
+    /// Base URL of the registry API, without a trailing slash. It is `https://host:port/v2`, unless the configured
+    /// endpoint has its own path, which then replaces `/v2`.
     pub url: String,
-    /// Host and port, used as the key in `configs`.
+    /// The endpoint's host and port. This is the key for its credentials and TLS settings in the `configs` section of
+    /// `registries.yaml`.
     pub host: String,
     pub repository: String,
     /// True if this endpoint is tried only when the previous endpoint in the list is unreachable.
     pub fallback: bool,
-    /// The upstream registry, sent to a mirror as the `ns` query parameter.
+    /// For a mirror endpoint, the name of the upstream registry, which is sent to the mirror as the `ns` query
+    /// parameter. `None` if the endpoint is not a mirror.
     pub namespace: Option<String>,
 }
 
@@ -98,7 +102,7 @@ impl Registries {
         Self::parse(&text, path)
     }
 
-    /// Parses `text`. `path` is only used in error messages.
+    /// Parses `text`, the content of a `registries.yaml` file. The file's `path` is used only in error messages.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ImageError> {
         let invalid = |cause: String| ImageError::Registries {
             path: path.to_path_buf(),
@@ -142,8 +146,9 @@ impl Registries {
         Ok(registries)
     }
 
-    /// Returns the endpoints to try, in order: the registry's mirrors (or else the `*` mirrors), then the registry
-    /// itself.
+    /// Returns the endpoints from which to pull an image, in the order in which to try them. The mirrors of `registry`
+    /// come first, and the registry itself is last. A registry without its own mirror entry uses the wildcard (`*`)
+    /// entry.
     pub(crate) fn endpoints(&self, registry: &str, repository: &str) -> Vec<Endpoint> {
         let mut list = Vec::new();
         let mirror = self.mirrors.get(registry).or_else(|| self.mirrors.get("*"));

@@ -1,5 +1,5 @@
-//! OCI distribution API client for one registry or mirror. This module covers authentication and pulls, and `push` adds
-//! uploads.
+//! Client for the OCI distribution API of one registry or mirror. This module implements authentication and pulls. The
+//! `push` module implements uploads.
 
 use std::time::Duration;
 
@@ -63,7 +63,8 @@ pub(crate) struct Session {
     client: reqwest::Client,
     endpoint: Endpoint,
     credential: Option<Credential>,
-    /// The `Authorization` header obtained from the last challenge.
+    /// The `Authorization` header value to send, obtained by answering the registry's most recent `WWW-Authenticate`
+    /// challenge.
     authorization: tokio::sync::Mutex<Option<String>>,
 }
 
@@ -93,7 +94,7 @@ impl Session {
         host: &HostConfig,
         credential: Option<Credential>,
     ) -> Result<Self, RegistryError> {
-        // Install the workspace's crypto provider, unless one is already installed.
+        // Install `ring` as the default rustls crypto provider, unless the process already has a default provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let failed = |e: reqwest::Error| RegistryError {
             kind: RegistryErrorKind::Other,
@@ -166,9 +167,9 @@ impl Session {
         Ok((bytes, media_type))
     }
 
-    /// Returns a tag's digest from a HEAD request, which does not count against pull rate limits. Returns `None` on an
-    /// error status, because a HEAD response has no body that explains the error. The caller then sends a GET request,
-    /// whose response does explain the error.
+    /// Returns a tag's manifest digest by sending a HEAD request, which does not count against pull rate limits.
+    /// Returns `None` if the registry responds with an error status. A HEAD response has no body that explains the
+    /// error, so the caller then sends a GET request to get the explanation.
     pub async fn digest(&self, version: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url("manifests", version)?;
         let response = self
@@ -345,8 +346,8 @@ impl Session {
         Ok(bytes)
     }
 
-    /// Returns an `Authorization` header that satisfies one of the challenges, or `None` if there is no suitable
-    /// credential.
+    /// Returns an `Authorization` header value that satisfies one of the registry's `WWW-Authenticate` challenges.
+    /// Returns `None` if the session has no suitable credential.
     async fn authenticate(&self, challenges: &[String]) -> Result<Option<String>, RegistryError> {
         if let Some(Credential::Bearer(token)) = &self.credential {
             return Ok(Some(format!("Bearer {token}")));
@@ -367,7 +368,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Requests a bearer token from the challenge's realm, using the session's credential.
+    /// Requests a bearer token from the token server, using the session's credential. `parameters` comes from the
+    /// registry's `WWW-Authenticate` challenge, whose `realm` is the token server's URL.
     async fn token(&self, parameters: &str) -> Result<String, RegistryError> {
         let parameter = |name: &str| challenge_parameter(parameters, name);
         let realm = parameter("realm")

@@ -20,8 +20,8 @@ impl StagingDir {
     pub fn new(parent: &Path) -> io::Result<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         fs::create_dir_all(parent)?;
-        // Lock the parent directory. Otherwise, after the new directory is created but before it is locked, another
-        // process could treat it as abandoned.
+        // Lock the parent directory while the staging directory is created and locked. Otherwise another process could
+        // find the new directory still unlocked and remove it as abandoned.
         let _parent_lock = flock_exclusive(parent)?;
         loop {
             let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -49,7 +49,8 @@ impl StagingDir {
         for entry in fs::read_dir(parent)?.flatten() {
             let path = entry.path();
             if !path.is_dir() {
-                // Earlier releases kept temporary files directly in this directory.
+                // Remove any plain file. Earlier releases kept their temporary files directly in `parent` instead of in
+                // per-process subdirectories.
                 fs::remove_file(&path)?;
                 continue;
             }
@@ -68,7 +69,8 @@ impl StagingDir {
 
 impl Drop for StagingDir {
     fn drop(&mut self) {
-        // Any leftovers are removed by the next process.
+        // Ignore a failure to remove the staging directory. The next process that opens the image store removes
+        // abandoned directories.
         let _ = fs::remove_dir_all(&self.path);
     }
 }

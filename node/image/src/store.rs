@@ -1,4 +1,5 @@
-//! The image store of a node or of the `trireme image` commands.
+//! The local image store. The node agent and the `trireme image` commands use it to pull, import, list and
+//! garbage-collect images.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -67,8 +68,8 @@ impl ImageStore {
         Box::pin(async move { Self::open_with(root, registries, false) })
     }
 
-    /// Opens or creates a store that also retains blobs, so that its images can be used as build bases, pushed and
-    /// exported.
+    /// Opens or creates an image store that also keeps each image's original manifest, config and compressed layers
+    /// (blobs). Blobs are needed to push an image, export it, or build on it.
     pub fn open_with_blobs<'a>(
         root: &'a Path,
         registries: Registries,
@@ -195,8 +196,9 @@ impl ImageStore {
         )
     }
 
-    /// Imports a single-layer image from an uncompressed tar archive and names it `reference`. If an older image had
-    /// `reference` as its only name, `collect` removes the older image once no container uses it.
+    /// Imports a single-layer image from an uncompressed tar archive and names it `reference`. An older image with that
+    /// name loses the name. If the older image has no other name, garbage collection (`collect`) removes it once no
+    /// container uses it.
     pub fn import_builtin<'a>(
         &'a self,
         reference: &'a str,
@@ -316,8 +318,8 @@ impl ImageStore {
         Ok(list)
     }
 
-    /// Removes one image name. If `reference` is an image ID, removes all names of that image. The next `collect`
-    /// removes the unused layers.
+    /// Removes one image name from the store. If `reference` is an image ID, removes all names of that image. Unused
+    /// layers stay on disk until the next garbage collection (`collect`).
     pub fn remove(&self, reference: &str) -> Result<(), ImageError> {
         let absent = || ImageError::Absent {
             reference: reference.to_string(),
@@ -346,9 +348,9 @@ impl ImageStore {
         })
     }
 
-    /// Garbage-collects unused images and layers, and returns the number of bytes freed. An image is removed unless
-    /// `used` contains its name or ID, or the image was imported manually. A layer is removed if it belongs to no
-    /// image, unless its directory is in `used_layers`, which lists the layers that containers still use.
+    /// Garbage-collects unused images and layers, and returns the number of bytes freed. An image is kept if `used`
+    /// contains its name or ID, or if it was imported manually. A layer is kept if it belongs to a remaining image, or
+    /// if its directory is in `used_layers` because a container still uses it.
     pub fn collect<'a>(
         &'a self,
         used: &'a BTreeSet<String>,
@@ -367,8 +369,9 @@ impl ImageStore {
         })
     }
 
-    /// Removes untagged images whose IDs are not in `used`, unreferenced layers and blobs, and stale build cache
-    /// entries. Returns the number of bytes freed.
+    /// Frees disk space in the image store and returns the number of bytes freed. It removes untagged images, except
+    /// those whose IDs are in `used`. It then removes the layers and blobs that no image refers to, and stale build
+    /// cache entries.
     pub fn prune<'a>(
         &'a self,
         used: &'a BTreeSet<String>,
@@ -416,7 +419,8 @@ impl ImageStore {
         let store = self.clone();
         blocking("garbage", move || {
             let layers = &store.inner.layers;
-            // Move the layers out of the store while holding the lock, and delete them after releasing the lock.
+            // While the image index is locked, only move the unused layers to temporary paths. Their files are deleted
+            // after the lock has been released.
             let trash = store.change(|index| {
                 let retained_ids: BTreeSet<String> = index
                     .images
@@ -494,7 +498,8 @@ impl ImageStore {
         })
     }
 
-    /// Records an image under `names`. An older image that loses its last name becomes eligible for garbage collection.
+    /// Adds an image to the store's index under `names`. If another image had one of these names and is left without
+    /// any name, that image becomes eligible for garbage collection.
     pub(crate) fn record(
         &self,
         id: &str,
@@ -552,7 +557,8 @@ impl ImageStore {
     }
 }
 
-/// Returns the index key for a reference. If the reference has a digest, the tag is ignored.
+/// Returns the name under which the store's image index lists an image reference. If the reference has a digest, the
+/// name omits the tag.
 pub(crate) fn key(reference: &Reference) -> String {
     if reference.digest.is_some() {
         Reference {

@@ -104,7 +104,7 @@ impl Unpacker {
         let path = relative(name).map_err(|cause| self.entry_error(name, cause))?;
         let attributes = self.attributes(entry, name)?;
         let Some(file_name) = path.file_name().map(OsStr::to_os_string) else {
-            // This entry is the root directory itself.
+            // A tar entry without a file name describes the layer's root directory. Only its attributes need to be set.
             if kind.is_dir() {
                 self.set_directory_attributes(&path, &attributes)
                     .map_err(|e| self.entry_error(name, e))?;
@@ -117,7 +117,8 @@ impl Unpacker {
             .map_err(|e| self.entry_error(name, e))?;
         let done = match file_name.to_str() {
             Some(OPAQUE_MARKER) => {
-                // The `/proc/self/fd` path is a symlink, so it must be followed.
+                // Mark the parent directory as opaque. It is addressed through its `/proc/self/fd` symlink, so use
+                // `set_deref`, which follows symlinks.
                 xattr::set_deref(descriptor_path(&parent), OPAQUE_ATTRIBUTE, b"y")
             }
             Some(text) if text.starts_with(METADATA_PREFIX) => Ok(()),
@@ -130,8 +131,8 @@ impl Unpacker {
             }
             _ => self.create_entry(entry, kind, &parent, &file_name, &path, &attributes),
         };
-        // Cache the parent directory only after a regular file. An entry of any other type may have replaced the parent
-        // directory.
+        // Keep the open parent directory for the next tar entry only if this entry is a regular file. An entry of any
+        // other type may have replaced that directory.
         if !kind.is_file() {
             self.parent = None;
         } else {
@@ -368,13 +369,14 @@ impl Unpacker {
     }
 
     fn finish(&mut self) -> Result<(), ImageError> {
-        // Set the times of children before those of their parents.
+        // Set the modification times of the unpacked directories in reverse path order, so that subdirectories come
+        // before their parents.
         let times = std::mem::take(&mut self.times);
         for (path, modified_s) in times.iter().rev() {
             match open_dir_in_root(&self.root, path) {
                 Ok(directory) => set_time(&directory, OsStr::new("."), *modified_s)
                     .map_err(|e| self.entry_error(path.as_os_str().as_bytes(), e))?,
-                // A later entry replaced this directory.
+                // Skip a directory that can no longer be opened, because a later tar entry replaced it.
                 Err(_) => continue,
             }
         }
@@ -432,7 +434,7 @@ fn descriptor_path(directory: &OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()))
 }
 
-/// Removes whatever an earlier entry of the layer created at this name.
+/// Removes the file or directory `name` from `parent`, if an earlier entry of the layer's tar archive created it.
 fn clear(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     match rustix::fs::unlinkat(parent, name, AtFlags::empty()) {
         Ok(()) | Err(rustix::io::Errno::NOENT) => Ok(()),

@@ -15,8 +15,9 @@ pub struct ResolvedUser {
     pub home: Option<String>,
 }
 
-/// Resolves `user`, `uid`, `user:group` or any mix of names and IDs against `/etc/passwd` and `/etc/group` in the
-/// layers (base layer first). An empty string means root.
+/// Resolves a container's user to numeric IDs, using the `/etc/passwd` and `/etc/group` files in the image's `layers`
+/// (base layer first). `user` has the form `user` or `user:group`, and each part can be a name or an ID. An empty
+/// string means root.
 pub fn resolve_user(layers: &[PathBuf], user: &str) -> Result<ResolvedUser, ImageError> {
     let passwd = read_from_layers(layers, "etc/passwd")?;
     let group = read_from_layers(layers, "etc/group")?;
@@ -38,7 +39,8 @@ fn read_from_layers(layers: &[PathBuf], name: &str) -> Result<String, ImageError
                     .map_err(|e| ImageError::io("read", layer.join(name), e))?;
                 return Ok(String::from_utf8_lossy(&bytes).into_owned());
             }
-            // This layer deletes the file with a whiteout.
+            // This image layer deletes the file with a whiteout, so treat the file as empty and ignore the lower
+            // layers.
             Ok(None) => return Ok(String::new()),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
             Err(e) => return Err(ImageError::io("open", layer.join(name), e)),

@@ -165,7 +165,8 @@ async fn builds_layers_and_reuses_cache() {
         b"packed"
     );
 
-    // Rebuilding, even in another store, yields the same image, because directory times are ignored.
+    // Building the same Dockerfile again yields the same image ID, even in another image store, because the build
+    // ignores directory modification times.
     let again = fixture.build("app:2", &executor).await.expect("built");
     assert_eq!(again.id, image.id);
     assert_eq!(
@@ -218,7 +219,8 @@ async fn run_changes_become_a_layer() {
             "[\"again\"] X=1 Y=1 /"
         ]
     );
-    // Both commands produced the same layer, which appears only once in the image's layer stack.
+    // Both `RUN` instructions produced identical layers. That layer appears only once among the image's layer
+    // directories.
     assert_eq!(image.layers.len(), 2);
     assert!(find(&image, "it").is_file());
     assert!(!image.layers[1].join("proc").exists());
@@ -365,7 +367,8 @@ async fn built_images_can_be_pushed_exported_and_shared() {
         run(Command::new("skopeo").args(["--insecure-policy", "copy", "--quiet", &from, &to]));
     }
 
-    // A node's store hard-links the files and keeps them after the source image is removed.
+    // Sharing an image with a node's image store hard-links the image's files. The node's store keeps them after the
+    // image is removed from the store in which it was built.
     let node = open_node(&fixture.scratch.path().join("node")).await;
     let second_process = open_node(&fixture.scratch.path().join("node")).await;
     assert!(second_process.list().expect("list").is_empty());

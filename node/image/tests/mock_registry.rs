@@ -60,7 +60,7 @@ impl Stub {
     }
 
     fn blob_path(&self) -> String {
-        // The layer is the only blob that is not JSON.
+        // Find the layer among the served blobs. It is the only one whose content is not JSON.
         self.content
             .iter()
             .find(|(_, c)| !c.starts_with(b"{"))
@@ -211,7 +211,7 @@ async fn concurrent_pulls_download_a_layer_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn digest_and_size_mismatches_are_rejected() {
-    // A blob that does not match its digest.
+    // The pull fails if a layer blob does not match its digest.
     let mut stub = Stub::with_layer(|plain| plain.to_vec());
     let path = stub.blob_path();
     stub.content.get_mut(&path).expect("blob")[600] ^= 1;
@@ -229,7 +229,7 @@ async fn digest_and_size_mismatches_are_rejected() {
     );
     assert_eq!(images.get(&name).expect("get"), None);
 
-    // A blob that is longer than the manifest declares.
+    // The pull fails if a layer blob is longer than the manifest declares.
     let mut stub = Stub::with_layer(|plain| plain.to_vec());
     let path = stub.blob_path();
     stub.content
@@ -244,7 +244,7 @@ async fn digest_and_size_mismatches_are_rejected() {
         .expect_err("the pull should fail");
     assert!(error.to_string().contains("longer than"), "{error}");
 
-    // A layer that does not match the diff ID in the image config.
+    // The pull fails if the uncompressed layer does not match the diff ID in the image config.
     let mut stub = Stub::with_layer(gzip);
     let manifest = stub.content["/v2/app/manifests/v1"].clone();
     let other = gzip(&[0; 1024]);
@@ -271,7 +271,8 @@ async fn digest_and_size_mismatches_are_rejected() {
         .await
         .expect_err("the pull should fail");
     assert!(matches!(error, ImageError::Digest { .. }), "{error}");
-    // Each open store has its own staging directory under `unfinished`.
+    // The failed pulls must leave no temporary files. Check every staging directory under `unfinished`, because each
+    // open image store has its own.
     let left = std::fs::read_dir(root.path().join("unfinished"))
         .expect("list")
         .flat_map(|server_address| {
@@ -322,7 +323,8 @@ async fn unchanged_image_is_not_downloaded_again() {
     assert_eq!(images.pull(&name, &none).await.expect("pull"), first);
     assert_eq!((stub.requests("HEAD "), stub.requests("GET ")), (1, 0));
 
-    // The tag now resolves to a different manifest.
+    // Simulate moving the tag to a different manifest, by configuring a second mock registry with different content as
+    // a mirror.
     let moved = serve(Arc::new(Stub::with_layer(|plain| plain.to_vec()))).await;
     let yaml = format!("mirrors: {{\"{address}\": {{endpoint: [\"http://{moved}\"]}}}}");
     let registries = Registries::parse(&yaml, Path::new("registries.yaml")).expect("yaml");

@@ -76,7 +76,8 @@ async fn plain_http_by_registries_yaml() {
     let digest = image.digest_reference.clone();
     assert!(digest.starts_with(&format!("{}/team/app@sha256:", registry.address)));
 
-    // The digest, the default tag and the ID all resolve to the same image without another download.
+    // Looking up or pulling the image by digest, by ID or by the default tag `latest` returns the same image without
+    // another download.
     assert_eq!(
         images
             .get(&digest)
@@ -107,7 +108,7 @@ async fn plain_http_by_registries_yaml() {
     check_content(&images.get(&name).expect("get").expect("image should exist"));
     assert_eq!(images.list().expect("list").len(), 1);
 
-    // The error includes the registry's message.
+    // Pulling a tag that does not exist fails with an error that includes the registry's own message.
     let error = images
         .pull(&format!("{}/team/app:nosuch", registry.address), &none)
         .await
@@ -145,7 +146,7 @@ async fn plain_http_by_registries_yaml() {
         .await
         .expect("collect");
     assert!(!image.layers[0].exists());
-    // Pulling again restores the complete image.
+    // Pulling the image again after it was garbage-collected restores all of its content.
     check_content(&images.pull(&name, &none).await.expect("pull again"));
     images.remove(&name).expect("remove");
     assert!(matches!(
@@ -239,7 +240,7 @@ async fn mirrors_fail_over_and_rewrite_names() {
     let work = tempfile::tempdir().expect("directory");
     let layout = make_layout(work.path());
     registry.push(&layout, "v1", "mirrored/tool:latest", &[]);
-    // The first endpoint is unreachable, so the next one is tried.
+    // The first configured mirror is unreachable, so the pull fails over to the second mirror.
     let yaml = format!(
         "mirrors:\n  docker.io:\n    endpoint: [\"http://127.0.0.1:1\", \"http://{}\"]\n    \
          rewrite: {{\"^library/(.*)\": \"mirrored/$1\"}}\n",
@@ -352,7 +353,8 @@ async fn builtin_images_need_no_registry() {
         std::fs::read(image.layers[0].join("hello")).expect("file"),
         b"hello"
     );
-    // A newer image takes over the name. The old image is garbage-collected once it is unused.
+    // Importing a newer image under the same name moves the name to that image. The old image is garbage-collected once
+    // no container uses its layer.
     let mut newer = tar::Builder::new(Vec::new());
     header.set_size(6);
     newer

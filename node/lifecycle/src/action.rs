@@ -52,7 +52,7 @@ pub enum StopReason {
     ImageChanged,
     /// A resize requires a container restart.
     Resized,
-    /// Another container's exit triggered `RestartAllContainers`.
+    /// Another container of the pod exited and matched a restart rule with the `RestartAllContainers` action.
     AllRestart,
 }
 
@@ -98,19 +98,23 @@ impl EventRecord {
     }
 }
 
-/// An action for the agent to start. The agent delivers the action's result, if it has one, as a [`crate::Report`].
+/// An action that the node agent must start for a pod. The agent delivers the action's result, if it has one, to the
+/// pod's state machine as a [`crate::Report`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Allocates the devices that the pod's containers request. Result: `DevicesAllocated` or `DeviceAllocationFailed`.
+    /// Allocates the devices that the pod's containers request. The agent reports the result as
+    /// `Report::DevicesAllocated` or `Report::DeviceAllocationFailed`.
     AllocateDevices,
-    /// Releases the pod's devices. No result.
+    /// Releases the devices that are allocated to the pod. The agent reports no result for this action.
     ReleaseDevices,
-    /// Prepares the pod's ResourceClaims and sets up all volumes. Result: `VolumesReady`, `ClaimsFailed` or
-    /// `VolumesFailed`.
+    /// Prepares the pod's ResourceClaims and sets up all of its volumes. The agent reports the result as
+    /// `Report::VolumesReady`, `Report::ClaimsFailed` or `Report::VolumesFailed`.
     PrepareVolumes,
-    /// Creates the pod sandbox: its shared namespaces and network. Result: `SandboxReady` or `SandboxFailed`.
+    /// Creates the pod sandbox, which consists of the pod's shared namespaces and network. The agent reports the result
+    /// as `Report::SandboxReady` or `Report::SandboxFailed`.
     CreateSandbox,
-    /// Ensures that a container's image is present, according to its pull policy. Result: `Image`.
+    /// Ensures that a container's image is on the node, pulling it according to the pull policy. The agent reports the
+    /// result as `Report::Image`.
     EnsureImage {
         /// The container name.
         container: String,
@@ -119,23 +123,24 @@ pub enum Action {
         /// The pull policy: `Always`, `IfNotPresent` or `Never`.
         policy: String,
     },
-    /// Creates and starts a container. Result: `Started` or `StartFailed`, and later `Exited`.
+    /// Creates and starts a container. The agent reports the result as `Report::Started` or `Report::StartFailed`, and
+    /// the container's later exit as `Report::Exited`.
     Start {
         /// The container name.
         container: String,
-        /// The attempt number, starting at 0. The logs of all attempts except this one and the previous one may be
-        /// removed.
+        /// Identifies this run of the container. It starts at 0 and increases with each restart. The agent may remove
+        /// the logs of all runs except this one and the previous one.
         attempt: u32,
         /// The image reference from the pod spec.
         image: String,
         /// The image ID that `EnsureImage` returned.
         image_id: String,
     },
-    /// Runs a lifecycle hook. Result: `HookDone`.
+    /// Runs a container's postStart or preStop hook. The agent reports the result as `Report::HookDone`.
     Hook {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container in which to execute the hook. The first run is attempt 0.
         attempt: u32,
         /// The kind of hook.
         kind: HookKind,
@@ -144,29 +149,31 @@ pub enum Action {
         /// Timeout in seconds, or `None` for no limit.
         timeout_s: Option<u64>,
     },
-    /// Runs a probe once. Result: `Probe`.
+    /// Runs one of a container's probes once. The agent reports the result as `Report::Probe`.
     Probe {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container to probe. The first run is attempt 0.
         attempt: u32,
         /// The kind of probe.
         kind: ProbeKind,
     },
-    /// Applies the allocated resources to running containers and to the pod cgroup. Result: `Resized`.
+    /// Performs an in-place resize: applies the resources that the node allocated to the pod to its running containers
+    /// and its cgroup. The agent reports the result as `Report::Resized`.
     Resize {
-        /// Names and attempts of the containers that are resized without a restart.
+        /// The containers to resize without a restart. Each entry is a container name and the attempt number that
+        /// identifies its current run.
         containers: Vec<(String, u32)>,
         /// True if, after this action, no container is still running with its old resources. The pod cgroup can then be
         /// set to its final limits.
         last: bool,
     },
-    /// Marks the container as stopping. This only changes the pod's runtime state. Later plans contain the individual
-    /// steps that stop the container.
+    /// Marks a container as stopping in the pod's `PodRuntime` state, and has no other effect. The preStop hook and the
+    /// signals that stop the container are planned later as separate actions.
     Stop {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container to stop. The first run is attempt 0.
         attempt: u32,
         /// The reason for stopping.
         reason: StopReason,
@@ -178,12 +185,13 @@ pub enum Action {
     Signal {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container to signal. The first run is attempt 0.
         attempt: u32,
         /// The signal name: `SIGTERM`, or the stop signal of the pod spec or image. `SIGKILL` goes to all processes in
         /// the container.
         signal: String,
-        /// Seconds until `SIGKILL` follows.
+        /// The remaining grace period in seconds. If the container is still running after it, the container is sent
+        /// `SIGKILL`.
         grace_s: u64,
     },
     /// Marks the pod as terminating, and optionally sets its final phase. This only changes the pod's runtime state.
@@ -193,22 +201,23 @@ pub enum Action {
         /// The pod's final phase and reason, if already decided.
         outcome: Option<Outcome>,
     },
-    /// Removes the pod sandbox and its network. Result: `SandboxRemoved`.
+    /// Removes the pod sandbox and its network. The agent reports the result as `Report::SandboxRemoved`.
     RemoveSandbox,
-    /// Releases the pod's ResourceClaims and removes all volumes. Result: `VolumesRemoved`.
+    /// Releases the pod's ResourceClaims and removes all of its volumes. The agent reports the result as
+    /// `Report::VolumesRemoved`.
     RemoveVolumes,
-    /// Writes the status, then deletes the Pod object with a zero grace period and a UID precondition. Result:
-    /// `Deleted` or `DeleteFailed`.
+    /// Writes the pod's status to the API server, and then deletes the Pod object with a zero grace period and a UID
+    /// precondition. The agent reports the result as `Report::Deleted` or `Report::DeleteFailed`.
     DeleteObject,
     /// Removes all of the pod's state from this node. This is the last action.
     CleanUp,
-    /// Records an event. No result.
+    /// Records a Kubernetes event for the pod. The agent reports no result for this action.
     Event(EventRecord),
     /// Records that all containers have stopped for `RestartAllContainers`, so that the pod starts again from its first
     /// init container. This only changes the pod's runtime state.
     RestartAll,
-    /// Remembers that the `BackOff` event has already been recorded for the container's current restart delay. This
-    /// only changes the pod's runtime state.
+    /// Notes in the pod's `PodRuntime` state that the `BackOff` event for a container's current restart delay has been
+    /// recorded, so that the event is not repeated. It has no other effect.
     BackOffReported {
         /// The container name.
         container: String,

@@ -6,8 +6,9 @@ use crate::runtime::{
 };
 use jiff::Timestamp;
 
-/// Returns the state to record when volume setup was interrupted. In this state, the setup is retried immediately. If
-/// the pod terminates before the retry, the volumes are cleaned up instead.
+/// Returns the volume state for a pod whose volume setup was interrupted. It is a failure whose backoff has already
+/// expired, so the setup is retried immediately. If the pod terminates before the retry, its volumes are cleaned up
+/// instead.
 pub(crate) fn interrupted_volume_state() -> VolumeState {
     VolumeState::Failed(Failure {
         reason: "FailedMount".to_owned(),
@@ -60,7 +61,8 @@ impl PodRuntime {
                     stopping,
                     ..
                 } => {
-                    // Run an unfinished hook again, since hooks are delivered at least once.
+                    // Mark a postStart hook that was still running at the agent restart as not started, so that it runs
+                    // again. Kubernetes delivers hooks at least once.
                     if *post_start == Some(false) {
                         *post_start = None;
                     }

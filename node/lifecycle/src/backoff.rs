@@ -52,7 +52,8 @@ impl BackOff {
         Some(after_s(finished, i64::from(state.delay_s)))
     }
 
-    /// Returns the state after restarting a container that exited at `finished`.
+    /// Returns the backoff state to store after restarting a container that exited at `finished`. The delay doubles up
+    /// to `MAX_S`, or starts again at `INITIAL_S` if the previous exit was more than `RESET_S` earlier.
     pub fn next(state: Option<&BackOff>, finished: Timestamp) -> BackOff {
         let delay_s = match state {
             Some(state) if finished.duration_since(state.updated).as_secs() <= RESET_S => {

@@ -31,8 +31,8 @@ pub struct CsiVolume {
     pub mount_options: Vec<String>,
     pub access_modes: Vec<String>,
     pub read_only: bool,
-    /// The Secret for `NodeStageVolume`. `publish_secret` is for `NodePublishVolume` and `expand_secret` for
-    /// `NodeExpandVolume`.
+    /// The Secret that is passed to the CSI driver's `NodeStageVolume` call. Likewise, `publish_secret` is passed to
+    /// `NodePublishVolume`, and `expand_secret` to `NodeExpandVolume`.
     pub stage_secret: Option<SecretReference>,
     pub publish_secret: Option<SecretReference>,
     pub expand_secret: Option<SecretReference>,
@@ -194,8 +194,8 @@ pub fn may_mount(node: &Node, name: &str) -> bool {
     used.any(|it| it == name) && attached.any(|it| it.name == name)
 }
 
-/// The resize states in which the controller has expanded a PVC's volume, but the node has not yet expanded the file
-/// system.
+/// The values of a PVC's `status.allocatedResourceStatuses` that mean that the CSI controller has expanded the volume,
+/// but the node has not yet expanded its file system.
 const NODE_RESIZE_STATES: [&str; 2] = ["NodeResizePending", "NodeResizeInProgress"];
 /// The PVC conditions that are removed once the file system is expanded.
 const RESIZE_CONDITIONS: [&str; 2] = ["FileSystemResizePending", "Resizing"];

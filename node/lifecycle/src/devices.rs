@@ -50,7 +50,7 @@ pub enum DeviceState {
     /// Allocation has not started.
     #[default]
     Absent,
-    /// Allocation is in progress.
+    /// The agent has started to allocate the pod's devices and has not reported the result yet.
     Asked,
     /// The devices are allocated.
     Given,
@@ -83,13 +83,15 @@ pub fn requested(container: &Container) -> BTreeMap<String, usize> {
         .collect()
 }
 
-/// Returns true if no container of the pod is waiting for devices.
+/// Returns true if the pod does not have to wait for device allocation, because its devices are allocated or none of
+/// its containers requests any.
 pub(crate) fn ready(containers: &[SpecContainer], runtime: &PodRuntime) -> bool {
     let requests_devices = |found: &SpecContainer| !requested(&found.container).is_empty();
     runtime.devices == DeviceState::Given || !containers.iter().any(requests_devices)
 }
 
-/// Returns the outcome and the event for a pod whose device allocation failed.
+/// Returns the final phase, reason and message (`Outcome`) for a pod that is rejected because its device allocation
+/// failed. Also returns the warning event to record.
 pub(crate) fn allocation_failure(cause: &str) -> (Outcome, EventRecord) {
     const REASON: &str = "UnexpectedAdmissionError";
     let message = format!("Allocate failed due to {cause}, which is unexpected");
@@ -136,12 +138,13 @@ pub struct DeviceRequest<'a> {
     pub reusable: &'a DeviceIds,
 }
 
-/// The devices available to a container.
+/// The devices from which the node can satisfy one container's request for a device plugin resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Offer {
     /// The container already has its devices.
     AlreadyAllocated(DeviceIds),
-    /// The container gets all reusable devices, plus as many free ones as it still needs.
+    /// The container has no devices yet. It gets all `reusable` devices of the pod's finished init containers, plus as
+    /// many `free` devices as it still needs.
     Choice {
         /// Devices reused from init containers.
         reusable: DeviceIds,
@@ -152,7 +155,8 @@ pub enum Offer {
 
 #[derive(Clone, Debug, Default)]
 struct Resource {
-    /// Health by device ID.
+    /// The devices of this resource, keyed by device ID. The value is true if the device plugin reports the device as
+    /// healthy.
     devices: BTreeMap<String, bool>,
     /// The time at which the plugin disconnected.
     disconnected_since: Option<Timestamp>,
@@ -179,7 +183,7 @@ impl Resource {
     }
 }
 
-/// The node's devices and their allocations.
+/// Tracks the devices that device plugins advertise on this node, and the containers to which they are allocated.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     resources: BTreeMap<String, Resource>,
@@ -219,7 +223,8 @@ pub enum AllocationError {
 }
 
 impl Ledger {
-    /// Replaces a resource's devices and their health with a plugin's full list.
+    /// Replaces the known devices of `resource` with the complete list that its device plugin reported. `devices` maps
+    /// each device ID to true if the device is healthy.
     pub fn update_devices(&mut self, resource: &str, devices: BTreeMap<String, bool>) {
         let listed = Resource {
             devices,
@@ -268,7 +273,8 @@ impl Ledger {
         self.resources.keys()
     }
 
-    /// Returns the capacity and allocatable count of each resource.
+    /// Returns two counts for each device plugin resource: the number of all its devices (capacity) and the number of
+    /// healthy devices (allocatable).
     pub fn counts(&self) -> BTreeMap<String, (usize, usize)> {
         let amount = |it: &Resource| (it.devices.len(), it.healthy().len());
         let all = self.resources.iter();
@@ -286,7 +292,8 @@ impl Ledger {
         containers.get(request.container)?.get(request.resource)
     }
 
-    /// Returns true if the container has devices whose plugin is disconnected.
+    /// Returns true if the requesting container already has devices of the requested resource, but that resource's
+    /// device plugin is not connected.
     pub fn awaits_plugin(&self, request: &DeviceRequest<'_>) -> bool {
         let entry = self.resources.get(request.resource);
         let is_disconnected = entry.is_none_or(|entry| entry.disconnected_since.is_some());
@@ -343,7 +350,8 @@ impl Ledger {
         Ok(Offer::Choice { reusable, free })
     }
 
-    /// Allocates devices to a container, choosing the preferred free ones first.
+    /// Allocates devices to a container and returns their IDs. Among the free devices, those listed in `preferred` are
+    /// chosen first.
     pub fn allocate(
         &mut self,
         request: &DeviceRequest<'_>,

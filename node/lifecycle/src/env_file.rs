@@ -9,7 +9,8 @@ pub struct InvalidEntry {
     line: usize,
 }
 
-/// Returns the first value of `key`. An error includes the line number but not the content, which may be secret.
+/// Returns the value of the first entry named `key` in an environment file. An error includes the line number but not
+/// the line's content, which may be secret.
 pub fn value<'a>(file: &'a str, key: &str) -> Result<Option<&'a str>, InvalidEntry> {
     let first_line = |text: &'a str| text.split_once('\n').unwrap_or((text, ""));
     let mut rest = file;

@@ -114,7 +114,8 @@ impl Thresholds {
         Ok(())
     }
 
-    /// Returns the observed signals that are below their thresholds.
+    /// Compares the observed available memory, disk space, inodes and PIDs with the eviction thresholds. Returns a
+    /// `Shortage` for each one that is below its threshold.
     pub fn shortages(&self, observations: &[Observation]) -> Vec<Shortage> {
         let shortages = observations.iter().filter_map(|observation| {
             let (_, threshold) = self
@@ -231,8 +232,9 @@ pub(crate) fn is_node_pressure_eviction(outcome: &Outcome) -> bool {
     is_eviction(outcome) && outcome.message.starts_with(LOW_RESOURCE_MESSAGE)
 }
 
-/// Selects the pod to evict and returns its index and outcome. Pods whose usage exceeds their request are evicted
-/// first. Ties are broken by lowest priority, and then by largest usage above the request.
+/// Selects the pod to evict under node pressure. Returns its index in `pods`, and the final phase, reason and message
+/// for it. Pods whose usage exceeds their request are evicted first. Ties are broken by lowest priority, and then by
+/// largest usage above the request.
 pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(usize, Outcome)> {
     let signal = shortage.signal;
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0);
@@ -328,7 +330,7 @@ pub fn has_storage_limit(pod: &Pod) -> bool {
     })
 }
 
-/// Returns true if the outcome is an eviction, which allows no grace period.
+/// Returns true if the pod's final status (`outcome`) has the reason `Evicted`. An evicted pod gets no grace period.
 pub(crate) fn is_eviction(outcome: &Outcome) -> bool {
     outcome.reason == REASON
 }

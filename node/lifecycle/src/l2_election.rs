@@ -15,22 +15,27 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Number of nodes ranked for each address. Three nodes tolerate two simultaneous failures and keep the polling cheap.
+/// Number of nodes that are candidates for announcing each load balancer IP: one announcer and two standbys. Three
+/// nodes tolerate two simultaneous failures, and keep the polling between the nodes cheap.
 pub const RANKS: u8 = 3;
-/// Interval for polling the higher-ranked nodes and for calling [`Election::tick`].
+/// Interval at which a standby node asks the higher-ranked nodes whether they announce a load balancer IP.
+/// [`Election::tick`] is called at the same interval.
 pub const POLL_INTERVAL_MS: u64 = 150;
-/// A standby takes over an address if no higher-ranked node has confirmed within this timeout that it announces the
-/// address. The timeout tolerates three lost replies. Even with one more poll interval added, failover to the first
-/// standby takes well under a second.
+/// A standby node takes over a load balancer IP if no higher-ranked node has confirmed, for this long, that it
+/// announces the IP. The timeout tolerates three lost poll replies. Failover to the first standby takes at most one
+/// poll interval longer, which is well under a second.
 const FAILOVER_TIMEOUT_MS: u64 = 600;
-/// Additional takeover delay per rank, so that the higher-ranked standby takes over first and the other standby does
-/// not take over. The standbys' timers can differ by up to two poll intervals, so the delay is two poll intervals.
+/// Extra time per rank that a standby node waits before it takes over a load balancer IP, so that only the
+/// highest-ranked standby takes over. The value is two poll intervals, because the timers of the standbys can differ by
+/// that much.
 const RANK_DELAY_MS: u64 = 300;
-/// Takeover delay if no higher-ranked node has ever replied, for example because a firewall drops the queries or the
-/// higher-ranked node has not started. If that node has really failed, the cluster detects the failure and changes the
-/// ranking within ten seconds. This delay is longer, so the new ranking takes effect first.
+/// How long a standby node waits before it takes over a load balancer IP if no higher-ranked node has ever replied to
+/// its polls. This happens, for example, if a firewall drops the polls or the higher-ranked node has not started. If
+/// that node has really failed, the cluster detects the failure and changes the ranking within ten seconds. This
+/// timeout is longer, so the new ranking takes effect first.
 const NO_REPLY_TIMEOUT_MS: u64 = 12_000;
-/// Takeover delay if a higher-ranked node replies but does not announce the address yet.
+/// How long a standby node waits before it takes over a load balancer IP if a higher-ranked node replies to polls but
+/// does not announce the IP yet.
 const DECLINED_TIMEOUT_MS: u64 = 3_000;
 /// How long to probe whether an address is free. A host that uses the address replies within a millisecond. The
 /// duration allows for three probes, in case a probe is lost.
@@ -48,7 +53,8 @@ const DEFEND_INTERVAL_MS: u64 = 10_000;
 /// An action for the announcer to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Send an ARP probe for the address. If `foreign_only` is set, the announcers of other cluster nodes do not reply.
+    /// Send an ARP probe to check whether another host uses the load balancer IP. If `foreign_only` is set, other
+    /// cluster nodes do not reply to the probe, so only hosts outside the cluster do.
     Probe { address: IpAddr, foreign_only: bool },
     /// Send a gratuitous announcement for the address.
     Announce(IpAddr),
@@ -88,7 +94,7 @@ struct AddressState {
     state: State,
 }
 
-/// This node's election state for all of its addresses.
+/// This node's state in the elections that choose which node announces each load balancer IP on the L2 network.
 #[derive(Debug, Default)]
 pub struct Election {
     addresses: BTreeMap<IpAddr, AddressState>,
@@ -103,8 +109,9 @@ const fn wait(now_ms: u64, confirmed: bool) -> State {
 }
 
 impl Election {
-    /// Sets this node's rank for each address, from 0 (the highest) up to [`RANKS`]. If this node is demoted for an
-    /// address that it announces, it keeps announcing the address until a higher-ranked node confirms the takeover.
+    /// Sets this node's rank in the announcer election of each load balancer IP. Ranks go from 0 (the highest) up to
+    /// [`RANKS`]. If this node's rank drops for an IP that it announces, it keeps announcing the IP until a
+    /// higher-ranked node confirms that it has taken over.
     pub fn assign(&mut self, ranks: &BTreeMap<IpAddr, u8>, now_ms: u64) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.addresses.retain(|address, entry| {
@@ -210,8 +217,9 @@ impl Election {
                 entry.state = State::Conflict { until_ms };
                 vec![Effect::Conflict(address)]
             }
-            // When a standby probes an address, both cluster nodes and hosts outside the cluster answer. This reply may
-            // therefore come from a higher-ranked node, so go back to waiting instead of reporting a conflict.
+            // This node was probing the address as a standby. Other cluster nodes also answer a standby's probes, so
+            // the reply may come from a higher-ranked node. Go back to waiting instead of reporting an address
+            // conflict.
             State::Probing { .. } => {
                 entry.state = wait(now_ms, false);
                 Vec::new()

@@ -64,7 +64,7 @@ pub fn app_armor(pod: &Pod, container: &Container) -> Profile {
 /// Checks that the node can enforce the pod's AppArmor profiles.
 ///
 /// # Errors
-/// Returns the outcome of the rejected pod.
+/// If it cannot, returns the phase, reason and message with which the pod is rejected.
 pub fn admit(pod: &Pod, host: Modules) -> Result<(), Outcome> {
     let reject = |reason: &str, message: &str| {
         Err(Outcome {

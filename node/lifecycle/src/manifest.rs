@@ -19,7 +19,7 @@ const HASH_BYTES: usize = 16;
 /// A parsed static pod manifest.
 #[derive(Debug)]
 pub struct Manifest {
-    /// The pod. Its UID changes with the file's content.
+    /// The static pod that the manifest file defines. Its UID changes whenever the file's content changes.
     pub pod: Pod,
     /// Warnings about unknown or duplicate fields, which are ignored.
     pub warnings: Vec<String>,
@@ -42,7 +42,8 @@ pub enum ManifestError {
     Invalid(String),
 }
 
-/// Parses the content of the file at `path`: one Pod in YAML or JSON.
+/// Parses a static pod manifest, which must contain one Pod in YAML or JSON. `bytes` is the content of the file at
+/// `path`.
 pub fn read(
     bytes: &[u8],
     path: &str,

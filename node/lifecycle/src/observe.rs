@@ -22,7 +22,7 @@ fn failure(before: u32, reason: &str, message: String, at: Timestamp) -> Failure
 }
 
 impl PodRuntime {
-    /// Records that an action of a plan has started.
+    /// Updates the pod's runtime state to record that the node agent has started `action`.
     pub fn begin(&mut self, action: &Action, now: Timestamp) {
         match action {
             Action::AllocateDevices => self.devices = DeviceState::Asked,
@@ -171,7 +171,8 @@ impl PodRuntime {
         }
     }
 
-    /// Applies a report and returns the events to record.
+    /// Updates the pod's runtime state from a `Report`, which is the result of an action or another change on the node.
+    /// Returns the Kubernetes events to record for the pod.
     pub fn observe(&mut self, pod: &Pod, report: Report, now: Timestamp) -> Vec<EventRecord> {
         let mut events = Vec::new();
         match report {
@@ -232,7 +233,7 @@ impl PodRuntime {
                 if matches!(self.sandbox, SandboxState::Ready { .. }) {
                     self.sandbox = SandboxState::Absent;
                     // The sandbox may have been lost in a reboot, after which some of the pod's devices may be missing.
-                    // Mark the allocation as uncertain.
+                    // Mark the device allocation as uncertain, so that the devices are allocated again.
                     if self.devices == DeviceState::Given {
                         self.devices = DeviceState::Doubtful;
                     }
@@ -280,7 +281,8 @@ impl PodRuntime {
                         sandbox,
                         ..
                     } if *running == attempt => (id.clone(), Some(*started_at), *sandbox),
-                    // The container exited before its start was reported.
+                    // The container exited before the agent reported its start, so its container ID and start time are
+                    // unknown.
                     Instance::Starting { attempt: starting } if *starting == attempt => {
                         (String::new(), None, current_sandbox)
                     }
@@ -401,7 +403,8 @@ impl PodRuntime {
         self.containers.entry(container.to_owned()).or_default()
     }
 
-    /// Starts a new sandbox attempt, in which init containers and sidecars run again.
+    /// Increments the pod's sandbox attempt number and marks every container as not yet started. Init containers and
+    /// sidecars then run again, as they must in a new sandbox.
     fn next_sandbox_attempt(&mut self) {
         self.sandbox_attempt = self.sandbox_attempt.saturating_add(1);
         for record in self.containers.values_mut() {
@@ -600,7 +603,8 @@ impl PodRuntime {
                             reason: StopReason::PostStart,
                             since: now,
                             grace_s: spec::grace_s(pod),
-                            // Skip the preStop hook for a container that failed to start properly.
+                            // The container is stopped because its postStart hook failed. Skip its preStop hook by
+                            // marking that hook as done.
                             stage: StopStage::HookDone,
                         });
                     }
@@ -635,7 +639,8 @@ impl ContainerRuntime {
     }
 }
 
-/// Shortens a grace period in progress to at most `grace_s` from now.
+/// Shortens the grace period of a container that is already stopping, so that it ends at most `grace_s` seconds from
+/// now.
 fn shorten_grace_period(stopping: &mut Stopping, grace_s: u64, now: Timestamp) {
     let elapsed = seconds_between(stopping.since, now);
     stopping.grace_s = stopping.grace_s.min(elapsed.saturating_add(grace_s));

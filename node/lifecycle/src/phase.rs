@@ -73,8 +73,8 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
         let record = runtime.container(&found.container.name);
         match found.class {
             ContainerClass::Init => {
-                // For the phase, an init container that completed in an earlier sandbox counts as done unless it is
-                // running again.
+                // When computing the pod phase, an init container that succeeded before the pod sandbox was recreated
+                // still counts as complete, unless it is running again.
                 let done = record.last_exit.as_ref().is_some_and(|e| e.exit_code == 0);
                 initializing |= record.alive() || !done;
             }

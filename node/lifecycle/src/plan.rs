@@ -25,18 +25,20 @@ const MIN_GRACE_AFTER_HOOK_S: u64 = 2;
 /// survives `SIGKILL` for this long.
 const KILL_RETRY_INTERVAL_S: i64 = 10;
 
-/// The actions and the status computed for a pod.
+/// The result of evaluating a pod's lifecycle: the actions that the node agent must start, and the pod status that it
+/// must report.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodPlan {
     /// The actions to start now, in order.
     pub actions: Vec<Action>,
     /// The status to report.
     pub status: PodStatus,
-    /// The time at which to plan again if nothing else happens.
+    /// The time at which the agent must compute the pod's next actions again, unless another change triggers that
+    /// earlier.
     pub wake_at: Option<Timestamp>,
 }
 
-/// A plan under construction.
+/// Collects a pod's next actions and its next wake-up time while a `PodPlan` is being computed.
 pub(crate) struct PlanBuilder {
     pub actions: Vec<Action>,
     pub wake_at: Option<Timestamp>,
@@ -52,7 +54,8 @@ impl PlanBuilder {
         self.actions.push(Action::Event(record));
     }
 
-    /// Returns true if `at` has passed. Otherwise schedules a wake-up for that time.
+    /// Returns true if the time `at` has been reached. Otherwise, returns false and ensures that the pod is evaluated
+    /// again no later than `at`.
     pub fn due(&mut self, at: Timestamp) -> bool {
         if at <= self.now {
             return true;
@@ -62,7 +65,8 @@ impl PlanBuilder {
     }
 }
 
-/// Computes the pod's plan. The function is pure, so the same input gives the same plan.
+/// Computes a pod's next actions and its status from the Pod object, its runtime state and the current time. The
+/// function is pure, so the same input gives the same result.
 pub fn decide(pod: &Pod, runtime: &PodRuntime, now: Timestamp) -> PodPlan {
     let mut builder = PlanBuilder {
         actions: Vec::new(),
@@ -87,7 +91,8 @@ pub fn decide(pod: &Pod, runtime: &PodRuntime, now: Timestamp) -> PodPlan {
     }
 }
 
-/// Plans for a pod that should be running.
+/// Adds the next actions to `builder` for a pod that should be running. They set up its devices, volumes and sandbox,
+/// and start and supervise its containers.
 fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
     // Allocate devices first, because the pod is rejected if that fails.
     if !devices::ready(containers, runtime) {
@@ -126,7 +131,8 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
         let record = runtime.container(&found.container.name);
         sync_container(pod, found, &record, runtime, builder);
     }
-    // Do not start containers until the pod cgroup has been enlarged for a resize.
+    // During an in-place resize, do not start containers until the pod cgroup's limits have been raised to fit their
+    // new resources.
     let awaits_pod_resize = runtime.resizing.as_ref().is_some_and(|it| !it.widened);
     if blocked || awaits_pod_resize {
         return;
@@ -156,7 +162,8 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
     }
 }
 
-/// Starts a container that should run, once its image is present and its backoff has expired.
+/// Adds the actions that start a container, if the container should run and is not running. The start waits until the
+/// image is present and the restart backoff has expired.
 fn start_if_due(
     pod: &Pod,
     found: &SpecContainer,
@@ -168,7 +175,8 @@ fn start_if_due(
     if record.alive() {
         return;
     }
-    // If the image reference has changed, the backoff from the old image does not apply.
+    // If the container's image in the pod spec has changed, ignore the restart backoff that built up with the old
+    // image.
     let spec_image = container.image.as_deref().unwrap_or_default();
     let image_changed =
         |image: &Option<String>| image.as_deref().is_some_and(|it| it != spec_image);
@@ -270,7 +278,8 @@ fn ensure_image(container: &Container) -> Action {
     }
 }
 
-/// Plans the hooks, probes and stop of a running container.
+/// Adds the actions that a running container needs next: running its lifecycle hooks, running its probes, or stopping
+/// it.
 fn sync_container(
     pod: &Pod,
     found: &SpecContainer,
@@ -413,7 +422,7 @@ fn stop_if_failed(
     false
 }
 
-/// Starts the probes of the given kinds that are due.
+/// Adds a `Probe` action for each of a running container's probes that is listed in `kinds` and is due to run.
 pub(crate) fn probe(
     found: &SpecContainer,
     record: &ContainerRuntime,
@@ -456,7 +465,8 @@ pub(crate) fn probe(
     }
 }
 
-/// Plans the next step of stopping a container: preStop hook, stop signal, then `SIGKILL`.
+/// Adds the action for the next step in stopping a container. The steps are the preStop hook, the stop signal and
+/// finally `SIGKILL`.
 pub(crate) fn advance_stop(
     found: &SpecContainer,
     attempt: u32,
@@ -468,7 +478,8 @@ pub(crate) fn advance_stop(
         stopping.since,
         i64::try_from(stopping.grace_s).unwrap_or(i64::MAX / 1000),
     );
-    // Round up to whole seconds, or the grace period could end up to a second early.
+    // Round the remaining grace period up to whole seconds. Rounding down could end the grace period up to a second
+    // early.
     let left_ms = deadline.duration_since(builder.now).as_millis();
     let left_s = u64::try_from((left_ms + 999) / 1000).unwrap_or(0);
     let lifecycle = container.lifecycle.as_ref();

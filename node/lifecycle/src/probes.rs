@@ -16,7 +16,8 @@ pub(crate) fn spec_of(container: &Container, kind: ProbeKind) -> Option<&Probe> 
     }
 }
 
-/// Returns the state of one of a container's probes.
+/// Returns the runtime state of the container's startup, liveness or readiness probe, which includes its recent results
+/// and next run time.
 pub(crate) fn track(probes: &Probes, kind: ProbeKind) -> &ProbeTrack {
     match kind {
         ProbeKind::Startup => &probes.startup,
@@ -61,7 +62,8 @@ pub(crate) fn due(track: &ProbeTrack, probe: &Probe, started_at: Timestamp) -> O
     Some(track.next_at.map_or(first, |next| next.max(first)))
 }
 
-/// Applies the result of one probe run.
+/// Updates a probe's state (`track`) with the result of one run. This counts consecutive successes and failures, and
+/// schedules the next run.
 pub(crate) fn observe(
     track: &mut ProbeTrack,
     probe: &Probe,

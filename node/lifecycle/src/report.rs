@@ -1,4 +1,5 @@
-//! Reports: the results of actions, and other events that change a pod's state.
+//! The reports that the node agent sends to a pod's lifecycle state machine. A report is either the result of an
+//! action, or another event that changes the pod's state.
 
 use crate::action::{HookKind, ProbeKind};
 use crate::devices::DeviceHealth;
@@ -26,7 +27,7 @@ pub enum StartFailure {
 /// The result of ensuring that an image is present.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ImageOutcome {
-    /// A pull has started. Another outcome follows.
+    /// An image pull has started. A second `ImageOutcome` follows when the pull succeeds or fails.
     Pulling,
     /// The image was already present.
     Present {
@@ -41,12 +42,12 @@ pub enum ImageOutcome {
         reference: String,
         /// The image ID, as shown in `imageID`.
         id: String,
-        /// The pull duration in Go's format, for the event.
+        /// How long the pull took, formatted like a Go `time.Duration`. It appears in the pod's `Pulled` event.
         took: String,
         /// The image size in bytes.
         size_bytes: u64,
     },
-    /// The image is unavailable.
+    /// The image is not on the node and could not be pulled.
     Failed {
         /// The waiting reason: `ErrImagePull`, `ErrImageNeverPull` or `InvalidImageName`.
         reason: String,
@@ -68,10 +69,11 @@ pub enum ProbeOutcome {
     Unknown(String),
 }
 
-/// The result of an action, or another event that affects the pod.
+/// An input to a pod's lifecycle state machine: the result of an action that the node agent ran, or another event that
+/// affects the pod.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Report {
-    /// The pod's devices were allocated. Contains their health.
+    /// The devices that the pod requests were allocated. The value is the health of each allocated device.
     DevicesAllocated(DeviceHealth),
     /// Device allocation failed. Contains the cause.
     DeviceAllocationFailed(String),
@@ -81,7 +83,8 @@ pub enum Report {
     VolumesReady,
     /// One or more volumes could not be set up. Contains one message for each.
     VolumesFailed(Vec<String>),
-    /// DRA drivers failed to prepare the pod's ResourceClaims. This is retried together with the volumes.
+    /// Dynamic Resource Allocation (DRA) drivers failed to prepare the pod's ResourceClaims. The preparation is retried
+    /// together with the pod's volume setup.
     ClaimsFailed(String),
     /// The volumes are no longer mounted, because the node rebooted.
     VolumesLost,
@@ -91,7 +94,7 @@ pub enum Report {
     SandboxReady {
         /// The pod's primary IP address.
         ip: String,
-        /// The pod's address in the secondary IP family, if any.
+        /// On a dual-stack cluster, the pod's address in the secondary IP family. Otherwise `None`.
         second_ip: Option<String>,
     },
     /// The pod sandbox could not be created.
@@ -100,16 +103,16 @@ pub enum Report {
     SandboxRemoved,
     /// The pod sandbox disappeared, for example because the machine rebooted.
     SandboxLost,
-    /// The progress or result of ensuring a container's image.
+    /// The progress or result of an `EnsureImage` action, which pulls a container's image if necessary.
     Image {
         /// The container name.
         container: String,
         /// The image reference from the pod spec.
         image: String,
-        /// The progress or result.
+        /// Indicates whether the image is being pulled, was already present, was pulled or is unavailable.
         outcome: ImageOutcome,
     },
-    /// The user that a starting container runs as.
+    /// Reports the user and groups that were resolved for a container that is starting.
     RunsAs {
         /// The container name.
         container: String,
@@ -120,7 +123,7 @@ pub enum Report {
     Started {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container that started. The first run is attempt 0.
         attempt: u32,
         /// The runtime's container ID.
         id: String,
@@ -131,16 +134,16 @@ pub enum Report {
     StartFailed {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container that failed to start. The first run is attempt 0.
         attempt: u32,
-        /// The cause.
+        /// The step at which the container start failed, with the error message.
         failure: StartFailure,
     },
     /// A container's process exited.
     Exited {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container that exited. The first run is attempt 0.
         attempt: u32,
         /// The exit code, or 128 plus the signal number if a signal terminated the process.
         exit_code: i32,
@@ -157,7 +160,7 @@ pub enum Report {
     HookDone {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container in which the hook ran. The first run is attempt 0.
         attempt: u32,
         /// The kind of hook.
         kind: HookKind,
@@ -168,26 +171,27 @@ pub enum Report {
     Probe {
         /// The container name.
         container: String,
-        /// The attempt number.
+        /// Identifies the run of the container that was probed. The first run is attempt 0.
         attempt: u32,
         /// The kind of probe.
         kind: ProbeKind,
         /// The probe's result.
         outcome: ProbeOutcome,
     },
-    /// The node evaluated a resize request.
+    /// The node decided whether to admit, defer or reject an in-place resize of the pod.
     ResizeEvaluated {
         /// The requested resources.
         requested: Box<Allocation>,
-        /// The pod generation that made the request.
+        /// The `metadata.generation` of the Pod whose spec requested the resize.
         generation: Option<i64>,
         /// The reason for rejecting or deferring the resize, or `None` if it was admitted.
         rejection: Option<ResizeRejection>,
     },
-    /// The allocated resources were applied, fully or in part.
+    /// A `Resize` action finished. It applied some or all of the pod's newly allocated resources to the cgroups of the
+    /// pod and its containers.
     Resized(Box<Resized>),
-    /// A container start or a volume setup failed earlier because a dependency was missing, and the dependency may be
-    /// available now. For example, a missing ConfigMap was created.
+    /// Requests an immediate retry of a container start or volume setup that failed because a dependency was missing.
+    /// It is sent when the dependency may have become available, for example when a missing ConfigMap was created.
     TryAgain,
     /// The node evicts the pod immediately, for node pressure or for exceeding a storage limit.
     Evicted(Outcome),

@@ -1,8 +1,9 @@
-//! In-place pod resize (KEP-1287): admission, ordering of pending requests, and the steps that apply a new allocation.
+//! In-place pod resize (KEP-1287). This module admits resize requests, orders the pending ones, and plans the steps
+//! that apply the new resources.
 //!
-//! The pod spec holds the requested resources, and [`PodRuntime::allocated`] holds the resources that the node
-//! admitted. While a container is still running with its resources from before the resize, [`ContainerRuntime::still`]
-//! holds those old resources.
+//! The pod spec holds the requested resources. [`PodRuntime::allocated`] holds the resources that the node admitted.
+//! [`ContainerRuntime::still`] holds a container's resources from before the resize, for as long as the container still
+//! runs with them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -63,7 +64,7 @@ pub struct Pending {
     pub refusal: ResizeRejection,
     /// The pod generation that requested the resize.
     pub generation: Option<i64>,
-    /// The time of the first rejection.
+    /// The time at which the node first deferred or rejected this resize request.
     pub since: Timestamp,
 }
 
@@ -74,7 +75,7 @@ pub struct Resizing {
     pub generation: Option<i64>,
     /// The pod-level resources before the resize.
     pub whole: Option<ResourceRequirements>,
-    /// True while a `Resize` action is in progress.
+    /// True while the node agent is executing a `Resize` action, which writes the new resources to the cgroups.
     pub begun: bool,
     /// True once the pod cgroup's limits are large enough for the containers' new resources.
     pub widened: bool,
@@ -82,7 +83,8 @@ pub struct Resizing {
     pub failure: Option<Failure>,
 }
 
-/// Returns the pod with its allocated resources in place of the requested ones.
+/// Returns the pod with the resources in its spec replaced by those that the node has allocated to it. The two differ
+/// while a resize has not been admitted.
 pub fn allocated_pod(pod: &Arc<Pod>, runtime: &PodRuntime) -> Arc<Pod> {
     let Some(allocated) = &runtime.allocated else {
         return pod.clone();
@@ -123,7 +125,8 @@ pub(crate) fn allocated_pod_resources(
     }
 }
 
-/// Returns the requested resources if they differ from the allocation. Returns `None` for a terminating pod.
+/// Returns the resources in the pod spec if they differ from those that the node has allocated, which means that a
+/// resize is requested. Returns `None` for a terminating pod.
 pub fn pending_request(pod: &Pod, runtime: &PodRuntime) -> Option<Allocation> {
     let is_terminating = pod.metadata.deletion_timestamp.is_some()
         || runtime.gone
@@ -186,7 +189,8 @@ pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Resiz
 /// then by QoS class, and then by the longest waiting time.
 pub type ResizePriority = (bool, Reverse<i32>, bool, Timestamp);
 
-/// Returns the sort key of a pod's resize. `allocated` is the pod with its allocated resources.
+/// Returns the key that orders a pod's pending resize among those of other pods. `allocated` is a copy of the pod whose
+/// spec contains the currently allocated resources instead of the requested ones.
 pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> ResizePriority {
     let (requested, current) = (admit::requests(pod), admit::requests(allocated));
     let is_increase =
@@ -309,7 +313,8 @@ pub(crate) fn conditions(pod: &Pod, runtime: &PodRuntime) -> Vec<PodCondition> {
     list
 }
 
-/// Formats an allocation for resize events, in the kubelet's format.
+/// Formats a pod's resources (`allocation`) as the JSON summary that appears in resize events. The format is the same
+/// as the kubelet's.
 fn summary(
     pod: &Pod,
     allocation: &Allocation,
@@ -425,7 +430,8 @@ impl PodRuntime {
         let resizing = self.resizing.as_mut()?;
         resizing.begun = false;
         if result.allocation != granted {
-            // A newer resize was admitted in the meantime and still has to be applied.
+            // The node admitted a newer resize while this one was being applied. The newer resize still has to be
+            // applied, so do not report completion.
             return None;
         }
         resizing.widened |= result.widened;
@@ -466,13 +472,14 @@ impl ContainerRuntime {
 /// The result of a `Resize` action.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resized {
-    /// The allocation that was being applied.
+    /// The container and pod-level resources that the `Resize` action tried to apply.
     pub allocation: Allocation,
-    /// Names and attempts of the containers that were resized.
+    /// The containers that were resized. Each entry is a container name and the attempt number that identifies its
+    /// current run.
     pub containers: Vec<(String, u32)>,
     /// True if the pod cgroup's limits are large enough for the allocation.
     pub widened: bool,
-    /// True if the pod cgroup has its final limits.
+    /// True if this was the last step of the resize, in which the pod cgroup was set to its final limits.
     pub last: bool,
     /// The error that stopped the resize, if any.
     pub error: Option<String>,

@@ -19,7 +19,8 @@ pub(crate) fn has_rule(containers: &[SpecContainer]) -> bool {
 }
 
 impl PodRuntime {
-    /// Triggers a restart of all containers if this exit matches a rule. Call it before the exit is recorded.
+    /// Triggers a restart of all of the pod's containers if the exit of container `name` matches one of its
+    /// `RestartAllContainers` rules. Call this before the exit is recorded in `PodRuntime`.
     pub(crate) fn restart_all_after(
         &mut self,
         pod: &Pod,
@@ -33,7 +34,8 @@ impl PodRuntime {
             exited.and_then(|it| spec::matching_rule_action(&it.container, exit_code));
         let record = self.container(name);
         let is_current = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == exited_attempt);
-        // If any of these conditions holds, the node stopped the container itself, so the restart rules do not apply.
+        // The exit is expected if the container is being replaced, or if the pod is restarting, terminating or
+        // finished. In those cases the node stopped the container itself, so its restart rules do not apply.
         let is_expected = record.replace
             || self.restarting.is_some()
             || self.termination.is_some()
@@ -55,7 +57,8 @@ impl PodRuntime {
     }
 }
 
-/// Kills the remaining containers without hooks or a grace period.
+/// Adds the actions for a `RestartAllContainers` restart. Running containers are killed without preStop hooks or a
+/// grace period. Once none is left, the pod starts again.
 pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
     if !runtime.any_alive() {
         builder.push(Action::RestartAll);

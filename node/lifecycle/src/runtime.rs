@@ -9,7 +9,8 @@ use k8s_openapi::api::core::v1::{LinuxContainerUser, PodCondition, ResourceRequi
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A failure that will be retried.
+/// A failed step in running a pod, such as an image pull, volume setup, sandbox creation or an in-place resize. The
+/// step will be retried.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Failure {
     /// The reason shown in the status, for example `ErrImagePull`.
@@ -65,7 +66,7 @@ pub enum ImageState {
     Unknown,
     /// The image is being looked up or pulled.
     Pulling {
-        /// The number of earlier consecutive failures.
+        /// The number of consecutive pulls of this image that failed before the current pull.
         failures: u32,
     },
     /// The image is present.
@@ -79,7 +80,7 @@ pub enum ImageState {
     Failed(Failure),
 }
 
-/// The exit of one container attempt.
+/// Records how one run (attempt) of a container exited.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Exit {
     /// The attempt number, starting at 0.
@@ -92,13 +93,14 @@ pub struct Exit {
     pub signal: Option<i32>,
     /// The reason, such as `Completed`, `Error`, `OOMKilled` or `StartError`.
     pub reason: String,
-    /// The termination message, or the start error.
+    /// The container's termination message. If the container's process never started, this is the start error.
     pub message: String,
     /// The start time.
     pub started_at: Option<Timestamp>,
     /// The exit time.
     pub finished_at: Timestamp,
-    /// The sandbox attempt in which the container ran.
+    /// The value of `PodRuntime::sandbox_attempt` when the container ran. It shows whether the container ran in the
+    /// pod's current sandbox or in an earlier one.
     pub sandbox: u32,
 }
 
@@ -113,7 +115,8 @@ pub struct ProbeTrack {
     pub successes: u32,
     /// The number of consecutive failures.
     pub failures: u32,
-    /// True if the success threshold was reached more recently than the failure threshold.
+    /// True if the probe currently counts as passing. It becomes true when the probe reaches its `successThreshold`,
+    /// and false when it reaches its `failureThreshold`.
     pub passing: bool,
 }
 
@@ -131,7 +134,7 @@ pub struct Probes {
 /// The progress of stopping a container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum StopStage {
-    /// No step has been taken yet.
+    /// The container is marked as stopping, but its preStop hook has not started and no signal has been sent.
     Begun,
     /// The preStop hook is running.
     Hook,
@@ -139,7 +142,7 @@ pub enum StopStage {
     HookDone,
     /// The stop signal was sent.
     Signalled {
-        /// The time at which `SIGKILL` follows.
+        /// The end of the grace period. If the container is still running at this time, it is sent `SIGKILL`.
         kill_at: Timestamp,
     },
     /// `SIGKILL` was sent. It is resent if the container still exists.
@@ -162,7 +165,8 @@ pub struct Stopping {
     pub stage: StopStage,
 }
 
-/// The live instance of a container, if any.
+/// Indicates whether a container of the pod is currently starting, running or neither, with the details of its current
+/// run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum Instance {
     /// The container is not starting or running.
@@ -181,10 +185,11 @@ pub enum Instance {
         id: String,
         /// The time at which the process started.
         started_at: Timestamp,
-        /// The sandbox attempt in which the container runs.
+        /// The value of `PodRuntime::sandbox_attempt` when this run started. It identifies the pod sandbox in which the
+        /// container runs.
         sandbox: u32,
-        /// State of the postStart hook: `None` if absent or not started, `Some(false)` while running, `Some(true)` when
-        /// finished.
+        /// State of the container's postStart hook. It is `None` if the container has no such hook or the hook has not
+        /// started, `Some(false)` while the hook runs, and `Some(true)` after it has finished.
         post_start: Option<bool>,
         /// The state of the container's probes.
         probes: Probes,
@@ -200,20 +205,22 @@ pub struct ContainerRuntime {
     /// The number of attempts to run the container so far, including attempts that ended with `StartError`. The restart
     /// count is this number minus one.
     pub attempts: u32,
-    /// The image for the next start.
+    /// Tracks whether the image that the container needs for its next start is present, being pulled or failed to pull.
     pub image: ImageState,
-    /// The image reference that was in the pod spec when the image was last requested.
+    /// The container's `image` value in the pod spec at the time that the agent last started to look up or pull the
+    /// image.
     pub asked_image: Option<String>,
     /// The user that the latest attempt runs as.
     pub user: Option<LinuxContainerUser>,
-    /// Resolved reference and ID of the latest attempt's image.
+    /// The image that the container's latest run uses, as its resolved reference and its image ID.
     pub running_image: Option<(String, String)>,
-    /// The image reference that was in the pod spec when the latest attempt started.
+    /// The container's `image` value in the pod spec at the time that its latest run started. It is used to detect a
+    /// later image change.
     pub started_image: Option<String>,
     /// True if the container must restart immediately regardless of its restart policy, for example after an image
     /// change or a resize.
     pub replace: bool,
-    /// The live instance.
+    /// The container's current run, if it is starting or running.
     pub instance: Instance,
     /// The cause of the latest failed start.
     pub start_failure: Option<Failure>,
@@ -223,9 +230,11 @@ pub struct ContainerRuntime {
     pub previous_exit: Option<Exit>,
     /// The restart backoff state.
     pub back_off: Option<BackOff>,
-    /// True if the `BackOff` event for the current delay was recorded.
+    /// True if a `BackOff` event has already been emitted for the container's current restart delay, so that the event
+    /// is not repeated.
     pub back_off_told: bool,
-    /// True if the container has passed its postStart hook and startup probe at least once in this sandbox.
+    /// True if the container has finished its postStart hook and passed its startup probe at least once since the
+    /// current pod sandbox was created.
     pub was_started: bool,
     /// The resources from before a resize. Set while the node has allocated new resources but the container is still
     /// running with the old ones.
@@ -244,7 +253,8 @@ impl ContainerRuntime {
     }
 }
 
-/// A final phase that the agent decided for the pod, with its reason.
+/// A terminal phase that the node agent has decided on for a pod, for example because it rejected or evicted the pod.
+/// Includes the reason and message for the pod status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Outcome {
     /// The phase: `Failed` or `Succeeded`.
@@ -264,7 +274,7 @@ pub struct Termination {
     pub grace_s: u64,
 }
 
-/// The state of deleting the Pod object.
+/// The progress of the node agent's request to delete the Pod object from the API server after the pod has terminated.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum DeletionState {
     /// Deletion has not been requested.
@@ -303,8 +313,8 @@ pub struct PodRuntime {
     pub sandbox: SandboxState,
     /// The number of consecutive sandbox creation failures.
     pub failed_sandboxes: u32,
-    /// The sandbox attempt number, starting at 1. It increases when a sandbox is created and when
-    /// `RestartAllContainers` restarts the pod.
+    /// A counter that identifies the current pod sandbox, starting at 1. It increases when a sandbox is created, and
+    /// also when a `RestartAllContainers` rule restarts the pod.
     pub sandbox_attempt: u32,
     /// The pod's latest primary IP address. It is kept after the sandbox is removed.
     pub ip: Option<String>,
@@ -323,7 +333,8 @@ pub struct PodRuntime {
     /// The most recently computed pod conditions. They are kept so that the next status can reuse their transition
     /// times.
     pub conditions: Vec<PodCondition>,
-    /// The resources that the node allocated. `None` means that the resources in the pod spec apply.
+    /// The container and pod-level resources that the node has allocated to the pod. They differ from the pod spec
+    /// while an in-place resize is pending. `None` means that the resources in the pod spec apply.
     pub allocated: Option<Allocation>,
     /// A resize request that the node has deferred or rejected.
     pub pending: Option<Pending>,
@@ -352,7 +363,8 @@ impl PodRuntime {
         self.containers.values().any(|it| it.alive())
     }
 
-    /// Stores the parts of a computed status that later plans need.
+    /// Saves the parts of a newly computed pod status that later evaluations of the pod need: the pod conditions, and
+    /// which init containers and sidecars have started.
     pub fn record_status(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
         if let Some(conditions) = &status.conditions {
             self.conditions.clone_from(conditions);

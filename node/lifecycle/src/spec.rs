@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use trireme_model::typed::Typed;
 
-/// The class of a container within its pod.
+/// The role of a container in its pod: init container, sidecar, application container or ephemeral container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContainerClass {
     /// A regular init container, which runs to completion before the next one starts.
@@ -16,7 +16,7 @@ pub enum ContainerClass {
     Ephemeral,
 }
 
-/// A container with its class.
+/// A container from a pod spec, together with its role in the pod (init, sidecar, app or ephemeral).
 #[derive(Clone, Debug, PartialEq)]
 pub struct SpecContainer {
     /// The container's class.

@@ -73,7 +73,8 @@ fn waiting(reason: &str, message: Option<String>) -> ContainerState {
     }
 }
 
-/// Returns the waiting state of a container that is blocked by a backoff or a failure, or `None` if it is not blocked.
+/// Returns the `waiting` state for the status of a container that cannot start, for example `CrashLoopBackOff` or
+/// `ImagePullBackOff`. Returns `None` if no backoff or failure blocks the container.
 fn blocked_state(
     pod: &Pod,
     found: &SpecContainer,
@@ -111,7 +112,7 @@ fn blocked_state(
         ImageState::Failed(failure) => {
             return Some(waiting(&failure.reason, Some(failure.message.clone())));
         }
-        // Keep showing the backoff while the pull is retried.
+        // While a failed image pull is being retried, keep reporting `ImagePullBackOff`.
         ImageState::Pulling { failures } if *failures > 0 => {
             let message = format!("Back-off pulling image \"{image}\"");
             return Some(waiting("ImagePullBackOff", Some(message)));
@@ -157,8 +158,9 @@ fn container_status(
             let will_restart = !is_terminating && (restarts || record.replace || record.alive());
             match blocked_state(pod, found, &record, now).filter(|_| will_restart) {
                 Some(state) => state,
-                // The container will be restarted although its restart policy does not require that. Report `waiting`,
-                // because the API server would treat `terminated` as final.
+                // The container has exited and will be restarted even though its restart policy does not require it,
+                // for example after an image change. Report it as `waiting`, because the API server would treat
+                // `terminated` as final.
                 None if will_restart && !restarts => waiting(default_reason, None),
                 None => {
                     last_state = record.previous_exit.as_ref().map(terminated);
@@ -220,7 +222,8 @@ fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
     }
 }
 
-/// Returns the list of the primary and, if present, the secondary IP address.
+/// Builds the `podIPs` or `hostIPs` list of a pod status from the primary IP address and, on a dual-stack cluster, the
+/// secondary one.
 fn ip_list<T>(
     ip: &Option<String>,
     second_ip: &Option<String>,

@@ -60,10 +60,11 @@ fn normalized(name: &str) -> String {
 )]
 pub struct NotNamespaced(String);
 
-/// Validates an operator's allowlist pattern: a sysctl name, or a prefix followed by `*`.
+/// Validates one entry of the node administrator's allowlist of sysctls. An entry is a sysctl name, or a prefix
+/// followed by `*`.
 ///
 /// # Errors
-/// Fails if the pattern is not limited to namespaced sysctls.
+/// Fails if the entry could match a sysctl that is not namespaced.
 pub fn validate_pattern(pattern: &str) -> Result<(), NotNamespaced> {
     let name = normalized(pattern.trim_end_matches('*'));
     match namespace(&name) {
@@ -72,10 +73,11 @@ pub fn validate_pattern(pattern: &str) -> Result<(), NotNamespaced> {
     }
 }
 
-/// Checks a pod's sysctls against the safe list and the operator's `allowed` patterns.
+/// Checks that each of a pod's sysctls is either in the kubelet's safe set or matches one of the node administrator's
+/// `allowed` patterns.
 ///
 /// # Errors
-/// Returns the outcome of the rejected pod.
+/// Otherwise, returns the phase, reason and message with which the pod is rejected.
 pub fn admit(pod: &Pod, allowed: &[String]) -> Result<(), Outcome> {
     let spec = pod.spec.iter();
     let context = spec.clone().flat_map(|spec| &spec.security_context);

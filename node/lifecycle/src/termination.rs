@@ -51,7 +51,8 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
         begin(runtime, grace, Some(outcome.clone()), builder);
         return true;
     }
-    // Another component, such as eviction or the pod garbage collector, has set a terminal phase.
+    // Terminate the pod if its status in the API server already has a terminal phase. Another component, such as
+    // eviction or the pod garbage collector, can set that phase.
     let status = pod.status.as_ref();
     if let Some(phase @ ("Failed" | "Succeeded")) = status.and_then(|s| s.phase.as_deref()) {
         let text = |value: Option<&String>| value.cloned().unwrap_or_default();
@@ -101,7 +102,8 @@ fn deletion_grace_s(pod: &Pod) -> u64 {
         .max(FORCED_GRACE_S)
 }
 
-/// Starts terminating the pod, or shortens its grace period.
+/// Adds a `Terminate` action that starts the pod's termination. If the pod is already terminating, adds the action only
+/// if it shortens the grace period.
 fn begin(runtime: &PodRuntime, grace_s: u64, outcome: Option<Outcome>, builder: &mut PlanBuilder) {
     match &runtime.termination {
         Some(termination) => {
@@ -125,7 +127,7 @@ pub(crate) fn plan(
     builder: &mut PlanBuilder,
 ) {
     let Some(termination) = &runtime.termination else {
-        return; // The `Terminate` action was added in this plan, so the runtime state does not record the termination yet. The next plan continues the termination.
+        return; // `runtime.termination` is not set yet, because the `Terminate` action has only just been planned and the agent has not started it. Termination continues the next time that the pod is evaluated.
     };
     stop_all(
         containers,
@@ -155,7 +157,8 @@ pub(crate) fn plan(
     }
 }
 
-/// Plans the next actions for a finished pod: stops its sidecars and releases everything except its logs.
+/// Adds the next actions for a pod whose containers have finished for good. They stop the pod's sidecars and release
+/// its devices, sandbox and volumes. Its logs are kept.
 pub(crate) fn finish(
     pod: &Pod,
     containers: &[SpecContainer],
@@ -191,7 +194,8 @@ fn stop_all(
         };
         let waits =
             found.class == ContainerClass::Sidecar && (others || Some(index) != last_sidecar);
-        // Once the pod's grace period has expired, sidecars stop without waiting for other containers.
+        // Compute how many seconds of the pod's grace period remain. Sidecars normally wait for the other containers to
+        // exit, but stop without waiting once the grace period has expired.
         let mut left_s = termination.map_or(grace_s, |t| {
             t.grace_s
                 .saturating_sub(seconds_between(t.since, builder.now))
@@ -225,7 +229,8 @@ fn stop_all(
                 });
             }
             Some(stopping) => {
-                // Allow one second of tolerance, because both `elapsed` and `left_s` are rounded down.
+                // Shorten the container's grace period if the pod's remaining grace period ends earlier. Ignore a
+                // difference of one second, because `elapsed` and `left_s` are both rounded down.
                 let elapsed = seconds_between(stopping.since, builder.now);
                 if elapsed.saturating_add(left_s).saturating_add(1) < stopping.grace_s {
                     builder.push(Action::Stop {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-/// Number of IDs per pod. Each range starts at a multiple of this number, so ranges never overlap.
+/// Number of host UIDs and GIDs that are mapped into each pod's user namespace. Each pod's range starts at a multiple
+/// of this number, so the ranges never overlap.
 pub const PER_POD: u32 = 65_536;
 /// The user whose subordinate IDs are used for pods. The Kubernetes kubelet uses the same user name, so the same entry
 /// in `/etc/subuid` works for both the kubelet and this agent.
@@ -28,7 +29,9 @@ pub enum RangeError {
         "the subordinate ID range of {OWNER} starts at {first}, which is not a positive multiple of {PER_POD}"
     )]
     Unaligned { first: u32 },
-    #[error("{OWNER} has {length} subordinate IDs, but {max_pods} pods need {needed}")]
+    #[error(
+        "user {OWNER} has {length} subordinate IDs, but user namespaces for {max_pods} pods need {needed} IDs"
+    )]
     TooSmall {
         length: u32,
         max_pods: u32,
@@ -48,7 +51,8 @@ impl IdRanges {
         let found = [range(users, "/etc/subuid"), range(groups, "/etc/subgid")];
         let (first, length) = match found {
             [None, None] => {
-                // Limit the number of ranges so that the highest ID fits in 32 bits.
+                // The `kubelet` user has no subordinate ID range, so provide one range per pod. Limit the number of
+                // ranges so that the highest host ID fits in 32 bits.
                 let count = max_pods.min(u32::MAX / PER_POD - 1);
                 return Ok(IdRanges {
                     first: PER_POD,
@@ -94,14 +98,18 @@ fn range_of(text: &str, name: &str) -> Result<Option<(u32, u32)>, String> {
         return Ok(None);
     };
     if entries.next().is_some() {
-        return Err(format!("{name} has more than one range"));
+        return Err(format!(
+            "user {name} has more than one subordinate ID range"
+        ));
     }
     let read = |text: &str| text.trim().parse::<u32>().ok();
     let numbers = range.split_once(':');
     let numbers = numbers.and_then(|(first, length)| Some((read(first)?, read(length)?)));
     match numbers {
         Some((first, length)) if first.checked_add(length).is_some() => Ok(Some((first, length))),
-        _ => Err(format!("invalid range for {name}: {range:?}")),
+        _ => Err(format!(
+            "invalid subordinate ID range for user {name}: {range:?}"
+        )),
     }
 }
 
@@ -138,8 +146,8 @@ mod tests {
             ("kubelet:100000:262144", "multiple"),
             ("kubelet:0:262144", "multiple"),
             ("kubelet:65536:65536", "4 pods need 262144"),
-            ("kubelet:x:1", "invalid range"),
-            ("kubelet:4294901760:65537", "invalid range"),
+            ("kubelet:x:1", "invalid subordinate ID range"),
+            ("kubelet:4294901760:65537", "invalid subordinate ID range"),
             ("kubelet:1:1\nkubelet:2:1", "more than one"),
         ] {
             let message = error_for(both, both);

@@ -43,8 +43,8 @@ impl AddressPool {
 }
 
 impl<A: Address> AddressPool<A> {
-    /// Creates a pool for `range` in which the `existing` pairs of address and pod UID are already allocated. An
-    /// existing address outside `range` is tracked, but is not allocated again after it is released.
+    /// Creates a pool of pod IPs for the CIDR `range`. `existing` lists the addresses that pods already use, each with
+    /// its pod UID. An existing address outside `range` is tracked, but is not allocated again after it is released.
     pub fn new(
         range: Cidr<A>,
         existing: impl IntoIterator<Item = (A, String)>,

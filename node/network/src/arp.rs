@@ -34,9 +34,9 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Returns the gratuitous ARP packets that announce `address` at the MAC address `hardware`: one ARP request and
-    /// one ARP reply. Both are sent because some hosts accept only requests and others only replies. The request
-    /// carries this node's `rank`.
+    /// Returns the two gratuitous ARP packets that announce `address` at the MAC address `hardware`: a request and a
+    /// reply. Both are needed because some hosts accept only requests and others only replies. The request also carries
+    /// `rank`, this node's rank in the election of the node that announces the address.
     pub fn announcements(address: Ipv4Addr, hardware: MacAddress, rank: u8) -> [Packet; 2] {
         let reply = Packet {
             operation: Operation::Reply,
@@ -53,8 +53,9 @@ impl Packet {
         [request, reply]
     }
 
-    /// Returns an ARP probe (RFC 5227), which checks whether `address` is in use without claiming the address. If
-    /// `rank` is set, the probe carries the cluster node marker, so that other cluster nodes ignore it.
+    /// Returns an ARP probe (RFC 5227), which checks whether `address` is in use without claiming it. `rank` is this
+    /// node's rank in the announcer election for the address. If it is set, the probe is marked as coming from a
+    /// cluster node, so that other cluster nodes ignore it.
     pub fn probe(address: Ipv4Addr, hardware: MacAddress, rank: Option<u8>) -> Packet {
         Packet {
             operation: Operation::Request,
@@ -90,7 +91,8 @@ impl Packet {
         self.is_request() && !self.is_announcement()
     }
 
-    /// Returns the sender's rank if the packet carries the cluster node marker.
+    /// If a cluster node sent this ARP request, returns that node's rank in the election of the address's announcer.
+    /// Such a request has `MARK` and the rank in its target hardware address.
     pub fn rank(&self) -> Option<u8> {
         let marked = self.is_request() && self.target_hardware[..4] == MARK;
         marked.then_some(self.target_hardware[4])

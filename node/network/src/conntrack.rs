@@ -15,8 +15,9 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
-/// Source and destination address attributes, each as `[IPv4, IPv6]`: `CTA_IP_V4_SRC`, `CTA_IP_V6_SRC`, `CTA_IP_V4_DST`
-/// and `CTA_IP_V6_DST`. A tuple contains only the attributes of its IP family.
+/// The conntrack netlink attribute types for source and destination addresses, each as `[IPv4, IPv6]`. The kernel names
+/// are `CTA_IP_V4_SRC`, `CTA_IP_V6_SRC`, `CTA_IP_V4_DST` and `CTA_IP_V6_DST`. A conntrack tuple contains only the
+/// attributes of its own IP family.
 const CTA_IP_SRC: [u16; 2] = [1, 3];
 const CTA_IP_DST: [u16; 2] = [2, 4];
 const CTA_PROTO_NUM: u16 = 1;
@@ -25,7 +26,8 @@ const CTA_PROTO_DST_PORT: u16 = 3;
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
 const UDP: u8 = 17;
 
-/// A UDP conntrack entry: the client, the original destination, and the reply source after DNAT.
+/// A UDP conntrack entry. It holds the client's address and port, the destination before DNAT, and the source of the
+/// replies, which is the destination after DNAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UdpFlow<A = Ipv4Addr> {
     pub client: A,
@@ -75,7 +77,7 @@ pub fn delete_stale_udp<A: Address>(
         );
         match netfilter.transact(&request, request.sequence) {
             Ok(()) => deleted += 1,
-            // The entry expired after it was listed.
+            // The conntrack entry expired between being listed and being deleted, which is not an error.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             Err(error) => return Err(NetworkError::netlink("delete a conntrack entry")(error)),
         }

@@ -28,11 +28,11 @@ const NFT_GOTO: i32 = -4;
 /// bits, and an element takes at most about 100 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 400;
 
-/// Maximum number of changed elements per transaction. For larger changes, rebuilding the table is cheaper. At about 90
-/// bytes per element, a transaction stays below 1 MiB.
+/// Maximum number of nftables set elements that one netlink transaction may change. For larger changes, rebuilding the
+/// whole nftables table is cheaper. At about 90 bytes per element, a transaction stays below 1 MiB.
 pub(crate) const MAX_BATCH_ELEMENTS: usize = 8192;
 
-/// The data associated with an element's key.
+/// The value of an element in an nftables map, or no value for an element of a set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Data {
     /// A set element, which has no data.
@@ -44,12 +44,13 @@ pub(crate) enum Data {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Element {
     pub set: Cow<'static, str>,
-    /// The concatenated key, with each field padded by [`register`].
+    /// The element's key in the kernel's binary format. It is the concatenation of the key's fields, each padded to 32
+    /// bits by [`register`].
     pub key: Vec<u8>,
     pub data: Data,
 }
 
-/// Pads a field of a concatenated key to a full 32-bit register.
+/// Pads one field of an nftables concatenated key with zeros to 32 bits, the size of an nftables register.
 pub(crate) fn register(value: &[u8]) -> [u8; 4] {
     let mut register = [0; 4];
     register[..value.len()].copy_from_slice(value);
@@ -107,7 +108,8 @@ pub(crate) fn change<A: Address>(
         .map_err(failed)
 }
 
-/// Splits elements into non-empty runs that belong to one set and fit in one message.
+/// Splits nftables set elements into consecutive, non-empty chunks. The elements of a chunk belong to the same set and
+/// fit in one netlink message.
 fn parts(elements: &[Element]) -> impl Iterator<Item = &[Element]> {
     let by_set = elements.chunk_by(|one, next| one.set == next.set);
     by_set.flat_map(|all| all.chunks(ELEMENTS_PER_MESSAGE))

@@ -10,13 +10,14 @@ use std::process::Command;
 use crate::service::nft;
 use crate::{Address, Cidr, NetworkError};
 
-/// The rule comments that identify the rules for pods.
+/// The nftables rule comments that identify the accept rules for pod traffic that Trireme inserts into the host
+/// firewall.
 const POD_RULE_COMMENT: &str = "trireme: pods";
 const IPV6_POD_RULE_COMMENT: &str = "trireme: IPv6 pods";
 /// The nftables family whose tables handle both IPv4 and IPv6.
 const INET_FAMILY: &str = "inet";
 
-/// A base chain that drops packets by default.
+/// An nftables base chain of the host firewall that drops packets by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Chain {
     family: &'static str,
@@ -26,18 +27,21 @@ struct Chain {
     input: bool,
 }
 
-/// Adds rules that accept pod traffic and queries to cluster DNS, and returns the chains that were changed. Call this
-/// function periodically, because restarting the host firewall removes the rules.
+/// Inserts rules into the host firewall that accept pod traffic and queries to cluster DNS. Returns the names of the
+/// nftables chains that were changed. Call this function periodically, because restarting the host firewall removes the
+/// rules.
 pub fn admit(pods: Cidr, dns: IpAddr) -> Result<Vec<String>, NetworkError> {
     insert_accept_rules(POD_RULE_COMMENT, pods, Address::from_ip(dns))
 }
 
-/// Adds rules like [`admit`] for the IPv6 pod CIDR.
+/// Inserts rules into the host firewall that accept traffic of the IPv6 pod CIDR. This is the IPv6 counterpart of
+/// [`admit`].
 pub fn admit_ipv6(pods: Cidr<Ipv6Addr>, dns: IpAddr) -> Result<Vec<String>, NetworkError> {
     insert_accept_rules(IPV6_POD_RULE_COMMENT, pods, Address::from_ip(dns))
 }
 
-/// Adds rules like [`admit`] for a CIDR that does not belong to pods. `comment` identifies the rules.
+/// Inserts rules into the host firewall that accept traffic of an arbitrary CIDR, as [`admit`] does for the pod CIDR.
+/// The rules get the nftables comment `comment`, which identifies them for later removal.
 pub fn admit_as(comment: &str, pods: Cidr, dns: Ipv4Addr) -> Result<Vec<String>, NetworkError> {
     insert_accept_rules(comment, pods, Some(dns))
 }
@@ -106,8 +110,8 @@ fn list(selector: &[&str]) -> Result<String, NetworkError> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Parses the output of `nft list chains` and returns the chains of other software that have a drop policy. Also
-/// returns firewalld's chains, which block traffic with a final reject rule instead of a drop policy.
+/// Parses the output of `nft list chains` and returns the host firewall chains that block traffic by default. These are
+/// the non-Trireme chains with a drop policy, and firewalld's chains, which end with a reject rule instead.
 fn dropping_chains(family: &'static str, text: &str) -> Vec<Chain> {
     let (mut found, mut table, mut chain) = (Vec::new(), "", "");
     for line in text.lines() {

@@ -1,19 +1,20 @@
-//! Traffic interception: redirects a pod's TCP connections to its mesh proxy.
+//! Service mesh traffic interception: redirects a pod's TCP connections to its mesh proxy.
 //!
 //! The rules live in the pod's network namespace and are removed with the namespace. They are the nftables equivalent
-//! of Istio's `istio-iptables` in `REDIRECT` mode: the proxy needs no capabilities and gets the original destination
+//! of Istio's `istio-iptables` in `REDIRECT` mode. The proxy needs no capabilities and gets the original destination
 //! from `SO_ORIGINAL_DST`.
 //!
 //! - Outbound connections go to port 15001, unless they come from the proxy (UID or GID 1337).
 //! - Inbound connections go to port 15006. The proxy connects to the application from 127.0.0.6, and connections from
 //!   that address are exempt from interception.
 //! - On loopback, an application's connections to its own address are not intercepted. The proxy's connections to the
-//!   pod's own address go to port 15006, so an application that calls itself through its Service is subject to the same
-//!   inbound policies as other clients.
+//!   pod's own address go to port 15006. An application that calls itself through its Service is therefore subject to
+//!   the same inbound policies as other clients.
 //! - Pods with IPv6 get the same rules, with `::6` in place of 127.0.0.6.
-//! - The node's probes, identified by the source address [`POD_GATEWAY`], bypass the proxy and reach the application.
-//! - The node proxy serves pods without sidecars. Its connections are identified by their socket mark rather than by
-//!   UID, because the application in such a pod can run as any user.
+//! - Startup, liveness and readiness probes from the node have the source address [`POD_GATEWAY`]. They bypass the
+//!   proxy and reach the application directly.
+//! - Pods without a sidecar use a shared per-node proxy. Its connections are identified by their socket mark rather
+//!   than by UID, because the application in such a pod can run as any user.
 
 use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -29,27 +30,32 @@ use crate::{Address, Cidr, CidrError, NetworkError};
 
 /// The UID and GID of the sidecar proxy.
 pub const PROXY_USER: u32 = 1337;
-/// The socket mark (`SO_MARK`) of connections that the node proxy opens in a pod. Istio uses the same value.
+/// The socket mark (`SO_MARK`) that identifies the connections of the per-node mesh proxy, which serves pods without
+/// sidecars from inside their network namespaces. Istio uses the same value.
 pub const PROXY_MARK: u32 = 0x539;
-/// The proxy's port for outbound connections.
+/// The port on which the mesh proxy receives a pod's redirected outbound connections.
 pub const OUTBOUND_PORT: u16 = 15001;
-/// The proxy's port for inbound connections.
+/// The port on which the mesh proxy receives a pod's redirected inbound connections.
 pub const INBOUND_PORT: u16 = 15006;
-/// Source address of the proxy's connections to the application.
+/// Source address of the mesh proxy's connections to the application in the same pod. Connections from this address are
+/// not intercepted again.
 pub const PASS_THROUGH_SOURCE: &str = "127.0.0.6";
 /// IPv6 source address of the proxy's connections to the application. It must be assigned to the loopback interface.
 pub(crate) const PASS_THROUGH_SOURCE_IPV6: Ipv6Addr = Ipv6Addr::new(0, 0, 0, 0, 0, 0, 0, 6);
-/// The proxy's own ports, which are never intercepted: merged metrics, health checks and proxy metrics.
+/// The mesh proxy's own ports, which are never intercepted. Port 15020 serves the merged application and proxy metrics,
+/// 15021 serves health checks, and 15090 serves the proxy's own metrics.
 const PROXY_PORTS: [u16; 3] = [15020, 15021, 15090];
-/// DNS queries bypass the proxy.
+/// Outbound connections to the DNS port are not redirected to the mesh proxy.
 const DNS_PORT: u16 = 53;
-/// The packet mark of the node's probe connections, which are SNATed to [`POD_GATEWAY`].
+/// The packet mark on connections that the node opens for container health probes. Marked connections are SNATed to
+/// [`POD_GATEWAY`], so that they bypass the pod's mesh proxy.
 pub const PROBE_MARK: u32 = 0x8000;
 
 const TABLE: &str = "trireme_mesh";
 const PREFIX: &str = "traffic.sidecar.istio.io/";
 
-/// Destination CIDRs, by IP family.
+/// The destination CIDRs that are included in or excluded from a pod's outbound mesh traffic interception, split by IP
+/// family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges {
     pub ipv4: Vec<Cidr>,
@@ -67,14 +73,15 @@ impl Ranges {
     }
 }
 
-/// Selects which of a pod's connections are intercepted.
+/// Selects which of a pod's TCP connections are redirected to its mesh proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interception {
     /// Destination CIDRs to intercept. `None` means all.
     pub outbound_ranges: Option<Ranges>,
     /// Destination CIDRs that are never intercepted. Takes precedence over `outbound_ranges`.
     pub excluded_outbound_ranges: Ranges,
-    /// Destination ports to intercept regardless of `outbound_ranges`, unless an exclusion applies.
+    /// Destination ports whose outbound connections are redirected to the mesh proxy even if the destination is outside
+    /// `outbound_ranges`. Excluded ports and excluded CIDRs take precedence.
     pub outbound_ports: Vec<u16>,
     /// Destination ports that are never intercepted.
     pub excluded_outbound_ports: Vec<u16>,
@@ -86,7 +93,7 @@ pub struct Interception {
     pub by_mark: bool,
 }
 
-/// An invalid interception annotation.
+/// A pod's `traffic.sidecar.istio.io/*` annotation has an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("annotation {annotation}: {value:?}: {cause}")]
 pub struct AnnotationError {
@@ -135,7 +142,8 @@ impl Interception {
         })
     }
 
-    /// Installs the rules in a pod's network namespace in one transaction, replacing any existing ones.
+    /// Installs the nftables rules that redirect a pod's traffic to its mesh proxy. They are applied in the pod's
+    /// network namespace in one transaction, and replace any existing interception rules.
     ///
     /// # Errors
     /// Fails if the namespace cannot be entered or nft rejects the rules.
@@ -153,7 +161,7 @@ impl Interception {
         })?
     }
 
-    /// Removes the rules from a pod's network namespace, if present.
+    /// Removes the mesh traffic interception rules from a pod's network namespace, if it has any.
     ///
     /// # Errors
     /// Fails if the namespace cannot be entered or nft rejects the change.
@@ -180,7 +188,8 @@ impl Interception {
         Vec::from(owners.map(|owner| format!("meta {owner} {PROXY_USER}")))
     }
 
-    /// Returns the nft script for one IP family. `select_family` selects that family's CIDRs.
+    /// Returns the nft script that installs the traffic interception rules for the IP family `A`. `select_family` picks
+    /// that family's CIDRs out of a `Ranges` value.
     fn script<A: Address>(&self, select_family: fn(&Ranges) -> &[Cidr<A>]) -> String {
         let mut script = format!(
             "table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{\n\tchain inbound {{\n\

@@ -35,7 +35,8 @@ pub trait Address:
     /// Converts an `IpAddr`. Returns `None` if it belongs to the other family.
     fn from_ip(address: IpAddr) -> Option<Self>;
 
-    /// Returns the address of this family from a pod's or node's addresses.
+    /// Returns the address of this IP family from a pod's or node's dual-stack addresses, or `None` if there is none in
+    /// this family.
     fn select(addresses: &Addresses) -> Option<Self> {
         addresses.iter().find_map(Self::from_ip)
     }
@@ -53,8 +54,8 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Parses the first address in `texts`, and the first address that belongs to the other IP family. Invalid strings
-    /// are skipped.
+    /// Parses a pod's or node's addresses from strings. The first valid address becomes the primary one. The next valid
+    /// address of the other IP family, if any, becomes the secondary one. Invalid strings are skipped.
     pub fn read<'a>(texts: impl IntoIterator<Item = &'a str>) -> Option<Addresses> {
         let mut all = texts.into_iter().filter_map(|text| text.parse().ok());
         let first: IpAddr = all.next()?;
@@ -119,9 +120,10 @@ impl Address for Ipv4Addr {
     }
 }
 
-/// Text substitutions that translate nft rules from IPv4 to IPv6. They replace nft keywords, and the IPv4 addresses
-/// that have an IPv6 counterpart with the same role: the loopback address, the link-local range and the cluster DNS
-/// address, the proxy's pass-through source address, and the pod gateway.
+/// Text substitutions that translate nft rules from IPv4 to IPv6. Some replace nft keywords. The others replace a
+/// special IPv4 address with the IPv6 address that has the same role. These addresses are the loopback address, the
+/// link-local range (which contains the cluster DNS address), the source address of the mesh proxy's connections to the
+/// application, and the pods' default gateway.
 ///
 /// Each pattern for a single address starts with a space. The space prevents a match inside an IPv4-mapped address,
 /// such as `::ffff:127.0.0.1`, that came from an API object.

@@ -52,7 +52,8 @@ fn create_mount_point(path: &Path) -> Result<(), NetworkError> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(failed(path, "create the parent directory"))?;
     }
-    // The file may already exist after a crash between creating and mounting it.
+    // Create the file that serves as the mount point. It may already exist if an earlier process crashed after creating
+    // it but before mounting the namespace on it.
     OpenOptions::new()
         .create(true)
         .append(true)
@@ -110,7 +111,7 @@ pub fn delete(path: &Path) -> Result<(), NetworkError> {
     }
 }
 
-/// Opens the namespace file.
+/// Opens the file of the network namespace that is mounted at `path`. Fails if no namespace is mounted there.
 pub fn open(path: &Path) -> Result<File, NetworkError> {
     if !exists(path) {
         return Err(failed(path, "open")(io::Error::new(
@@ -137,7 +138,7 @@ pub fn run_in<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Result<T
     })
 }
 
-/// Starts a process inside the namespace.
+/// Spawns `command` inside the network namespace that is mounted at `path`.
 pub fn spawn_in_netns(command: &mut Command, path: &Path) -> Result<Child, NetworkError> {
     enter_before_exec(command, path)?;
     command.spawn().map_err(failed(path, "start a process"))

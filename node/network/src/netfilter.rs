@@ -14,7 +14,8 @@ pub(crate) const NLM_F_DUMP: u16 = libc::NLM_F_DUMP as u16;
 
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
 const RECEIVE_BYTES: usize = 64 * 1024;
-/// Send buffer size, large enough for the biggest transaction in a single send (see `MAX_BATCH_ELEMENTS`).
+/// Send buffer size of the netfilter netlink socket. It is large enough to send the biggest nftables transaction at
+/// once (see `MAX_BATCH_ELEMENTS`).
 const SEND_BYTES: usize = 2 * 1024 * 1024;
 
 /// A buffer of netlink messages under construction.
@@ -50,7 +51,7 @@ impl Messages {
     }
 }
 
-/// Appends an attribute.
+/// Appends a netlink attribute of type `kind` to `bytes`, padded to a multiple of four bytes.
 pub(crate) fn attribute(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
     bytes.extend_from_slice(&((value.len() + 4) as u16).to_ne_bytes());
     bytes.extend_from_slice(&kind.to_ne_bytes());
@@ -122,7 +123,8 @@ impl Netfilter {
                 if header.sequence >= last {
                     return first_error.map_or(Ok(()), Err);
                 }
-                // If the whole batch is rejected, the error refers to its first message and no more replies follow.
+                // Stop waiting if the first message has failed. When the kernel rejects a whole netlink batch, it
+                // reports the error for the first message and sends no further replies.
                 if header.sequence == 1
                     && let Some(error) = first_error
                 {

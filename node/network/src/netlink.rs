@@ -40,7 +40,8 @@ pub(crate) use reply::{attributes, split_message};
 /// 2 KiB.
 const RECEIVE_BYTES: usize = 64 * 1024;
 
-/// The routing protocol number that identifies Trireme's routes (ASCII `T`).
+/// The value of the kernel's route `protocol` field that marks a route as created by Trireme. It is the ASCII code of
+/// `T`.
 pub(crate) const ROUTE_PROTOCOL: u8 = 84;
 
 pub(crate) struct Netlink {
@@ -58,7 +59,7 @@ pub(crate) struct Link {
     pub mtu: u32,
 }
 
-/// A desired or existing route.
+/// A kernel route, either read from a routing table or to be added to one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Route<A = Ipv4Addr> {
     pub destination: Cidr<A>,
@@ -162,7 +163,7 @@ impl Netlink {
             .map_err(NetworkError::netlink(operation))
     }
 
-    // Links
+    // Operations on network interfaces (links).
 
     pub fn links(&mut self) -> Result<Vec<Link>, NetworkError> {
         let replies = self
@@ -343,7 +344,7 @@ impl Netlink {
         )
     }
 
-    // Addresses
+    // Operations on the IP addresses of network interfaces.
 
     /// Adds an address to an interface. Succeeds if it is already assigned.
     pub fn add_address<A: Address>(
@@ -411,7 +412,7 @@ impl Netlink {
         )
     }
 
-    // Neighbours
+    // Operations on the kernel's neighbor table.
 
     /// Adds a permanent neighbor entry. If `forwarding` is true, adds a forwarding database (FDB) entry to a VXLAN
     /// interface instead, and `address` is the remote tunnel endpoint.
@@ -447,7 +448,7 @@ impl Netlink {
         )
     }
 
-    // Routes
+    // Operations on the kernel's routing tables.
 
     pub fn add_route<A: Address>(
         &mut self,

@@ -59,13 +59,14 @@ pub struct PodNetwork {
 pub struct PodAttachment {
     pub pod_uid: String,
     pub netns: PathBuf,
-    /// The pod's addresses, or `None` if the network is incomplete. In that case `setup` recreates it and `teardown`
-    /// removes it.
+    /// The pod's IP addresses, or `None` if the setup of its network was not completed. `PodNetwork::setup` recreates
+    /// such an incomplete network, and `PodNetwork::teardown` removes it.
     pub address: Option<Addresses>,
 }
 
 impl PodNetwork {
-    /// Enables IP forwarding and relaxes reverse-path filtering as far as pods require.
+    /// Creates the manager of this node's pod networks. It enables IPv4 forwarding on the node, and changes strict
+    /// reverse-path filtering to loose mode.
     pub fn new(config: PodNetworkConfig) -> Result<PodNetwork, NetworkError> {
         fs::create_dir_all(&config.directory).map_err(|source| NetworkError::Namespace {
             path: config.directory.clone(),
@@ -128,8 +129,9 @@ impl PodNetwork {
         self.setup_in(pod_uid, addresses, None)
     }
 
-    /// Sets up the pod's network like `setup`. If `external` is set, uses that existing namespace, which the caller
-    /// owns, instead of creating one.
+    /// Creates the pod's network like `setup`, and returns its namespace path. If `external` is set, it is the path of
+    /// an existing network namespace that is used instead of a new one. The caller remains responsible for that
+    /// namespace.
     pub fn setup_in(
         &self,
         pod_uid: &str,
@@ -216,7 +218,8 @@ impl PodNetwork {
                     node.add_neighbour(link.index, ip, pod_mac, false)?;
                     node.add_route(&host_route(ip, link.index), RouteDetail::default())?;
                 }
-                // Set the alias last, because it marks the setup as complete.
+                // Set the alias of the node-side veth last. After an agent restart, the alias shows that this pod's
+                // network was set up completely.
                 node.set_alias(link.index, &alias(pod_uid, addresses))
             });
         configured.inspect_err(|_| {
@@ -233,9 +236,9 @@ impl PodNetwork {
                 node.delete_link(link.index)?;
             }
         }
-        // If the agent crashed before it set the interface alias, the loop above does not find the pod's veth pair.
-        // Deleting the namespace then also destroys the pair, because setup never completed and so no process keeps the
-        // namespace alive.
+        // Delete the pod's network namespace. If the agent crashed before it set the veth's alias, the pod's veth pair
+        // could not be found and deleted by alias. Deleting the namespace then destroys the pair too, because no
+        // process can be keeping the namespace of an incomplete setup alive.
         namespace::delete(&path)
     }
 
@@ -289,7 +292,8 @@ impl PodNetwork {
     }
 }
 
-/// Removes `eth0`, which an interrupted setup may have left in an externally owned namespace.
+/// Removes the pod interface `eth0` from the current network namespace, if it exists. An interrupted setup may have
+/// left it in a namespace that was created outside this module.
 fn remove_interface() -> Result<(), NetworkError> {
     let mut pod = Netlink::open()?;
     match pod.find_link(POD_INTERFACE)? {
@@ -376,7 +380,8 @@ fn new_link_name() -> String {
     let now_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |now| now.as_millis() as u64);
-    // The 32-bit millisecond timestamp wraps after 50 days, and the counter after 65,536 pods in one agent process.
+    // Build the interface name from a timestamp and a counter. The 32-bit millisecond timestamp wraps after 50 days.
+    // The 16-bit counter wraps after one agent process has created 65,536 pods.
     format!("{LINK_PREFIX}{:08x}{:04x}", now_ms as u32, count as u16)
 }
 

@@ -18,13 +18,15 @@ use crate::netlink::{Netlink, Route, RouteDetail};
 use crate::route::VXLAN_INTERFACE;
 use crate::{Address, Cidr, NetworkError};
 
-/// The packet mark bit that selects [`TABLE`].
+/// The packet mark bit for a pod's replies to a remote node. A routing rule looks up marked packets in [`TABLE`], which
+/// sends them through the VXLAN tunnel.
 pub(crate) const MARK: u32 = 0x2000;
-/// The routing table with a host route to each VXLAN peer.
+/// The ID of the policy routing table for pods' replies to other nodes. It has a host route through the VXLAN tunnel to
+/// each node that is reached by VXLAN.
 const TABLE: u8 = 84;
 
-/// Sets the routing table's contents to `routes`. Adds the routing rule that selects the table, or removes the rule if
-/// `routes` is empty.
+/// Replaces the routes in the routing table `TABLE`, which sends pods' replies to other nodes through VXLAN. Also adds
+/// the policy routing rule that selects that table, or removes the rule if `routes` is empty.
 pub(crate) fn sync<A: Address>(
     netlink: &mut Netlink,
     pod_cidr: Cidr<A>,
@@ -60,7 +62,7 @@ pub(crate) fn sync<A: Address>(
     Ok(())
 }
 
-/// Removes the rule and the routes of one IP family.
+/// Removes the policy routing rule and the routes that send pods' replies through VXLAN, for one IP family.
 pub(crate) fn clear<A: Address>(netlink: &mut Netlink) -> Result<(), NetworkError> {
     netlink.delete_rules::<A>(TABLE)?;
     for route in netlink.own_routes_in::<A>(TABLE)? {

@@ -41,7 +41,8 @@ pub struct PeerRoute {
 pub struct RouteReport {
     pub added: usize,
     pub removed: usize,
-    /// The peers that could not be routed, each with the reason. Other peers are unaffected.
+    /// The peer nodes to whose pod CIDR no route could be added, each as the node name and the error. The routes to
+    /// other nodes are unaffected.
     pub failed: Vec<(String, String)>,
 }
 
@@ -58,7 +59,8 @@ pub struct NodeRoutes {
 struct FamilyConfig<A> {
     pod_cidr: Cidr<A>,
     service_cidr: Cidr<A>,
-    /// Source address of the node's packets to Services and to pods on the same L2 segment.
+    /// The source address that this node uses for its own packets to Service IPs, and to the pods of nodes on the same
+    /// L2 segment.
     source: A,
 }
 
@@ -111,7 +113,8 @@ impl NodeRoutes {
         self
     }
 
-    /// Enables IPv6 routes. The node uses the first address of its pod CIDR as its source.
+    /// Enables IPv6 routes to other nodes and to Services. `pod_cidr` is this node's IPv6 pod CIDR. The node uses the
+    /// first address of that CIDR as the source address of its own IPv6 packets.
     pub fn with_ipv6(
         mut self,
         pod_cidr: Cidr<Ipv6Addr>,
@@ -122,8 +125,8 @@ impl NodeRoutes {
         self
     }
 
-    /// Reconciles the routes with `peers`. Also adds a route for the Service CIDR, so that host processes can reach
-    /// Services even if the host has no default route.
+    /// Adds and removes kernel routes so that the pod CIDR of every node in `peers` is reachable. Also adds a route for
+    /// the Service CIDR, so that host processes can reach Services even if the host has no default route.
     pub fn sync(&self, peers: &[PeerRoute]) -> Result<RouteReport, NetworkError> {
         let mut netlink = Netlink::open()?;
         let mut report = RouteReport::default();
@@ -199,7 +202,7 @@ impl NodeRoutes {
                     .push((peer.node.to_owned(), error.to_string())),
             }
         }
-        // Host routes to local pods are managed by `PodNetwork`.
+        // List Trireme's existing routes, except the single-address routes to local pods, which `PodNetwork` manages.
         let present: Vec<Route<A>> = netlink
             .own_routes()?
             .into_iter()
@@ -220,10 +223,11 @@ impl NodeRoutes {
                 report.added += 1;
             }
         }
-        // Pod-to-pod traffic does not depend on the return routes, so a failure here does not mark the node's network
-        // as unavailable.
+        // Set up the routes that send pods' replies to other nodes through VXLAN. Only log a failure instead of marking
+        // the node's network as unavailable, because pod-to-pod traffic does not depend on these routes.
         if let Err(error) = return_path::sync(netlink, local.pod_cidr, &return_routes) {
-            tracing::warn!(%error, "failed to route replies through VXLAN; Services may be unreachable from other subnets");
+            tracing::warn!(%error, "failed to set up the routes that send reply packets through VXLAN; Services may be unreachable \
+                 from other subnets");
         }
         Ok(vxlan_used)
     }

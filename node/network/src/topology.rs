@@ -40,9 +40,9 @@ pub fn create_bridge<A: Address>(name: &str, cidr: Cidr<A>) -> Result<(), Networ
     })
 }
 
-/// Connects a namespace to the bridge with a veth pair. The end named `host_if_name` is attached to the bridge. The end
-/// named `inside_name` is in the namespace, is brought up, and gets the address in `cidr`. If `gateway` is set, the
-/// namespace also gets a default route via `gateway`.
+/// Connects the network namespace at `netns_path` to `bridge` with a veth pair. The end named `host_if_name` is
+/// attached to the bridge. The end named `inside_name` is placed in the namespace, brought up and given the address in
+/// `cidr`. If `gateway` is set, it becomes the namespace's default gateway.
 pub fn connect<A: Address>(
     bridge: &str,
     netns_path: &Path,
@@ -146,8 +146,9 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
         false => PodNetwork::forward_ipv6()?,
     }
     let subnet = subnet.subnet();
-    // Traffic between nodes is bridged, not routed, but with `br_netfilter` it still passes through the masquerade
-    // rules. Exclude the bridge, so that traffic to another node's pods is not masqueraded.
+    // Find the bridge that connects the simulated nodes, so that the masquerade rule can exclude it. Traffic between
+    // the nodes is bridged, but with `br_netfilter` it still passes through that rule, and traffic to another node's
+    // pods must not be masqueraded.
     let mut netlink = Netlink::open()?;
     let neighbour = A::from_number(subnet.last().number().saturating_sub(1));
     let bridge = match netlink.route_to(neighbour)? {

@@ -110,7 +110,7 @@ fn pods_resolve_through_node_dns() {
                     upstreams: vec!["127.0.0.1:5300".parse().unwrap()],
                 };
                 let server = Server::start(config, receiver.clone()).await.unwrap();
-                // A second server without upstream resolvers.
+                // Start a second DNS server that has no upstream resolvers, to test queries that cannot be forwarded.
                 let without_upstreams = ServerConfig {
                     address: SocketAddr::from((SERVER_ADDRESS, 5353)),
                     upstreams: vec![],
@@ -150,7 +150,8 @@ fn pods_resolve_through_node_dns() {
     assert_eq!(response.answers[0].data, RData::A(A(ip("10.43.0.10"))));
     assert_eq!(response.answers[0].ttl, 5);
     assert!(response.metadata.authoritative && response.metadata.recursion_available);
-    // The records do not fit in a datagram, so the response is partial and has the TC flag.
+    // The Service `many` has more A records than fit in one UDP datagram, so the response is truncated and has the TC
+    // flag set.
     let many = new_query("many.shop.svc.cluster.local.", RecordType::A);
     let (response, length) = exchange(&many);
     assert!(

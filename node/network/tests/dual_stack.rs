@@ -61,7 +61,7 @@ fn stdout_of(namespace: &Path, program: &str, arguments: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Creates a dual-stack pod in `10.42.N.0/24` and `fd42:0:0:N::/64`, with the same host number in both.
+/// Creates a dual-stack pod with the addresses `10.42.<number>.<last>` and `fd42:0:0:<number>::<last>`.
 fn pod(node: &Node, number: u8, last: u8) -> PathBuf {
     let addresses = Addresses {
         first: ip(&format!("10.42.{number}.{last}")).into(),
@@ -71,13 +71,14 @@ fn pod(node: &Node, number: u8, last: u8) -> PathBuf {
     node.run(|| node.pods.setup(&uid, addresses)).unwrap()
 }
 
-/// Two nodes on one L2 segment. Tests put the pods with host numbers 2, 3 and 4 on the first node, and the pod with
-/// host number 2 on the second node.
+/// Test fixture with two nodes and an external host on one L2 segment. The tests run up to three pods on the first
+/// node, with addresses that end in 2, 3 and 4. They run one pod on the second node, with an address that ends in 2.
 struct TwoNodes {
     one: Node,
     two: Node,
     outside: PathBuf,
-    // Declared last, so that the namespaces are dropped after their pods.
+    // Owns the test's network namespaces. This field is declared last, so that the namespaces are dropped after the
+    // pods in them.
     _lab: Lab,
 }
 
@@ -99,7 +100,8 @@ impl TwoNodes {
         }
     }
 
-    /// Syncs the routes of both nodes, given each node's own IPv6 address, if any.
+    /// Sets up the pod routes between the fixture's two nodes. `own` gives each node's own IPv6 address, or `None` if
+    /// the node has only IPv4.
     fn route(&self, own: [Option<&str>; 2]) {
         let nodes = [&self.one, &self.two];
         for (number, node) in nodes.into_iter().enumerate() {
@@ -347,7 +349,7 @@ fn ipv6_session_affinity() {
     // Reordering the endpoints changes their indexes, but not the affinity.
     assert!(!sync(sticky(&["fd42::4", "fd42::3"])).rebuilt);
     assert_eq!(endpoint_seen(), first);
-    // Affinity survives a table rebuild by a restarted agent.
+    // Simulate an agent restart, which rebuilds the Service nftables table. The client must keep its session affinity.
     let mut kernel = rules(0);
     let mut sync = |expected| two.one.run(|| kernel.sync(&[expected])).unwrap();
     assert!(sync(sticky(&["fd42::3", "fd42::4"])).rebuilt);

@@ -47,7 +47,8 @@ fn fake_proxy(namespace: &Path, port: u16, name: &'static str) {
     });
 }
 
-/// Connects with an optional source address and socket mark, and returns the response.
+/// Opens a TCP connection to `address` and `port`, and returns the text that the server sends. `source` optionally sets
+/// the source address, and `mark` the socket mark (`SO_MARK`).
 fn call_from(address: &str, port: u16, source: Option<&str>, mark: Option<u32>) -> String {
     // SAFETY: the new descriptor has no other owner.
     let socket = unsafe {
@@ -108,8 +109,8 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
     // A Service IP without any backend is intercepted too.
     assert_eq!(call(&path, "10.43.0.9", 80).unwrap().1, "10.43.0.9:80");
 
-    // On loopback, the application's connections to itself are not intercepted. The proxy's connections to the pod IP
-    // go to the inbound listener, except those from its pass-through source address.
+    // The application's connections to localhost and to its own pod IP are not intercepted. The proxy's connections to
+    // the pod IP are redirected to the proxy's inbound listener, unless their source address is 127.0.0.6.
     assert_eq!(call(&path, "127.0.0.1", 8080).unwrap().0, "app");
     assert_eq!(call(&path, "10.42.0.2", 8080).unwrap().0, "app");
     let own = as_proxy(&path, || call_from("10.42.0.2", 8080, None, None));

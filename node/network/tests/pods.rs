@@ -84,7 +84,8 @@ fn setup_in_external_namespace() {
     assert!(namespace::is_same(&path, &external));
     serve_tcp(&external, 80, "pod");
     assert_eq!(call(&node.namespace, "10.42.0.2", 80).unwrap().0, "pod");
-    // The caller keeps ownership of the namespace and can reuse it.
+    // The network namespace `external` was created by the test, not by `PodNetwork`. It can be set up again with
+    // another pod IP, and it still exists after the pod's network is torn down.
     setup("10.42.0.9");
     assert_eq!(call(&node.namespace, "10.42.0.9", 80).unwrap().0, "pod");
     node.run(|| node.pods.teardown("uid-a")).unwrap();
@@ -146,7 +147,7 @@ fn pods_connect_directly_within_a_subnet() {
     assert!(call(&a, "10.42.1.2", 8080).is_ok());
     let report = one.run(|| from_one.sync(&[])).unwrap();
     assert_eq!((report.added, report.removed), (0, 1));
-    // The node still reaches its own pods.
+    // After the routes to all peer nodes have been removed, the node can still reach its own pods.
     serve_tcp(&a, 8080, "a");
     assert!(call(&one.namespace, "10.42.0.2", 8080).is_ok());
 }
@@ -212,7 +213,8 @@ fn shared_uplink_gives_outbound_access() {
     let inside = lab.host("inside", "br0", "10.97.0.2/24", Some("10.97.0.1"));
     let outside = lab.host("web", "outside", "198.51.100.2/24", None);
     serve_tcp(&outside, 80, "web");
-    // New namespaces inherit the host's forwarding setting, so reset it.
+    // Disable IP forwarding in the namespace that simulates the host. A new namespace inherits the real host's setting,
+    // which may be enabled.
     run_in(&lab.machine, || {
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "0")
     })

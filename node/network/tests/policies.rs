@@ -129,8 +129,8 @@ fn kernel_matches_reference_model() {
     for seed in 0..100 {
         let mut rng = Rng(seed);
         let mut policies = rng.policies();
-        // The iterations after the first keep the same policy rules. They change only the selected pods and the peer
-        // pods, which are stored as nftables set elements.
+        // Test each random set of policies in three steps. The later steps keep the same policy rules and change only
+        // which pods are selected or are peers. Such changes affect only nftables set elements.
         for step in 0..3 {
             let report = node.run(|| kernel.sync(&policies)).unwrap();
             if step == 2 && !policies.chains[0].policies.is_empty() {
@@ -156,7 +156,8 @@ fn kernel_matches_reference_model() {
                 }
             }
             if step == 0 {
-                // Select at least one pod, so that the table exists from here on.
+                // Make the first policy select at least one pod, so that the NetworkPolicy nftables table exists in the
+                // following steps.
                 if let Some(policy) = policies.chains[0].policies.first_mut() {
                     policy.pods.insert(address(0));
                 }

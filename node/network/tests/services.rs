@@ -71,7 +71,7 @@ fn load_balancer_source_ranges_are_enforced() {
     assert!(reaches());
     assert!(sync(&["10.42.0.0/16"]).rebuilt);
     assert!(!reaches());
-    // Traffic to the cluster IP is not restricted.
+    // `loadBalancerSourceRanges` does not restrict traffic to the Service's cluster IP.
     assert!(call(&two.a, "10.43.0.10", 80).is_ok());
     sync(&[
         "10.99.0.0/24",
@@ -109,7 +109,8 @@ struct TwoNodes {
     a: std::path::PathBuf,
     b: std::path::PathBuf,
     outside: std::path::PathBuf,
-    // Declared last, so that the namespaces are dropped after their pods.
+    // Owns the test's network namespaces. This field is declared last, so that the namespaces are dropped after the
+    // pods in them.
     _lab: Lab,
 }
 
@@ -184,8 +185,8 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     }
     // Pod-to-pod traffic keeps its source address.
     assert_eq!(call(&two.a, "10.43.0.10", 80).unwrap().1, "10.42.0.2");
-    // Removing an endpoint replaces the Service's element in the verdict map and deletes one element from the endpoint
-    // map.
+    // Removing an endpoint changes only two nftables map elements. The element that selects the Service's
+    // load-balancing chain is replaced, and the endpoint's own element is deleted.
     let report = sync(&[service("web", "10.43.0.10", &all[..2])]);
     assert!(!report.rebuilt);
     assert_eq!((report.added, report.removed), (1, 2));
@@ -302,7 +303,8 @@ fn session_affinity_survives_scaling() {
         ("10.42.0.4", true),
         ("10.42.1.2", false),
     ];
-    // Rotate the list, so that every endpoint gets a different index.
+    // Prepare the same endpoints in a rotated order, so that each one gets a different index. Session affinity must not
+    // depend on the index.
     let rotated = [all[1], all[2], all[0]];
     let sticky = |endpoints: &[(&str, bool)], timeout_s: u32| ServiceRule {
         affinity: Affinity::ClientIp { timeout_s },
@@ -393,13 +395,14 @@ fn host_ports_apply_only_to_node_addresses() {
         at_loopback: true,
         ..pod("anywhere", "10.42.0.3")
     };
-    // The node has only the first of these host IPs.
+    // This host port has two `hostIP` values. Only the first is an address of this node; the second belongs to the
+    // other node.
     let here = ServiceRule {
         host_ips: vec![ip("10.99.0.77"), ip("10.99.0.3")],
         port: 81,
         ..pod("here", "10.42.0.4")
     };
-    // Only the node itself can reach this host IP.
+    // This host port has the `hostIP` 127.0.0.1, so only the node itself can reach it.
     let inside = ServiceRule {
         host_ips: vec![ip("127.0.0.1")],
         port: 82,
@@ -422,7 +425,7 @@ fn host_ports_apply_only_to_node_addresses() {
     assert!(refused(&two.outside, "10.99.0.2", 81));
     // A `hostIP` that belongs to another host is not intercepted.
     assert_eq!(seen(&two.first.namespace, "10.99.0.3", 81).0, "two");
-    // The connection is SNATed to an address that the pod can reply to.
+    // A connection to a host port on 127.0.0.1 is SNATed to the node's IP, so that the pod can reply to it.
     let own = ("b".to_owned(), "10.99.0.2".to_owned());
     assert_eq!(seen(&two.first.namespace, "127.0.0.1", 80), own);
     assert_eq!(seen(&two.first.namespace, "127.0.0.1", 82).0, "c");
@@ -499,7 +502,8 @@ fn node_ports_serve_external_clients() {
     }
     // The cluster IP still reaches all endpoints.
     assert_eq!(count(&two.a, "10.43.0.10", 80, 40).len(), 2);
-    // Without a local endpoint, packets are dropped so that load balancers try another node.
+    // With `externalTrafficPolicy: Local`, a node that has no local endpoint drops external packets, so that load
+    // balancers try another node.
     web.endpoints
         .retain(|endpoint| endpoint.address == ip("10.42.1.2"));
     two.first
@@ -543,8 +547,8 @@ fn service_only_ip_rejects_other_ports() {
         external_ips: vec![pool],
         service_only_ips: vec![pool],
         external_local: true,
-        // The remote endpoint is ready. The local one is terminating, but still serves traffic that must stay on this
-        // node.
+        // The Service has one ready endpoint, which is on another node. It also has a terminating local endpoint, which
+        // still serves the traffic that `externalTrafficPolicy: Local` keeps on this node.
         local_only_endpoints: vec![Endpoint {
             address: ip("10.42.0.3"),
             port: 8080,
@@ -553,7 +557,8 @@ fn service_only_ip_rejects_other_ports() {
         ..service("web", "10.43.0.10", &[("10.42.1.2", false)])
     };
     two.first.run(|| kernel.sync(&[web])).unwrap();
-    // Route the address to the node, as an L2 announcement would.
+    // On the external host, route the load balancer IP to the first node. This has the same effect as the node
+    // announcing that IP with ARP.
     let route = ["route", "add", "10.99.0.200/32", "via", "10.99.0.2"];
     let added = run_in(&two.outside, || {
         std::process::Command::new("ip").args(route).status()
@@ -599,7 +604,7 @@ fn udp_flows_follow_endpoint_changes() {
     assert_eq!((report.flushed_flows, report.flush_failed), (2, None));
     assert_eq!(query(&inside, "10.43.0.10", 80), "c");
     assert_eq!(query(&outside, "10.99.0.2", 30080), "c");
-    // Conntrack entries of remaining endpoints are kept.
+    // Adding an endpoint does not delete the UDP conntrack entries of the existing endpoints.
     echo.endpoints.push(Endpoint {
         address: ip("10.42.0.3"),
         port: 8080,

@@ -53,7 +53,8 @@ fn cidr6(text: &str) -> Cidr<Ipv6Addr> {
     text.parse().unwrap()
 }
 
-/// Serves both IP families on `port`; `reply` receives the client's address.
+/// Starts a TCP server on `port` for both IPv4 and IPv6. For each connection, it sends the text that `reply` returns
+/// for the client's address.
 fn serve(namespace: &Path, port: u16, reply: fn(IpAddr) -> String) {
     let listener = run_in(namespace, || {
         TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))
@@ -123,7 +124,8 @@ struct Subnets {
     nodes: [Node; 2],
     pods: [PathBuf; 2],
     client: PathBuf,
-    // Dropped last: the namespaces outlive their pods.
+    // Owns the test's network namespaces. This field is declared last, so that the namespaces are dropped after the
+    // pods in them.
     lab: Lab,
 }
 
@@ -175,7 +177,8 @@ impl Subnets {
             .with_ipv6(cidr6(&format!("fd42:0:0:{n}::/64")), cidr6("fd43::/112"))
     }
 
-    /// Applies the same routes and rules as the agent, and returns the namespace of the node's pod.
+    /// Configures test node number `n` with the same routes and Service rules that the node agent would install.
+    /// Returns the network namespace of the node's pod.
     fn start_node(node: &Node, n: usize) -> PathBuf {
         let both = |ipv4: String, ipv6: String| Addresses::read([&*ipv4, &*ipv6]).unwrap();
         let other = 1 - n;
@@ -216,7 +219,8 @@ impl Subnets {
         assert!(counter.contains("packets 0 "), "{counter}");
     }
 
-    /// Checks every network path to node 1, and the client address that the server sees on each path.
+    /// Checks that the servers on the second node are reachable over every network path under test, such as node ports
+    /// and load balancer IPs. Also checks which client address the server sees on each path.
     fn assert_reachable(&self) {
         let (client, node, pod) = (&self.client, &self.nodes[0].namespace, &self.pods[0]);
         for (from, address, port, expected_client) in [
@@ -311,7 +315,8 @@ fn replies_to_any_source_address_of_a_node_use_the_tunnel() {
         nft insert rule inet router prerouting ip saddr 10.43.0.10 accept";
     shell(&subnets.lab.machine, exempt);
     assert!(call(&subnets.client, "10.43.0.10", 80).is_ok());
-    // Packets for a deleted pod must not follow the default route.
+    // A packet for the IP of a deleted pod must be dropped. It must not leak out of the cluster through the node's
+    // default route.
     let client = bind(node, (Ipv4Addr::UNSPECIFIED, 0).into());
     client.send_to(b"?", "10.42.1.99:53").unwrap();
     assert!(call(node, "10.42.1.2", 8080).is_ok());
@@ -350,7 +355,8 @@ fn network_policy_matches_the_address_of_the_forwarding_node() {
     };
     allow_only("10.98.0.2/32");
     assert!(call(&subnets.client, "10.98.0.2", 30080).is_ok());
-    // External clients are not mistaken for pods.
+    // A NetworkPolicy that allows only the cluster's pod CIDR must block an external client that connects through a
+    // node port.
     allow_only("10.42.0.0/16");
     let node_port = "10.98.0.2:30080".parse().unwrap();
     let denied = run_in(&subnets.client, || {

@@ -19,7 +19,7 @@ pub struct TerminalSize {
     pub height: u16,
 }
 
-/// The streams that the client requested.
+/// The standard streams, and whether a TTY is wanted, that the client of an exec or attach request asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StreamOptions {
     pub stdin: bool,
@@ -34,8 +34,9 @@ pub struct StreamOptions {
 pub struct NoStreams;
 
 impl StreamOptions {
-    /// Parses the query parameters of the API server (`stdin`, `stdout`, `stderr`, `tty`) or the kubelet (`input`,
-    /// `output`, `error`, `tty`). A TTY has no separate stderr. Errors use Kubernetes' messages.
+    /// Parses the requested streams from the query string of an exec or attach request. It accepts the API server's
+    /// parameter names (`stdin`, `stdout`, `stderr`, `tty`) and the kubelet's (`input`, `output`, `error`, `tty`). With
+    /// a TTY, stderr is not a separate stream. Errors use Kubernetes' messages.
     pub fn from_query(query: &str) -> Result<StreamOptions, NoStreams> {
         let mut options = StreamOptions::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -58,12 +59,13 @@ impl StreamOptions {
     }
 }
 
-/// A backend failure. The message is shown to the client.
+/// An error from an exec, attach or port-forward backend. The message is shown to the client, such as `kubectl`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BackendError(pub String);
 
-/// An exec'd process or an attachment to a container. Dropping this value tells the backend that the session has ended.
+/// The streams and exit status of a process that a client has exec'd or attached to. Dropping this value tells the
+/// `ExecBackend` implementation that the client's session has ended.
 pub struct Process {
     /// The process's stdin. It is shut down when the client closes its stdin stream.
     pub stdin: Option<Writer>,

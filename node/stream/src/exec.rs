@@ -47,7 +47,8 @@ const SPDY_PROTOCOLS: &[&str] = &[
     "",
 ];
 
-/// A session's streams, independent of the transport.
+/// The stdin, resize, stdout, stderr and error streams of an exec or attach session. The type is the same for WebSocket
+/// and SPDY.
 pub(crate) struct Channels {
     pub stdin: Option<mpsc::Receiver<Bytes>>,
     pub resize: Option<mpsc::Receiver<Bytes>>,
@@ -59,8 +60,9 @@ pub(crate) struct Channels {
     pub disconnected: CancellationToken,
 }
 
-/// Handles an exec or attach request. Returns the upgrade response and spawns a session in `sessions`, which starts
-/// `backend` once the client's streams are open. Requests that are not valid upgrades are rejected.
+/// Handles an exec or attach request and returns the HTTP upgrade response. It spawns a session task in `sessions`.
+/// Once the client has opened its streams, that task starts the process through `backend`. A request that is not a
+/// valid upgrade gets an error response.
 pub fn serve_exec<B, E: ExecBackend>(
     mut request: Request<B>,
     options: StreamOptions,
@@ -124,7 +126,8 @@ where
     } else {
         StatusFormat::Text
     };
-    // Resize streams were added in protocol v3.
+    // Expect a terminal resize stream only with a TTY and with version 3 or later of the remote command protocol, which
+    // introduced that stream.
     let resizes = options.tty && !matches!(protocol, "" | "channel.k8s.io" | "v2.channel.k8s.io");
     let (connection, driver) = spdy::Connection::serve(io);
     let session = async move {
@@ -253,14 +256,15 @@ pub(crate) async fn run<E: ExecBackend>(
         };
         tokio::select! {
             code = ended => code,
-            () = input => Err(BackendError("the input stream unexpectedly ended the session".to_owned())),
+            () = input => Err(BackendError("the exec session ended unexpectedly because the task that forwards its input stopped".to_owned())),
         }
     };
     tokio::pin!(outcome);
     let outcome = tokio::select! {
         outcome = &mut outcome => outcome,
         () = disconnected.cancelled() => {
-            // Deliver the input that the client sent before disconnecting, followed by EOF.
+            // The client has disconnected. Keep the session running for a grace period, so that the process still
+            // receives the stdin data that was already sent, followed by EOF.
             if has_stdin {
                 let _ = timeout(DISCONNECT_GRACE_PERIOD, outcome).await;
             }

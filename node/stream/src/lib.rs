@@ -42,5 +42,6 @@ pub use port_forward::{PortForwardOptions, serve_port_forward};
 pub use sessions::Sessions;
 pub use tunnel::serve_tunnel;
 
-/// The response body: a short error message, or empty if the upgrade succeeds.
+/// The body of the HTTP responses to streaming requests. It is empty for a successful protocol upgrade, and holds a
+/// short error message otherwise.
 pub type Body = http_body_util::Full<bytes::Bytes>;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Idle timeout for a closing connection. The server keeps the connection open while the peer is still reading buffered
-/// data, because dropping the connection would lose that data. A peer that is still reading sends pings or window
-/// updates more often than this timeout.
+/// Idle timeout for a WebSocket or SPDY connection that the server is closing. The connection stays open while the
+/// client is still reading buffered data, because dropping it would lose that data. A client that is still reading
+/// sends pings or window updates more often than this timeout.
 const CLOSE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time of the last message received from the peer.

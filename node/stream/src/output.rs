@@ -22,8 +22,8 @@ use crate::upgrade::{
 const BASE64: &str = "base64.binary.k8s.io";
 const PROTOCOLS: &[&str] = &["binary.k8s.io", BASE64, ""];
 
-/// Streams `chunks` to the client. Returns the upgrade response and spawns a session that runs until either side
-/// closes.
+/// Streams container log `chunks` to a WebSocket client. Returns the HTTP upgrade response, and spawns a task in
+/// `sessions` that runs until the log ends or the client disconnects.
 pub fn serve_output<B>(
     mut request: Request<B>,
     chunks: mpsc::Receiver<Bytes>,
@@ -32,7 +32,7 @@ pub fn serve_output<B>(
     let transport = match upgrade::transport(request.headers()) {
         Ok(Transport::WebSocket) => Transport::WebSocket,
         Ok(Transport::Spdy) => {
-            let message = "logs are streamed over WebSocket or plain HTTP";
+            let message = "logs cannot be streamed over SPDY; use WebSocket or plain HTTP";
             return error_response(http::StatusCode::BAD_REQUEST, "BadRequest", message);
         }
         Err(rejection) => return rejection,

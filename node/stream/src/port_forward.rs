@@ -33,9 +33,11 @@ const WEBSOCKET_PROTOCOLS: &[&str] = &[TUNNEL, "v4.channel.k8s.io", "v4.base64.c
 /// one character, which limits the number of channels.
 const MAX_PORTS: usize = 40;
 
-/// Timeout for the second stream of a pair to arrive, as in the kubelet.
+/// Timeout for a port-forward client to open the second of the two SPDY streams (data and error) that each forwarded
+/// connection needs. The kubelet uses the same value.
 const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of incomplete stream pairs. Clients create their pairs one at a time.
+/// Maximum number of forwarded connections for which the client has opened only one of the two streams (data and
+/// error). Clients open these pairs one at a time.
 const MAX_UNPAIRED: usize = 64;
 const CHUNK_BYTES: usize = 32 * 1024;
 /// How long a stalled connection may block the other connections of its session before the stalled connection is
@@ -72,7 +74,7 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
         Transport::Spdy => (upgrade::STREAM_PROTOCOL, SPDY_PROTOCOLS),
     };
     let offered: Vec<&str> = header_values(request.headers(), &header).collect();
-    // SPDY clients may omit the protocol version.
+    // A SPDY client may omit the protocol version header. In that case, use the only SPDY port-forward protocol.
     let negotiated = match (transport, offered.is_empty()) {
         (Transport::Spdy, true) => Some(SPDY_PROTOCOLS[0]),
         _ => negotiate(&offered, supported),
@@ -116,7 +118,8 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
     response
 }
 
-/// Parses the ports from the API server's (`ports`) or the kubelet's (`port`) query parameter.
+/// Parses the ports to forward from a request's query string. The API server calls the parameter `ports` and the
+/// kubelet calls it `port`; both names are accepted.
 fn ports(query: &str) -> Result<Vec<u16>, String> {
     let mut ports = Vec::new();
     let pairs = form_urlencoded::parse(query.as_bytes());
@@ -162,7 +165,8 @@ async fn serve_channels<Io, P>(
         let open = TaskTracker::new();
         let mut forwards = Vec::new();
         for pair in pairs {
-            // The first message on each channel is its port number.
+            // In the WebSocket port-forward protocol, the first message on each data and error channel is the number of
+            // the forwarded port.
             let port = Bytes::copy_from_slice(&pair.port.to_le_bytes());
             let _ = pair.data.send(port.clone()).await;
             let _ = pair.error.send(port).await;
@@ -241,8 +245,8 @@ struct Pair {
 
 #[derive(Default)]
 struct Unpaired {
-    /// Incomplete stream pairs, keyed by request ID. Each value holds the port, the arrival time, the data stream and
-    /// the error stream.
+    /// The forwarded connections for which only one of the two SPDY streams has arrived, keyed by the `requestID`
+    /// header. Each value holds the port, the arrival time, the data stream and the error stream.
     waiting: BTreeMap<String, (u16, Instant, Option<spdy::Stream>, Option<spdy::Stream>)>,
 }
 
@@ -265,15 +269,17 @@ impl Unpaired {
         else {
             return Added::Rejected("the port header is missing or invalid");
         };
-        // Old clients send no request ID. Their streams are paired by stream ID instead: the data stream's ID is the
-        // error stream's ID plus two.
+        // Pair the data stream with its error stream by the `requestID` header. Old clients omit that header, so pair
+        // their streams by stream ID: the data stream's ID is the error stream's ID plus two.
         let request = match stream.header("requestID") {
             Some(request) => request.to_owned(),
             None if kind == "error" => stream.id().to_string(),
             None => stream.id().saturating_sub(2).to_string(),
         };
         if !self.waiting.contains_key(&request) && self.waiting.len() >= MAX_UNPAIRED {
-            return Added::Rejected("too many unpaired streams");
+            return Added::Rejected(
+                "too many port-forward streams are waiting for their matching data or error stream",
+            );
         }
         let (_, _, data, error) = self
             .waiting
@@ -281,7 +287,9 @@ impl Unpaired {
             .or_insert_with(|| (port, Instant::now(), None, None));
         let slot = if kind == "data" { data } else { error };
         if slot.is_some() {
-            return Added::Rejected("the request already has a stream of this type");
+            return Added::Rejected(
+                "the port-forward request already has a stream with this streamType",
+            );
         }
         *slot = Some(stream);
         match self.waiting.remove(&request) {
@@ -323,12 +331,12 @@ impl Unpaired {
     }
 }
 
-/// Copies the client's data to the pod, then closes the write half of the connection to the pod. `open` counts the
-/// session's connections.
+/// Copies a port-forward client's data to the pod, then closes the write half of the connection to the pod. `open`
+/// counts the connections that the same port-forward session is forwarding.
 ///
 /// # Errors
-/// Returns the error from writing to the pod, or `TimedOut` if the pod stops reading while the session has other
-/// connections.
+/// Returns the error from writing to the pod. Returns `TimedOut` if the pod stops reading and thereby blocks the
+/// session's other connections.
 async fn copy_to_pod(
     mut input: mpsc::Receiver<Bytes>,
     mut pod: impl AsyncWrite + Unpin,
@@ -344,7 +352,8 @@ async fn copy_to_pod(
                 // is full, which stops the session from reading, and the session has other connections.
                 Err(_) if input.capacity() == 0 && open.len() > 1 => {
                     let cause = format!(
-                        "the pod read no data for {} s, which blocked the session's other connections",
+                        "the pod read no data from this connection for {} s, which blocked the other connections \
+                         of the port-forward session",
                         STALL_TIMEOUT.as_secs()
                     );
                     return Err(io::Error::new(io::ErrorKind::TimedOut, cause));
@@ -356,7 +365,8 @@ async fn copy_to_pod(
     pod.shutdown().await
 }
 
-/// Forwards one connection. `open` counts the forwarded connections of the session.
+/// Connects to the pod's port and copies data in both directions for one forwarded connection. `open` counts the
+/// connections that the same port-forward session is forwarding.
 async fn forward<P: PortForwardBackend>(
     pair: Pair,
     backend: &P,

@@ -9,7 +9,8 @@ use tokio_util::task::TaskTracker;
 /// Maximum concurrent sessions per node. Each uses a few tasks and up to about 1 MiB of buffers.
 const MAX_SESSIONS: usize = 512;
 
-/// Owns the running sessions. Clones share the same set.
+/// Owns the node's running exec, attach, port-forward and other streaming sessions. Clones share the same set of
+/// sessions.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
     tracker: Arc<TaskTracker>,

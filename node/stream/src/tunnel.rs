@@ -10,8 +10,8 @@ use crate::{Body, upgrade};
 /// The protocol name in the request's `Upgrade` header.
 const PROTOCOL: &str = "tcp";
 
-/// Connects the client to `stream`. Returns the upgrade response and spawns a session that copies data in both
-/// directions until the connection closes.
+/// Handles a raw TCP tunnel request by connecting the HTTP client to `stream`. Returns the upgrade response, and spawns
+/// a task in `sessions` that copies data in both directions until the connection closes.
 pub fn serve_tunnel<B, S>(
     mut request: Request<B>,
     mut stream: S,

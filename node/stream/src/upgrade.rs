@@ -55,8 +55,8 @@ pub(crate) fn header_values<'a>(
         .filter(|word| !word.is_empty())
 }
 
-/// Returns the first protocol offered by the client that is in `supported`. A client that offers no protocol gets the
-/// original protocol version, whose name is the empty string.
+/// Selects the subprotocol of a streaming session: the first one in the client's `offered` list that is also in
+/// `supported`. A client that offers none gets the oldest protocol version, whose name is the empty string.
 pub(crate) fn negotiate<'k>(offered: &[&str], supported: &[&'k str]) -> Option<&'k str> {
     if offered.is_empty() {
         return supported.iter().copied().find(|name| name.is_empty());

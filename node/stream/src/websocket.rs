@@ -35,7 +35,8 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
-/// The v5 close signal. The next byte is the number of the channel that the client closes.
+/// In `v5.channel.k8s.io`, a WebSocket message that starts with this byte closes one channel, such as stdin. The
+/// message's second byte is the number of that channel.
 const CLOSE: u8 = 255;
 
 /// Capacity of the outgoing message queue. Each message is at most 32 KiB.
@@ -45,7 +46,7 @@ const QUEUED_INPUT: usize = 16;
 /// Maximum size of a client message. A client may send its entire input in one message. A larger message closes the
 /// connection.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
-/// Buffer size between a tunneled SPDY session and its WebSocket.
+/// Size of the in-memory pipe that connects a WebSocket to the SPDY connection that is tunneled through it.
 const TUNNEL_BYTES: usize = 64 * 1024;
 
 fn configuration() -> WebSocketConfig {
@@ -134,7 +135,8 @@ impl Multiplexer {
         self.disconnected.clone()
     }
 
-    /// Drives the WebSocket until `session`, which owns the channel endpoints, completes.
+    /// Performs the WebSocket's reads and writes until the `session` future completes. `session` must own the senders
+    /// and receivers of all channels of this multiplexer.
     pub async fn drive<Io>(self, io: Io, session: impl Future<Output = ()>)
     where
         Io: AsyncRead + AsyncWrite + Unpin + Send,
@@ -159,7 +161,8 @@ impl Multiplexer {
                     return;
                 }
             }
-            // All senders were dropped, so the session has ended.
+            // The outgoing message queue is closed, which means that the streaming session has ended. Send a WebSocket
+            // close frame.
             let frame = CloseFrame {
                 code: CloseCode::Normal,
                 reason: "".into(),
@@ -188,7 +191,8 @@ impl Multiplexer {
                     inputs.remove(&number);
                 }
             }
-            // Dropping the senders gives each receiver EOF after its queued data.
+            // The client has disconnected. Drop the senders of all input channels, so that each channel's reader gets
+            // EOF after the data that is already queued.
             inputs.clear();
             disconnected.cancel();
         };
@@ -196,7 +200,8 @@ impl Multiplexer {
         let work = async { tokio::join!(session, writer) };
         tokio::pin!(work);
         tokio::select! {
-            // The client disconnected. The session detects this through its cancellation token.
+            // The WebSocket reader has finished because the client disconnected. Wait for the session, which learns of
+            // the disconnect through its cancellation token, to finish.
             () = &mut reader => { work.await; }
             _ = &mut work => liveness.until_idle(reader).await,
         }
@@ -218,8 +223,8 @@ fn split_channel(mut data: Bytes, base64: bool) -> Option<(u8, Bytes)> {
     Some((number, Bytes::from(decoded)))
 }
 
-/// Tunnels a byte stream through binary WebSocket messages. Returns the inner stream and a future that drives the
-/// tunnel until either side closes.
+/// Tunnels a byte stream through binary messages on the WebSocket `io`. Returns an in-memory stream that carries the
+/// tunneled bytes, and a future that copies between that stream and the WebSocket until either side closes.
 pub(crate) fn tunnel<Io>(io: Io) -> (DuplexStream, impl Future<Output = ()>)
 where
     Io: AsyncRead + AsyncWrite + Unpin + Send,

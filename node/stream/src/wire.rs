@@ -32,8 +32,8 @@ where
     tokio::join!(driver, echo);
 }
 
-/// Decodes consecutive header blocks of one zlib stream and returns the number of blocks that were decoded before the
-/// first error.
+/// Decodes consecutive SPDY header blocks, which share one zlib stream. Returns the number of blocks that were decoded
+/// before the first error.
 pub fn spdy_headers(blocks: &[&[u8]]) -> usize {
     spdy::read_headers(blocks)
 }

@@ -385,7 +385,7 @@ fn terminal_size_is_reported() {
             return;
         };
         let mut stdin = child.stdin.take().unwrap();
-        // Send input only after the terminal size has been received.
+        // Wait until the server has received the terminal size from kubectl, and only then type the input.
         let deadline = Instant::now() + Duration::from_secs(20);
         while !api.sizes.lock().unwrap().contains(&TerminalSize {
             width: 99,
@@ -422,7 +422,8 @@ fn client_disconnect_kills_process() {
         let read = child.stdout.as_mut().unwrap().read(&mut pid).unwrap();
         let pid = String::from_utf8_lossy(&pid[..read]).trim().to_owned();
         assert!(std::fs::exists(format!("/proc/{pid}")).unwrap());
-        // `timeout(1)` forwards the signal to kubectl.
+        // The child process is `timeout(1)`, which wraps kubectl. Terminating it disconnects the client, because it
+        // forwards the signal to kubectl.
         assert!(
             Command::new("kill")
                 .arg(child.id().to_string())
@@ -504,7 +505,8 @@ fn ports_are_forwarded() {
         while !message.contains("error forwarding port 9090 to pod p_default, uid u: dial tcp4 127.0.0.1:9090: connect: connection refused") {
             assert!(std::io::BufRead::read_line(&mut stderr, &mut message).unwrap() > 0, "{client:?}: {message}");
         }
-        // Newer kubectl versions exit at the first error, but older ones must be killed.
+        // Kill `kubectl port-forward` in case it is still running. Newer versions exit at the first forwarding error,
+        // but older ones do not.
         let _ = Command::new("kill").arg(child.id().to_string()).status();
         child.wait().unwrap();
         api.wait_for_sessions();

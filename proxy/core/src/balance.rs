@@ -1,11 +1,12 @@
-//! Load balancing: Envoy's host selection across priorities, localities and subsets.
+//! Load balancing: selects the upstream host for a request as Envoy does, across priority levels, localities and
+//! subsets.
 //!
-//! Inputs: the cluster's hosts and their health (from the control plane and from outlier detection), and each request's
-//! hash, subset labels and previously attempted hosts. Output: a host. The algorithms follow Envoy's
-//! `load_balancing_policies`, ketama for ring hash, and Google's Maglev paper.
+//! One input is the upstream cluster's hosts with their health, which comes from the control plane and from outlier
+//! detection. The other is per request: its hash, its subset labels and the hosts that earlier attempts used. The
+//! algorithms follow Envoy's `load_balancing_policies`, ketama for ring hash, and Google's Maglev paper.
 //!
-//! A balancer is rebuilt only when the health of its hosts changes. Selecting a host acquires one lock. Only the ring
-//! hash policy also needs a search.
+//! A load balancer's state is rebuilt only when the health of its hosts changes. Selecting a host acquires one lock.
+//! The ring hash policy also performs a binary search; the other policies need no search.
 
 mod balancer;
 mod edf;
@@ -33,7 +34,8 @@ use crate::upstream::Host;
 pub struct LbContext<'a> {
     /// The request's hash. If it is `None`, hash-based policies use a random value.
     pub hash: Option<u64>,
-    /// Labels that the host must have, sorted by key.
+    /// For subset load balancing, the metadata labels that the selected upstream host must have. They are sorted by
+    /// key.
     pub labels: &'a [(Arc<str>, Arc<str>)],
     /// The connection's original destination.
     pub destination: Option<SocketAddr>,
@@ -43,15 +45,17 @@ pub struct LbContext<'a> {
     pub avoid_tried: bool,
     /// Whether to avoid canary hosts, whose `canary` label is `true`.
     pub omit_canary: bool,
-    /// Maximum number of times that host selection is repeated because it returned a host that should be avoided.
+    /// How many times the load balancer may select again when the selected host is one to avoid, such as a host that an
+    /// earlier attempt of the request used.
     pub max_reselections: u32,
-    /// If set to `n`, a retry avoids the priority levels of the hosts that were already attempted. The set of avoided
-    /// priority levels is updated every `n` attempts. This is Envoy's `previous_priorities` retry priority.
+    /// If set, a retry avoids the priority levels of the hosts that earlier attempts used, as with Envoy's
+    /// `previous_priorities`. The value is the number of attempts between updates of the set of avoided levels.
     pub avoid_priorities_every: Option<u32>,
 }
 
 impl LbContext<'_> {
-    /// Returns true if a retry host predicate rejects `host`.
+    /// Returns true if this request should not be sent to `host`, because an earlier attempt used it or because it is a
+    /// canary. These checks are Envoy's retry host predicates, and each applies only if it is enabled.
     #[must_use]
     pub fn avoids(&self, host: &Arc<Host>) -> bool {
         // Compare hosts by address instead of by pointer, because a host that was removed and added again is still the

@@ -31,7 +31,8 @@ struct Counters {
     retries: AtomicU32,
 }
 
-/// The resource counters of a cluster, which persist across configuration updates.
+/// The current numbers of connections, pending requests, active requests and retries that count against an upstream
+/// cluster's circuit breaker. They are kept across configuration updates.
 #[derive(Debug, Default)]
 pub struct Counts {
     default: Counters,
@@ -74,7 +75,7 @@ impl CircuitBreaker {
         &self.counts
     }
 
-    /// Returns the thresholds of a priority.
+    /// Returns the circuit breaker's limits for one routing priority (default or high).
     #[must_use]
     pub fn threshold(&self, priority: Priority) -> &Threshold {
         match priority {
@@ -121,8 +122,8 @@ impl CircuitBreaker {
         current > 0 && current >= self.max(priority, resource)
     }
 
-    /// Returns the retry budget as in Envoy: `percent` of the active and pending requests, but at least the minimum
-    /// concurrency.
+    /// Returns the maximum number of concurrent retries under an Envoy retry budget. It is `budget.percent` percent of
+    /// the active and pending requests, but at least `budget.min_retry_concurrency`.
     fn budget(&self, priority: Priority, budget: &RetryBudget) -> u32 {
         let active = u64::from(self.current(priority, Resource::Requests))
             + u64::from(self.current(priority, Resource::Pending));
@@ -135,7 +136,8 @@ impl CircuitBreaker {
         share.max(budget.min_retry_concurrency)
     }
 
-    /// Acquires a slot, or returns `None` if the limit is reached.
+    /// Counts one more connection, request or retry against the circuit breaker, and returns a permit that releases it
+    /// on drop. Returns `None` if the limit is reached.
     #[must_use]
     pub fn try_acquire(&self, priority: Priority, resource: Resource) -> Option<Permit> {
         let max = self.max(priority, resource);
@@ -155,8 +157,8 @@ impl CircuitBreaker {
         Some(self.permit(priority, resource))
     }
 
-    /// Acquires a slot regardless of the limit. A connection pool that has no connections may always open one
-    /// connection, because its pending requests would otherwise wait forever.
+    /// Acquires a circuit breaker permit even if the limit is reached. A connection pool without any connections uses
+    /// this to open one, because its pending requests would otherwise wait forever.
     pub fn force_acquire(&self, priority: Priority, resource: Resource) -> Permit {
         self.counts
             .counter(priority, resource)
@@ -189,7 +191,7 @@ impl Permit {
         self.resource
     }
 
-    /// Releases the slot of a cancelled request.
+    /// Releases the circuit breaker slot that a cancelled request was holding.
     pub fn cancel(self) {
         if planted::is_enabled(planted::Bug::LeakedPendingSlot)
             && self.resource == Resource::Pending

@@ -145,7 +145,8 @@ fn allows(policy: &CorsPolicy, origin: &HeaderValue) -> bool {
     })
 }
 
-/// Sets a header. The value `*` is replaced by the value that the client requested, if any.
+/// Sets a CORS response header to the configured `value`. If `value` is `*` and the client's preflight request asked
+/// for specific values (`requested`), those are sent instead.
 fn insert(headers: &mut Headers, name: HeaderName, value: &str, requested: Option<&HeaderValue>) {
     let value = match (value, requested) {
         ("*", Some(requested)) => Some(requested.clone()),

@@ -1,9 +1,9 @@
-//! The state machine for one HTTP request, from its head to the end of its response. It consumes events and emits
-//! effects.
+//! `Exchange` is the proxy's state machine for one HTTP request, from its headers to the end of its response. It
+//! performs no I/O: it consumes events and emits the actions to perform (effects).
 //!
-//! The runtime owns sockets, connection pools and timers. It calls [`Exchange::begin`] with a request head, performs
-//! the [`Effect`]s, and reports what happens through [`Exchange::on`]. It sends [`Event::Time`] when
-//! [`Exchange::deadline`] is reached.
+//! The proxy's I/O layer, called the runtime, owns the sockets, connection pools and timers. It calls
+//! [`Exchange::begin`] with a request's headers, performs the [`Effect`]s, and reports what happens through
+//! [`Exchange::on`]. It sends [`Event::Time`] when [`Exchange::deadline`] is reached.
 //!
 //! ```text
 //! begin ─ filters (auth, faults, limits …) ─ router ─ attempt ─ response ─ done
@@ -14,8 +14,8 @@
 //! **Invariants**
 //! - A request gets exactly one response, [`Effect::Reply`] or [`Effect::Forward`], unless the client disconnects
 //!   first. Once a response has started, it can only complete or be reset.
-//! - At most one attempt is in flight. Every attempt ends with the end of its response, a failure that the runtime
-//!   reports, or [`Effect::Cancel`].
+//! - At most one upstream attempt is in flight. An attempt ends in one of three ways: its response ends, the runtime
+//!   reports a failure, or the exchange emits [`Effect::Cancel`].
 //! - The exchange owns its circuit breaker permits and releases them when it finishes or is dropped, in any state.
 //! - Retries stay within the retry policy and the cluster's retry limit or budget.
 
@@ -90,7 +90,8 @@ enum Wait {
 #[derive(Debug)]
 struct ActiveAttempt {
     host: Arc<Host>,
-    /// Set once the attempt has been assigned to a connection.
+    /// The attempt's lease on a stream of an upstream connection. It is `None` until the connection pool has assigned
+    /// one.
     lease: Option<Lease>,
     attached_at: Option<Nanos>,
     per_try_deadline: Option<Nanos>,
@@ -110,8 +111,8 @@ struct Forwarding {
     retries: Option<RetryState>,
     attempts: u32,
     current: Option<ActiveAttempt>,
-    /// The host of the most recent attempt that had a host selected. The field is cleared when a new attempt starts
-    /// with a selected host. The field is set to that host when the attempt gets an upstream stream, or when the
+    /// The upstream host of the latest attempt for which a host was selected. The field is cleared when a new attempt
+    /// starts with a selected host. It is set to that host when the attempt gets an upstream stream, or when the
     /// attempt is reset for a reason other than a circuit breaker overflow.
     last_host: Option<Arc<Host>>,
     route_deadline: Option<Nanos>,
@@ -120,7 +121,8 @@ struct Forwarding {
     buffers_body: bool,
 }
 
-/// One request and its response.
+/// The state machine for one proxied HTTP request and its response. It runs the HTTP filters and routing, and handles
+/// retries and timeouts.
 #[derive(Debug)]
 pub struct Exchange {
     connection: Arc<Connection>,
@@ -128,7 +130,8 @@ pub struct Exchange {
     remote: std::net::SocketAddr,
     internal: bool,
     grpc: bool,
-    /// Whether the request arrived with an `x-envoy-*` control header.
+    /// Whether the request arrived with an `x-envoy-*` header that controls proxy behavior, such as retries or
+    /// timeouts.
     has_control_headers: bool,
     upgrade: Option<Box<str>>,
     /// A random number that is generated once per request. It decides whether the request matches a route that applies
@@ -164,7 +167,8 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Returns the request head in its current form, which is the form that is sent upstream.
+    /// Returns the request's method, path and headers, including the changes that the proxy has made so far. This is
+    /// what is sent upstream.
     #[must_use]
     pub fn head(&self) -> &RequestHead {
         &self.head
@@ -259,7 +263,8 @@ impl Exchange {
         self.stage == Stage::Streaming
     }
 
-    /// Returns the resource from which the request's route, virtual host or cluster was generated.
+    /// Returns the API resource, such as a VirtualService or DestinationRule, that produced the request's route or
+    /// virtual host. Falls back to the resource that produced the upstream cluster.
     #[must_use]
     pub fn origin(&self) -> Option<&Origin> {
         let by_route = self.matched_route.as_ref().and_then(MatchedRoute::origin);

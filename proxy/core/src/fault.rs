@@ -32,7 +32,8 @@ pub enum Abort {
 #[derive(Debug, Default)]
 pub struct ActiveFaults(AtomicU32);
 
-/// A guard that counts as one active fault until it is dropped.
+/// Represents one injected fault that is in progress. It counts towards the fault policy's `max_active_faults` limit
+/// until it is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct ActiveFault(Arc<ActiveFaults>);
@@ -44,7 +45,7 @@ impl ActiveFaults {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Registers an active fault.
+    /// Increments the number of injected faults in progress. The returned guard decrements it when dropped.
     pub fn begin(self: &Arc<Self>) -> ActiveFault {
         self.0.fetch_add(1, Ordering::Relaxed);
         ActiveFault(self.clone())
@@ -130,7 +131,8 @@ pub fn abort(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
     }
 }
 
-/// Returns the fraction that a request header specifies, capped at the configured fraction `share`.
+/// Returns the fraction of requests into which to inject a fault. The client can lower the configured fraction `share`
+/// with the request header `name`, but cannot raise it.
 fn requested_fraction(share: Fraction, head: &RequestHead, name: &str) -> Fraction {
     let requested = head
         .first(name)

@@ -9,8 +9,8 @@ use std::hash::{Hash, Hasher};
 #[derive(Clone, Copy, Default)]
 pub struct Flags {
     bits: u32,
-    /// The order in which the flags were set. Each flag takes five bits, which hold the flag's number plus one. The
-    /// first flag is in the lowest bits.
+    /// The order in which the response flags were set, packed into five bits per flag. Each five-bit slot holds the
+    /// flag's bit index in `bits` plus one. The flag that was set first is in the lowest slot.
     order: u64,
 }
 
@@ -121,7 +121,7 @@ impl Flags {
         LongFlags(self)
     }
 
-    /// Returns the numbers of the flags in insertion order.
+    /// Returns the bit indexes of the response flags that are set, in the order in which they were set.
     fn numbers(self) -> impl Iterator<Item = u32> {
         (0..self.bits.count_ones().min(MAX_ORDERED_FLAGS)).filter_map(move |position| {
             let number = (self.order >> (5 * position)) & 31;

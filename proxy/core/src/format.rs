@@ -60,8 +60,8 @@ impl Format {
         }
     }
 
-    /// Returns the operator if the format consists of exactly one operator and no text. For such a format, JSON access
-    /// logs keep the type of the value instead of converting it to a string.
+    /// If the format string is a single command operator such as `%RESPONSE_CODE%`, with no other text, returns that
+    /// operator. JSON access logs write such a value with its own type instead of as a string.
     #[must_use]
     pub fn as_operator(&self) -> Option<&Operator> {
         match self.segments.as_slice() {
@@ -70,8 +70,8 @@ impl Format {
         }
     }
 
-    /// Appends the formatted string to `out`. The `absent` argument is written in place of each missing value. Callers
-    /// pass `-` for access logs and an empty string for headers.
+    /// Evaluates the format string for the request described by `info`, and appends the result to `out`. The text
+    /// `absent` replaces each value that is missing. Callers pass `-` for access logs and an empty string for headers.
     pub fn write(&self, info: &StreamInfo<'_>, absent: &str, out: &mut String) {
         for segment in &self.segments {
             match segment {

@@ -11,7 +11,8 @@ use crate::config::{HashPolicy, HashSource};
 use crate::head::RequestHead;
 use crate::route::MatchedRoute;
 
-/// Computes the hash of a request. If a hash policy generates a cookie, the cookie is appended to `set_cookies`.
+/// Computes the load balancing hash of a request from the hash `policies`. If a policy generates an affinity cookie,
+/// the cookie is appended to `set_cookies`.
 pub(crate) fn request_hash(
     policies: &[HashPolicy],
     head: &RequestHead,
@@ -83,7 +84,7 @@ fn header_hash(
     if values.is_empty() {
         return None;
     }
-    // Sort the values, so that their order does not affect the hash.
+    // Sort the header's values, so that their order in the request does not affect the load balancing hash.
     values.sort();
     let hash = values.iter().fold(0, |seed, value| match rewrite {
         Some(rewrite) => {

@@ -7,8 +7,8 @@ use http::{HeaderName, HeaderValue, Method};
 
 use crate::headers::Headers;
 
-/// A request without its body. The runtime moves the `host` header into the `authority` field, so that the value is
-/// stored only once.
+/// The head of an HTTP request: everything except the body. The proxy moves the `host` header out of the header list
+/// into the `authority` field, so that the value is stored only once.
 #[derive(Clone, Debug)]
 pub struct RequestHead {
     /// The request method.
@@ -19,13 +19,13 @@ pub struct RequestHead {
     pub authority: HeaderValue,
     /// The path and query.
     pub path: PathAndQuery,
-    /// All other headers.
+    /// The request headers, except for `host` and the pseudo-headers, which have their own fields.
     pub headers: Headers,
 }
 
 impl RequestHead {
-    /// Creates a plaintext GET request, which is used in tests and to explain how a request would be routed. Returns
-    /// `None` if `authority` or `path` is invalid.
+    /// Creates the head of a plaintext GET request. Tests use this function, and so does the code that explains how a
+    /// request would be routed. Returns `None` if `authority` or `path` is invalid.
     #[must_use]
     pub fn get(authority: &str, path: &str) -> Option<RequestHead> {
         Some(RequestHead {
@@ -59,7 +59,8 @@ impl RequestHead {
         }
     }
 
-    /// Returns all values of a header, joined by commas.
+    /// Returns all values of the header `key`, joined by commas. If `key` is `None`, returns the value of the
+    /// pseudo-header `name`.
     #[must_use]
     pub fn joined(&self, name: &str, key: Option<&HeaderName>) -> Option<Cow<'_, str>> {
         match key {

@@ -8,8 +8,8 @@ use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::rewrite::{set_authority, set_path};
 
-/// Applies the header changes of one configuration level, such as a route or a virtual host, to a request: removals,
-/// then overwrites, then appends. All values are computed before any header is added.
+/// Applies the header changes of one configuration level, such as a route or a virtual host, to a request. Headers are
+/// first removed, then overwritten, then appended. All new values are computed before any header is added.
 pub(crate) fn change_request(
     changes: &HeaderChanges,
     head: &mut RequestHead,

@@ -104,7 +104,7 @@ impl Headers {
         Iter(self.0.iter())
     }
 
-    /// Iterates over the header names, once per value.
+    /// Iterates over the header names. A header that has several values is returned once for each value.
     #[inline]
     pub fn keys(&self) -> impl Iterator<Item = &HeaderName> {
         self.0.iter().map(|(name, _)| name)
@@ -234,7 +234,7 @@ impl FromIterator<(HeaderName, HeaderValue)> for Headers {
     }
 }
 
-/// Indexing is meant for tests. It panics if the header is absent.
+/// Looks up a header with `headers[name]`. This syntax is meant for tests, because it panics if the header is absent.
 impl<K: Key> Index<K> for Headers {
     type Output = HeaderValue;
 
@@ -243,7 +243,7 @@ impl<K: Key> Index<K> for Headers {
     }
 }
 
-/// Converts from `HeaderMap`, the type in which bodies carry trailers.
+/// Converts a `HeaderMap` to a header list. HTTP bodies carry their trailers as a `HeaderMap`.
 impl From<&HeaderMap> for Headers {
     fn from(map: &HeaderMap) -> Self {
         map.iter()

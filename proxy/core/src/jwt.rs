@@ -1,7 +1,8 @@
 //! JWT authentication (RFC 7519): extracts, verifies and forwards tokens like Envoy's `jwt_authn` filter.
 //!
-//! The headers that pass claims to the application are first removed from every request, so that clients cannot spoof
-//! them. Keys come only from the configuration; the `jwk`, `jku` and `x5c` headers of a token are ignored.
+//! Verified claims can be passed to the application in request headers. Those headers are first removed from every
+//! request, so that clients cannot spoof them. Verification keys come only from the configuration. The `jwk`, `jku` and
+//! `x5c` headers of a token are ignored.
 
 mod jwks;
 mod parse;
@@ -28,8 +29,8 @@ use crate::route::{first_parameter, matches_route};
 /// The dynamic metadata namespace in which claims are stored.
 pub const FILTER: &str = "envoy.filters.http.jwt_authn";
 
-/// Verifies the tokens of a request, and modifies the request as specified by the JWT provider of each token. Returns
-/// true if the route must be selected again.
+/// Verifies the JWTs in a request. The JWT provider of each token specifies how the request is then modified, for
+/// example by copying claims to headers. Returns true if the provider's settings require route matching to run again.
 ///
 /// # Errors
 /// Returns the reason why the request is rejected.
@@ -97,9 +98,10 @@ impl Verifier<'_> {
         }
     }
 
-    /// Evaluates a `requires_any` list. The entries `AllowMissing` and `AllowMissingOrFailed` are evaluated on their
-    /// own only if the list contains no other requirements. Otherwise, these two entries only determine which failures
-    /// of the other requirements are tolerated.
+    /// Evaluates Envoy's `requires_any`: a list of JWT requirements of which at least one must be met. The special
+    /// entries `AllowMissing` and `AllowMissingOrFailed` normally only determine which failures of the other
+    /// requirements are tolerated. These two entries are evaluated as requirements only if the list contains nothing
+    /// else.
     fn verify_any(&mut self, requirements: &[Requirement]) -> Result<(), JwtError> {
         let strict = requirements.iter().filter(|it| {
             !matches!(

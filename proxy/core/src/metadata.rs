@@ -19,8 +19,8 @@ impl Metadata {
         self.0.push((filter, key, value));
     }
 
-    /// Returns the value that `path` refers to in the namespace `filter`. Each element of `path` is a key into the next
-    /// nested object.
+    /// Returns the metadata value at `path` in the namespace `filter`. The first element of `path` is the top-level
+    /// key. Each further element selects a field of a nested JSON object.
     #[must_use]
     pub fn get(&self, filter: &str, path: &[Arc<str>]) -> Option<&Value> {
         let (first, rest) = path.split_first()?;
@@ -33,12 +33,12 @@ impl Metadata {
     }
 }
 
-/// Envoy's `MetadataMatcher`.
+/// A condition on one value in a request's dynamic metadata. Corresponds to Envoy's `MetadataMatcher`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetadataMatcher {
     /// The metadata namespace, which is the name of the filter that wrote the value.
     pub filter: Arc<str>,
-    /// The path of keys to the value.
+    /// The keys that lead to the metadata value to match, from the top-level key through any nested objects.
     pub path: Vec<Arc<str>>,
     /// The condition on the value.
     pub value: ValueMatch,

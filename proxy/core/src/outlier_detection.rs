@@ -1,12 +1,14 @@
 //! Outlier detection: ejects failing hosts from load balancing and later un-ejects them.
 //!
-//! A host is ejected immediately when its count of consecutive failures equals the threshold. The periodic sweep checks
-//! success rates and failure percentages, and un-ejects hosts. The rules follow Envoy's `outlier_detection_impl.cc` and
-//! its reference documentation.
+//! A host is ejected immediately when its count of consecutive failures equals the configured threshold. A periodic
+//! check, the sweep, ejects hosts by success rate and by failure percentage. The sweep also un-ejects hosts. The rules
+//! follow Envoy's `outlier_detection_impl.cc` and its reference documentation.
 //!
-//! **Invariants:** after every ejection, 100 × ejected hosts ≤ `max_ejection_percent` × all hosts, except for the one
-//! host that `always_eject_one_host` allows. A host is un-ejected only by a sweep, and not before min(base ejection
-//! time × the host's multiplier, maximum ejection time) + jitter has passed since its ejection.
+//! **Invariants**
+//! - After every ejection, at most `max_ejection_percent` percent of the hosts are ejected. As an exception,
+//!   `always_eject_one_host` allows one ejected host.
+//! - A host is un-ejected only by a sweep, and only after its ejection time plus jitter has passed. The ejection time
+//!   is the base ejection time multiplied by the host's backoff multiplier, capped at the maximum ejection time.
 
 mod monitor;
 mod sweep;
@@ -25,14 +27,14 @@ use crate::planted;
 use crate::time::Nanos;
 use crate::upstream::Host;
 
-/// The result of a request or connection, as reported to the detector.
+/// The result of a request or connection to an upstream host, as reported to outlier detection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The host responded with this status. gRPC statuses are mapped to HTTP statuses.
     Status(u16),
     /// The connection was established, and the result of the request is still unknown.
     Connected,
-    /// The connection was established, which is the final result for a TCP proxy.
+    /// A proxied TCP connection was established. This is the final result, because no request follows.
     ConnectedFinal,
     /// Connecting failed, or the stream was reset.
     ConnectFailed,
@@ -53,11 +55,13 @@ pub enum Reason {
     ConsecutiveLocalOriginFailure,
     /// The success rate is too far below the cluster's mean.
     SuccessRate,
-    /// The local origin success rate is too far below the cluster's mean.
+    /// The host's success rate is too far below the cluster's mean, counting only local origin failures such as
+    /// timeouts and failed connections.
     SuccessRateLocalOrigin,
     /// The failure percentage reached its threshold.
     FailurePercentage,
-    /// The local origin failure percentage reached its threshold.
+    /// The percentage of the host's requests that ended in a local origin failure, such as a timeout or a failed
+    /// connection, reached the threshold.
     FailurePercentageLocalOrigin,
 }
 
@@ -108,7 +112,8 @@ pub struct Counters {
     enforced: [AtomicU64; REASONS.len()],
 }
 
-/// Each reason with the names of its "detected" and "enforced" counters.
+/// Each ejection reason with the names of its two Envoy counters: one for detected outliers and one for enforced
+/// ejections.
 const REASONS: [(Reason, &str, &str); 7] = [
     (
         Reason::Consecutive5xx,
@@ -180,8 +185,8 @@ struct State {
     next_sweep: Nanos,
 }
 
-/// The outlier detector of one cluster. Any worker can report results to the detector. Only ejections and sweeps take
-/// the detector's lock.
+/// The outlier detector of one upstream cluster. Any worker thread can report request results to the detector. Only
+/// ejections and the periodic check of all hosts (the sweep) take the detector's lock.
 #[derive(Debug)]
 pub struct Detector {
     config: OutlierDetection,
@@ -231,7 +236,7 @@ impl Detector {
         self.lock().hosts.len()
     }
 
-    /// Returns when the next sweep is due.
+    /// Returns when the next periodic outlier check (sweep) is due.
     #[must_use]
     pub fn next_sweep(&self) -> Nanos {
         self.lock().next_sweep
@@ -293,7 +298,8 @@ impl Detector {
         change
     }
 
-    /// Updates the consecutive failure counters for a response status, and returns the thresholds that were reached.
+    /// Updates the host's consecutive failure counters for a response with `status`. Returns an ejection reason for
+    /// each counter that has reached its threshold.
     fn count_status(&self, host: &Host, status: u16) -> Option<[Option<Reason>; 2]> {
         if status < 500 {
             host.monitor.external_success();

@@ -3,14 +3,16 @@
 
 use std::cell::Cell;
 
-/// A planted bug. Each variant documents the simulator property that detects it.
+/// A deliberate bug that can be enabled to check that the simulator detects it. Each variant names the property
+/// (invariant) that the simulator should report as violated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Bug {
     /// Outlier detection ejects one host more than `max_ejection_percent` allows. Property: the number of ejected hosts
     /// never exceeds that limit.
     EjectionCapOffByOne = 1,
-    /// Hosts are un-ejected between sweeps. Property: un-ejection happens only at sweeps.
+    /// Ejected hosts are un-ejected between the periodic outlier checks (sweeps). Property: only a sweep un-ejects
+    /// hosts.
     UnejectBetweenSweeps = 1 << 1,
     /// A cancelled request leaks its pending request permit. Property: an idle proxy holds no permits.
     LeakedPendingSlot = 1 << 2,
@@ -19,8 +21,8 @@ pub enum Bug {
     /// A removed or draining endpoint still gets requests. Property: no request to a host that is
     /// not in the configuration.
     StaleEndpointAfterDrain = 1 << 4,
-    /// The panic mode check counts one healthy host too few. Property: unhealthy hosts receive no requests outside
-    /// panic mode.
+    /// The load balancer counts one healthy host too few when it decides whether to enter Envoy's panic mode. Property:
+    /// unhealthy hosts receive no requests outside panic mode.
     PanicMiscount = 1 << 5,
     /// A connection pool that has reached the connection limit still opens a connection for each pending request.
     /// Property: the number of connections stays within the limit, except that each host may have one connection.
@@ -56,7 +58,8 @@ pub const ALL: &[(Bug, &str)] = &[
     (Bug::PlaintextAccepted, "plaintext-let-in"),
 ];
 
-// The switches are thread-local, because a simulation runs on one thread and parallel tests must not affect each other.
+// The bit set of enabled bugs. It is thread-local, because a simulation runs on one thread and parallel tests must not
+// affect each other.
 thread_local! {
     static ON: Cell<u32> = const { Cell::new(0) };
 }

@@ -11,5 +11,5 @@ pub(crate) use descriptor::route_descriptors;
 
 use crate::config::DescriptorEntry;
 
-/// The entries of one descriptor.
+/// The key-value entries that make up one rate limit descriptor.
 pub type Entries = Vec<DescriptorEntry>;

@@ -13,9 +13,11 @@ use crate::head::RequestHead;
 use crate::metadata::Metadata;
 use crate::route::{matches_any, matches_header, matches_string};
 
-/// Dynamic metadata namespace to which the HTTP RBAC filter writes shadow results.
+/// Dynamic metadata namespace to which the HTTP RBAC filter writes the results of shadow rules, which are evaluated but
+/// not enforced.
 pub const HTTP_FILTER_NAME: &str = "envoy.filters.http.rbac";
-/// Dynamic metadata namespace to which the network RBAC filter writes shadow results.
+/// Dynamic metadata namespace to which the network RBAC filter writes the results of shadow rules, which are evaluated
+/// but not enforced.
 pub const NETWORK_FILTER_NAME: &str = "envoy.filters.network.rbac";
 
 /// Attributes of the request or connection to authorize.
@@ -60,7 +62,7 @@ pub enum Verdict {
     Rbac(bool),
     /// The named audit policy (action `LOG`) matched.
     Audited(Arc<str>),
-    /// The result of the shadow rules.
+    /// The result of the RBAC shadow rules, which are evaluated but not enforced.
     Shadow(ShadowResult),
     /// Whether JWT authentication allowed the request.
     Jwt(bool),
@@ -69,7 +71,7 @@ pub enum Verdict {
 /// The result of evaluating [`ShadowRules`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShadowResult {
-    /// Stat prefix of the shadow rules.
+    /// The prefix of the statistics and metadata keys under which this dry-run (shadow) RBAC result is recorded.
     pub prefix: Arc<str>,
     /// True if the rules would have denied the request.
     pub denied: bool,
@@ -114,7 +116,8 @@ fn decide<'a>(rules: &'a AccessRules, context: &RbacContext<'_>) -> (bool, Optio
     (denied, found.map(|at| &rules.policies[at].name))
 }
 
-/// Evaluates the rules. Returns the verdict and, if the request is denied, Envoy's response code details.
+/// Evaluates RBAC rules for a request or connection. Returns the verdict. For a denial, also returns the text of
+/// Envoy's `RESPONSE_CODE_DETAILS` access log field.
 #[must_use]
 pub fn evaluate(rules: &AccessRules, context: &RbacContext<'_>) -> (Verdict, Option<String>) {
     match decide(rules, context) {

@@ -51,15 +51,16 @@ pub struct RetryState {
     extra_headers: Vec<HeaderName>,
     /// Upper bound of the next backoff in milliseconds.
     backoff_bound_ms: u64,
-    /// The circuit breaker permit of the retry that is in backoff or in flight.
+    /// The permit that counts the current retry against the cluster's circuit breaker. It is held while the retry waits
+    /// for its backoff and while the retry is in flight.
     permit: Option<Permit>,
     tried: Vec<Arc<Host>>,
 }
 
 impl RetryState {
-    /// Creates the retry state for a request and removes the request's `x-envoy-*` retry headers. Returns `None` if no
-    /// retry condition is set. `has_control_headers` is false if the request is known to have no `x-envoy-*` retry
-    /// headers.
+    /// Creates the retry state for a request and removes the request's `x-envoy-*` retry headers. Returns `None` if
+    /// neither the policy nor those headers set a retry condition. The caller can pass `has_control_headers` as false
+    /// to skip the header lookups if it knows that the request has no such headers.
     pub fn of(
         policy: Option<&Arc<RetryPolicy>>,
         head: &mut RequestHead,
@@ -278,8 +279,8 @@ impl RetryState {
         self.on.matches_grpc_status(headers)
     }
 
-    /// Returns the backoff that the response headers specify, or `None` if they specify no backoff or the backoff
-    /// exceeds the maximum.
+    /// Returns the retry delay that a rate-limited upstream requested in a response header such as `Retry-After`.
+    /// Returns `None` if no delay was requested or if the delay exceeds the retry policy's maximum.
     fn rate_limited_backoff(&self, headers: &Headers, unix_nanos: u64) -> Option<Duration> {
         let limited = self.policy.rate_limited_back_off.as_ref()?;
         limited.reset_headers.iter().find_map(|reset| {
@@ -296,7 +297,8 @@ impl RetryState {
     }
 }
 
-/// The cluster state that limits and counts retries.
+/// The parts of an upstream cluster that a retry decision uses: the circuit breaker that limits retries, and the
+/// statistics that count them.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits<'a> {
     /// The cluster's circuit breaker.

@@ -30,7 +30,8 @@ pub(crate) fn set_path(head: &mut RequestHead, path: &str) {
     }
 }
 
-/// Removes the query parameter `name`. If `value` is `Some`, appends the parameter again with that value.
+/// Sets or removes the query parameter `name` in the request's path. All existing occurrences are removed. If `value`
+/// is `Some`, the parameter is then appended with that value.
 pub(crate) fn set_parameter(head: &mut RequestHead, name: &str, value: Option<&str>) {
     let is_other = |pair: &&str| {
         let raw_name = pair.split('=').next().unwrap_or_default();
@@ -91,7 +92,8 @@ fn append_forwarded(headers: &mut Headers, host: &HeaderValue) {
     }
 }
 
-/// Applies the route's host rewrite. Automatic host rewrite happens later, after a host has been selected.
+/// Applies the route's host rewrite to the request's authority. Envoy's `auto_host_rewrite` is not applied here,
+/// because it needs the upstream host, which is selected later.
 pub(crate) fn rewrite_authority(
     matched_route: &MatchedRoute,
     head: &mut RequestHead,
@@ -100,8 +102,9 @@ pub(crate) fn rewrite_authority(
     let Some(forward) = matched_route.forward() else {
         return;
     };
-    // The weighted cluster's host rewrite is applied first, and does not save the original authority in a header. The
-    // route action's host rewrite may then override the result.
+    // A host rewrite can be configured on the selected weighted cluster and on the route. Apply the weighted cluster's
+    // rewrite first, without saving the original authority in a header. The route's rewrite may then override the
+    // result.
     if let Some(literal) = matched_route
         .weighted()
         .and_then(|weighted| weighted.host_rewrite_literal.as_ref())
@@ -153,7 +156,8 @@ fn change_path(head: &mut RequestHead, path: &str, keep_original: bool) {
     set_path(head, path);
 }
 
-/// Returns the request's path and query string, after replacing the part that the route matched with `prefix`.
+/// Returns the request's path and query string with a prefix rewrite applied: `prefix` replaces the part of the path
+/// that the route matched.
 fn with_prefix(route: &Route, head: &RequestHead, prefix: &str) -> String {
     let path_and_query = head.path.as_str();
     let matched = match &route.matches.path {

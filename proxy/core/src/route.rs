@@ -1,8 +1,8 @@
 //! Route matching: selects the virtual host, route and weighted cluster for a request.
 //!
-//! The virtual host is selected by the request's authority, and then the first matching route is used. Each request has
-//! one random value, which decides `runtime_fraction` matches, the choice of weighted cluster and whether the request
-//! is mirrored. Envoy uses its stream ID in the same way.
+//! The request's authority selects the virtual host. The first matching route of that virtual host is used. One random
+//! value is generated per request and used for three decisions: `runtime_fraction` matches, the choice of weighted
+//! cluster, and request mirroring. Envoy uses its stream ID for the same decisions.
 
 mod describe;
 mod domains;

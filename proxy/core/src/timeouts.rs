@@ -21,7 +21,8 @@ const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The upstream timeouts of a request. `None` is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timeouts {
-    /// The route timeout, from the end of the request to the end of the response.
+    /// The route timeout, which covers all attempts. It runs from when the whole request has been received until the
+    /// whole response has been received.
     pub global: Option<Duration>,
     /// Timeout of one attempt.
     pub per_try: Option<Duration>,
@@ -46,8 +47,8 @@ fn take_millis(headers: &mut Headers, name: &HeaderName) -> Option<Option<Durati
 }
 
 impl Timeouts {
-    /// Computes the timeouts of a request and removes the request's `x-envoy-*` timeout headers. `has_control_headers`
-    /// is false if the request is known to have no such headers.
+    /// Computes the timeouts of a request and removes the request's `x-envoy-*` timeout headers. The caller can pass
+    /// `has_control_headers` as false to skip the header lookups if it knows that the request has no such headers.
     pub(crate) fn of(
         forward: &RouteForward,
         policy: Option<&RetryPolicy>,
@@ -146,7 +147,8 @@ impl Timeouts {
     }
 }
 
-/// Returns true if the route timeout is replaced by a maximum stream duration that honors `grpc-timeout`.
+/// Returns true if the route applies the client's `grpc-timeout` header through its maximum stream duration. In that
+/// case, the stream duration replaces the route timeout.
 fn uses_stream_duration(forward: &RouteForward) -> bool {
     forward
         .max_stream_duration

@@ -1,5 +1,9 @@
-//! Admin and status endpoints: readiness (port 15021), metrics (15090), the Istio agent's status port (15020) and the
-//! Envoy admin API (15000). The status port serves readiness, metrics and `/quitquitquit`.
+//! The proxy's admin and status HTTP endpoints, on Istio's ports:
+//!
+//! - 15021 serves readiness.
+//! - 15090 serves metrics.
+//! - 15020, the Istio agent's status port, serves readiness, metrics and `/quitquitquit`.
+//! - 15000 serves the Envoy admin API.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -21,7 +25,8 @@ use crate::net::{ListenOptions, Listener, Net};
 use crate::shared::Shared;
 use crate::telemetry::prometheus;
 
-/// Idle timeout of admin connections. It is short because the clients are scrapers and operators.
+/// Idle timeout of connections to the admin ports. It can be short, because the only clients are metrics scrapers and
+/// administrators.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Path that shuts the proxy down.
@@ -34,8 +39,8 @@ pub enum Scope {
     Health,
     /// The metrics endpoint.
     Metrics,
-    /// Readiness and metrics, plus `/quitquitquit` for loopback clients. Jobs that were written for Istio call
-    /// `/quitquitquit` when they finish.
+    /// The endpoints of the Istio agent's status port: readiness, metrics and `/quitquitquit`. Only loopback clients
+    /// may call `/quitquitquit`. Kubernetes Jobs written for Istio call it to stop their sidecar when they finish.
     Agent,
     /// All endpoints, including those that change the proxy's state.
     All,

@@ -11,8 +11,8 @@ use std::ptr::null_mut;
 
 use mimalloc::MiMalloc;
 
-/// The ranges of size classes, as (upper bound, step) pairs. The classes within a range are `step` bytes apart. The
-/// last range is large enough for a request's state.
+/// Defines the allocator's size classes as (upper bound, step) pairs in bytes. For example, `(256, 16)` defines one
+/// class every 16 bytes up to 256 bytes. The largest class is large enough for the state of one HTTP request.
 const STEPS: [(usize, usize); 3] = [(256, 16), (1024, 64), (MAX_CLASS_BYTES, 256)];
 const MAX_CLASS_BYTES: usize = 2048;
 const CLASS_COUNT: usize = 32;
@@ -38,8 +38,8 @@ thread_local! {
     };
 }
 
-/// Maps an allocation size to the free list index and the block size of its size class. The table is indexed by the
-/// allocation size in units of [`ALIGN`], rounded up.
+/// Lookup table from an allocation size to its size class. The table index is the size divided by [`ALIGN`], rounded
+/// up. Each entry holds the index of the class's free list and the class's block size.
 static CLASSES: [(u16, u16); MAX_CLASS_BYTES / ALIGN + 1] = {
     let mut classes = [(0, ALIGN as u16); MAX_CLASS_BYTES / ALIGN + 1];
     let (mut units, mut stack, mut size, mut steps) = (1, 0, ALIGN, 0);
@@ -120,8 +120,8 @@ impl FreeList {
     }
 }
 
-/// Frees the cache when a thread exits. The node proxy starts and stops one thread per pod, so the cached blocks would
-/// otherwise leak.
+/// Returns a thread's cached blocks to mimalloc when the thread exits. The per-node proxy starts and stops one thread
+/// per pod, so the blocks would otherwise leak.
 impl Drop for ThreadCache {
     fn drop(&mut self) {
         for stack in &self.0 {
@@ -133,8 +133,8 @@ impl Drop for ThreadCache {
     }
 }
 
-// SAFETY: every block comes from mimalloc and has the full size of its class. A cached block is on exactly one list and
-// is handed out once.
+// SAFETY: every block comes from mimalloc and is as large as its size class, so it fits any allocation of that class. A
+// cached block is on exactly one free list and is removed from that list when it is allocated.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -21,8 +21,8 @@ use crate::h2::{self, Lost};
 use crate::net::{Local, Stream};
 use crate::pool::{HostPool, Lease, PoolError, StreamSlot};
 
-/// Maximum number of times that a request is moved to another connection because a draining connection rejected the
-/// request. Moving the request is safe, because no part of it was sent.
+/// Maximum number of times that a request is moved to another upstream HTTP/2 connection because its connection is
+/// draining and accepts no new streams. Moving the request is safe, because no part of it has been sent.
 const MAX_CONNECTION_SWITCHES: u32 = 2;
 
 /// An upstream response whose head has arrived and whose body is still streaming.
@@ -46,7 +46,8 @@ pub enum Failure {
     Overflow,
     /// The upstream connection or stream failed, with a detail message.
     Reset(ResetReason, String),
-    /// Reading the downstream request body failed. The downstream connection handles the error.
+    /// Reading the request body from the downstream client failed. The task that serves the client's connection handles
+    /// this error.
     Client,
 }
 
@@ -85,7 +86,8 @@ fn pool_failure(error: PoolError) -> Failure {
 }
 
 impl Attempt {
-    /// Starts an attempt. Also returns the attempt's first event, if that event is available immediately.
+    /// Starts one attempt to send a request upstream by acquiring a connection from `pool`. If the pool immediately
+    /// provides a connection or fails, that result is returned as the `Progress`.
     #[must_use]
     pub fn begin(pool: Rc<HostPool>, cluster: Arc<ClusterState>) -> (Self, Option<Progress>) {
         let (stage, progress) = match pool.acquire_ready(&cluster) {
@@ -109,7 +111,8 @@ impl Attempt {
         )
     }
 
-    /// Sends the request on the acquired connection. `scheme` only affects HTTP/2.
+    /// Sends the request on the upstream connection that this attempt has acquired. `scheme` is used only for the
+    /// `:scheme` pseudo-header of HTTP/2. `extra` is one additional header to send.
     pub fn send(
         &mut self,
         head: &RequestHead,
@@ -266,6 +269,6 @@ async fn resend(
     }
     Err(Failure::Reset(
         ResetReason::RemoteRefusedStream,
-        "failed to send the request: every upstream connection that was tried was draining".into(),
+        "failed to send the request: all attempted upstream connections were draining".into(),
     ))
 }

@@ -57,8 +57,9 @@ pub enum Body {
     Boxed(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BodyError>>>),
 }
 
-/// A body with timeouts. The timeouts must also fire while the receiver is stalled. During a stall, nothing polls the
-/// body for frames, so the timeouts have their own poll method.
+/// An HTTP body that can be aborted by a timeout. Timeouts must also fire while the receiving peer is not accepting
+/// data. Nothing polls the body for frames during such a stall, so this trait adds a separate poll method for the
+/// timeouts.
 pub trait Timed: http_body::Body<Data = Bytes, Error = BodyError> {
     /// Returns `Ready` when a timeout has aborted the body.
     fn poll_expired(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()>;

@@ -1,5 +1,6 @@
-//! The calls that the proxy makes on its own behalf to rate limit services, authorization services and trace
-//! collectors. Each call uses the service's cluster, including the cluster's circuit breakers and connection pool.
+//! The proxy's own requests to rate limit services, authorization services and trace collectors. Each request goes
+//! through the upstream cluster that is configured for the service, so that cluster's circuit breakers and connection
+//! pools apply.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,7 +22,8 @@ use crate::body::Body;
 use crate::worker::Worker;
 use crate::xds::grpc::{PREFIX_BYTES, framed};
 
-/// Maximum size of a response body. The limit is large enough for an error page that the proxy forwards to the client.
+/// Maximum size of a response body from an external service, such as an authorization service. The limit is large
+/// enough for an error page that the proxy forwards to the client.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// The reason that a call failed.
@@ -85,7 +87,8 @@ pub fn head(
     Ok(head)
 }
 
-/// Sends one HTTP request, using the cluster's HTTP version.
+/// Sends one HTTP request to an external service and returns the buffered response. The configuration of the service's
+/// upstream cluster determines the HTTP version.
 pub async fn http(
     worker: &Worker,
     service: &ExternalService,

@@ -76,8 +76,8 @@ const DEFAULT_DRAIN_DURATION: Duration = Duration::from_secs(5);
 const MIN_ROUTER_DRAIN_DURATION: Duration = Duration::from_secs(2);
 /// Interval at which the remaining connections are counted while draining.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which the system clock is read again, in case the clock was adjusted. Noticing an adjustment a little
-/// late is harmless, because JWT validation tolerates one minute of clock skew.
+/// Interval at which the proxy resynchronizes its wall-clock time with the system clock, which may have been adjusted.
+/// A short delay in noticing an adjustment is harmless, because JWT validation tolerates one minute of clock skew.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(20);
 /// Stack size of a worker thread. Task state lives on the heap, so a small stack is enough.
 pub(crate) const WORKER_STACK_BYTES: usize = 1024 * 1024;
@@ -211,7 +211,8 @@ fn labels(text: &str) -> BTreeMap<String, String> {
     lines.collect()
 }
 
-/// A proxy's xDS node, workload metadata and IP address.
+/// Identifies a proxy: the `Node` message that it sends in xDS requests, the metadata of its workload, and its IP
+/// address.
 pub(crate) struct Identity {
     pub node: Node,
     pub peer: Peer,
@@ -476,8 +477,9 @@ async fn serve(options: Options) -> anyhow::Result<()> {
             .collect();
         let state_file = match options.state_file.clone() {
             Some(file) => Some(file).filter(|file| file.as_os_str() != "none"),
-            // A proxy that runs in a pod does not need a state file with the addresses of the known control plane
-            // servers. Such a proxy connects through the `kubernetes` Service, whose endpoints are always current.
+            // Use no state file by default when the proxy runs in a pod. The state file stores the addresses of the
+            // known control plane servers. A proxy in a pod instead connects through the `kubernetes` Service, whose
+            // endpoints are always current.
             None if variable("KUBERNETES_SERVICE_HOST").is_some() => None,
             None => Some(ServersFile::default_path("proxy", &servers)),
         };
@@ -528,8 +530,8 @@ pub(crate) async fn sync_clock(shared: Arc<Shared>) {
     }
 }
 
-/// Exposes the workload identity as files and over the SPIFFE Workload API, if the pod is configured to use them. The
-/// files and the API serve only the application; proxying does not depend on them.
+/// Makes the workload's certificate available to the application. Writes it to files if `OUTPUT_CERTS` is set, and
+/// serves the SPIFFE Workload API if the directory of `socket` exists. Proxying depends on neither.
 fn expose_identity(shared: &Arc<Shared>, socket: &Path) {
     if let Some(directory) = variable("OUTPUT_CERTS") {
         tokio::task::spawn_local(write_files(shared.clone(), directory.into()));
@@ -541,7 +543,8 @@ fn expose_identity(shared: &Arc<Shared>, socket: &Path) {
     }
 }
 
-/// Waits until all connections have closed, for at least `min_wait` and at most `max_wait`.
+/// Waits until the proxy has no active connections, but no longer than `max_wait`. Waits for at least `min_wait` even
+/// if there are no connections.
 async fn wait_for_drain(shared: &Arc<Shared>, min_wait: Duration, max_wait: Duration) {
     let begin = Instant::now();
     while begin.elapsed() < max_wait

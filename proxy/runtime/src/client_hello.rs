@@ -27,7 +27,7 @@ pub struct ClientHello {
 pub enum PeekResult {
     /// A complete ClientHello.
     Hello(ClientHello),
-    /// A possible prefix of a ClientHello. More bytes are needed.
+    /// The bytes received so far could be the start of a ClientHello, but more bytes are needed to parse it.
     Incomplete,
     /// The bytes are not a ClientHello.
     NotTls,

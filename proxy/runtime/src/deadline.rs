@@ -26,8 +26,8 @@ impl Deadline {
         self.at = at;
     }
 
-    /// Returns `Ready` when the deadline has passed. The underlying timer is updated only if it does not exist yet, has
-    /// fired, or would fire too late.
+    /// Returns `Ready` when the deadline has passed. To keep deadline extensions cheap, the Tokio timer is reset only
+    /// if it would fire after the deadline or has already fired before the deadline.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(at) = self.at else {
             return Poll::Pending;

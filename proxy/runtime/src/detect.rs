@@ -2,7 +2,8 @@
 
 /// The first bytes of HTTP/2 with prior knowledge (RFC 9113 §3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Maximum length of an HTTP/1 request line. Longer lines are classified as another protocol.
+/// Maximum length of an HTTP/1 request line. If a connection's first line is longer, protocol detection treats the
+/// connection as non-HTTP.
 pub const MAX_LINE_BYTES: usize = 8 * 1024;
 /// Maximum length of a method name. The longest registered method has 17 characters.
 const MAX_METHOD_BYTES: usize = 20;

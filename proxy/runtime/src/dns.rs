@@ -84,7 +84,7 @@ async fn resolve_all(net: &Rc<dyn Net>, cluster: &Cluster, resolution: &mut Reso
                 resolution.failed = true;
             }
             Ok(Err(error)) => {
-                tracing::debug!(cluster = %cluster.name, %name, %error, "failed to resolve the cluster's host name");
+                tracing::debug!(cluster = %cluster.name, %name, %error, "failed to resolve the upstream cluster's host name");
                 resolution.failed = true;
             }
             Err(_) => resolution.failed = true,

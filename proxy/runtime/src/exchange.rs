@@ -1,7 +1,7 @@
-//! The I/O driver for the `Exchange` state machine of the proxy core. The driver runs upstream attempts and timers, and
-//! sends local replies and mirrored requests. When the request ends, the driver records metrics and the access log
-//! entry. One task drives a request from its head to its last byte, and dropping the task counts as a downstream
-//! disconnect.
+//! Performs the I/O for one HTTP request on behalf of `Exchange`, the proxy core's request state machine. This module
+//! runs upstream attempts and timers, and sends proxy-generated responses and mirrored requests. When the request ends,
+//! it records metrics and the access log entry. One task handles a request from its head to its last byte. Dropping
+//! that task counts as a disconnect by the client.
 
 use std::any::Any;
 use std::pin::Pin;
@@ -43,7 +43,8 @@ pub static PEER_METADATA: HeaderName = HeaderName::from_static("x-envoy-peer-met
 /// Header that accompanies an h2c upgrade request.
 static HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 
-/// The action to take downstream after the effects have been executed.
+/// What to do on the client's connection next: send a response that the proxy generated, forward the upstream's
+/// response, or abort the stream.
 enum DownstreamAction {
     Local(Box<Local>),
     Forward,
@@ -54,10 +55,11 @@ enum DownstreamAction {
 pub struct InFlight {
     http: Rc<HttpConnection>,
     exchange: Exchange,
-    /// Time at which the current poll began. All events within one poll share this timestamp.
+    /// Time at which the request's task was last polled. All events that are handled within that poll use this
+    /// timestamp, so the clock is read only once.
     now: Nanos,
-    /// True if processing continues within the poll in which `now` was read. In that case, `now` is still current, and
-    /// the clock does not have to be read again.
+    /// True if the cached timestamp in the `now` field was read during the current poll of the task. The next
+    /// processing step can then reuse that timestamp instead of reading the clock.
     clock_is_fresh: bool,
     effects: Vec<Effect>,
     deadline: Deadline,
@@ -77,7 +79,8 @@ pub struct InFlight {
     finished: bool,
 }
 
-/// Calls `operation` with the `Context` that the core's state machine needs.
+/// Calls `operation` with the `Context` that the request state machine (`Exchange`) needs: the active configuration,
+/// the time and a random number generator.
 fn with_context<T>(
     http: &HttpConnection,
     now: Nanos,
@@ -97,8 +100,8 @@ fn with_context<T>(
     })
 }
 
-/// Converts an HTTP/1.1 request to the core's request head and a body. The authority comes from the request target if
-/// that is an absolute URI, and otherwise from the `host` header.
+/// Splits an HTTP/1.1 request into a protocol-independent `RequestHead` and a body. The authority comes from the
+/// request target if that is an absolute URI, and otherwise from the `host` header.
 pub fn split_request(request: Request, tls: bool) -> (RequestHead, Body) {
     let mut headers = request.headers;
     if headers
@@ -151,11 +154,13 @@ impl InFlight {
         });
     }
 
-    /// Executes all pending effects and returns the resulting downstream action, if any.
+    /// Executes the actions (effects) that the request state machine has queued. If one of them replies to the client,
+    /// forwards the upstream's response or aborts the stream, returns that action for the caller to perform.
     fn run_effects(&mut self) -> Option<DownstreamAction> {
         let mut outcome = None;
         let mut at = 0;
-        // Executing an effect can raise events, which append more effects.
+        // Loop by index, because the list can grow: executing an effect can send events to the request state machine,
+        // which then appends more effects.
         while at < self.effects.len() {
             let effect = std::mem::replace(&mut self.effects[at], Effect::Cancel);
             at += 1;
@@ -303,8 +308,9 @@ impl InFlight {
         match progress {
             Progress::Attached(permit) => {
                 self.on(Event::Attached(permit));
-                // The body may have overflowed the replay buffer while a filter had paused the request. The exchange
-                // had no retry state at that time, so that overflow did not disable retries. Report the overflow again.
+                // The request body may have exceeded the retry buffer while an HTTP filter had paused the request. The
+                // request state machine had no retry state at that time, so it could not disable retries. Report the
+                // overflow to the state machine again.
                 if self.request_body.overflowed && self.exchange.buffers_body() {
                     self.mirrors.clear();
                     self.on(Event::BodyTooLarge);
@@ -345,7 +351,8 @@ impl InFlight {
         }
     }
 
-    /// Notifies the exchange when the request body completes or overflows the replay buffer.
+    /// Notifies the request state machine when the request body has fully arrived, or when the body has exceeded the
+    /// buffer that holds it for retries.
     fn check_request_body(&mut self, task: &mut Task<'_>) {
         let Some(recorder) = &self.recorder else {
             return;
@@ -389,7 +396,8 @@ impl InFlight {
         }
     }
 
-    /// Waits for `deadline`. When it is reached, sends `Event::Time` to the exchange and returns `Ready`.
+    /// Waits for `deadline`. When it is reached, sends `Event::Time` to the request state machine so that expired
+    /// timers are handled, and returns `Ready`.
     fn poll_time(&mut self, deadline: Option<Nanos>, task: &mut Task<'_>) -> Poll<()> {
         let at = deadline.map(|at| self.http.worker.shared.instant(at));
         self.deadline.set(at);
@@ -402,7 +410,8 @@ impl InFlight {
         Poll::Ready(())
     }
 
-    /// Drives the request until a downstream action is ready.
+    /// Processes the request until there is something to do on the client's connection: send a proxy-generated
+    /// response, forward the upstream's response, or abort.
     fn poll_action(&mut self, task: &mut Task<'_>) -> Poll<DownstreamAction> {
         self.refresh_clock();
         loop {
@@ -519,7 +528,8 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
         in_flight.response_head.headers = headers.clone();
     }
     let body = if body.is_end_stream() && upgrade.is_none() {
-        // The response has no body, so the exchange ends now, even if the request body is still arriving.
+        // The response has no body, so request processing ends now, even if the client is still sending the request
+        // body.
         in_flight.on(Event::ResponseEnd);
         in_flight.run_effects();
         in_flight.finish();
@@ -545,8 +555,9 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
     }
 }
 
-/// Handles a request. Processing starts before the future is returned, so the future does not have to store the
-/// arguments. Keeping the future small matters, because a connection may have many such futures.
+/// Proxies one HTTP request and returns a future that resolves to the response. Processing starts before the future is
+/// returned, so the future does not have to store the arguments. The future must stay small, because one connection may
+/// have many concurrent requests.
 pub fn handle(
     http: Rc<HttpConnection>,
     head: RequestHead,
@@ -635,7 +646,8 @@ impl http_body::Body for AbortedBody {
     }
 }
 
-/// A response body that reports its progress to the exchange as it streams downstream.
+/// A response body that reports data, trailers and errors to the request state machine while the body is streamed to
+/// the client.
 struct TrackedBody {
     inner: Body,
     running: Box<InFlight>,
@@ -652,8 +664,8 @@ impl TrackedBody {
         }
     }
 
-    /// Waits for the time that the `deadline` function returns, and handles the timeouts that expire at that time.
-    /// Returns `Ready` when the exchange is aborted.
+    /// Handles the request's timeouts while the response body is streaming. The `deadline` function returns when the
+    /// next relevant timeout expires. Returns `Ready` when the request has been aborted.
     fn poll_aborted(
         &mut self,
         deadline: fn(&Exchange) -> Option<Nanos>,
@@ -704,8 +716,8 @@ impl http_body::Body for TrackedBody {
                 if let Some(data) = frame.data_ref() {
                     this.running.response_bytes += data.len() as u64;
                     this.running.exchange.touch(this.running.now);
-                    // As in Envoy, the response counts as ended when its last chunk is passed downstream. The end event
-                    // therefore reuses the timestamp of this chunk.
+                    // If this is the last chunk of the body, reuse its timestamp for the end-of-response event. As in
+                    // Envoy, a response ends when its last chunk is passed downstream.
                     this.running.clock_is_fresh = this.inner.is_end_stream();
                 } else if let Some(trailers) = frame.trailers_ref() {
                     this.running.on(Event::Trailers(&trailers.into()));

@@ -37,7 +37,8 @@ const PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
 const PARTIAL_BODY: &str = "x-envoy-auth-partial-body";
 /// Header in which an HTTP authorization service lists the headers to remove from the request.
 const HEADERS_TO_REMOVE: &str = "x-envoy-auth-headers-to-remove";
-/// Framing and routing headers. They apply to a single message and must not be copied to another message.
+/// Headers that control the framing and routing of a single HTTP message. They must not be copied between the client's
+/// request and the messages exchanged with the authorization service.
 static FRAMING: [HeaderName; 6] = [
     CONNECTION,
     CONTENT_LENGTH,
@@ -54,7 +55,8 @@ pub struct BodyPrefix {
     pub partial: bool,
 }
 
-/// Runs an authorization check for the request in `info`, or for the connection if there is no request.
+/// Asks the external authorization service whether to allow the HTTP request in `info`. If `info` contains no request,
+/// the check applies to the TCP connection.
 pub fn check(
     worker: &Rc<Worker>,
     authorizer: &Arc<Authorizer>,

@@ -1,5 +1,6 @@
-//! Filter chain matching, as in Envoy. The criteria are applied one after another, and each criterion keeps only the
-//! chains that match it most specifically. There is no backtracking to chains that were eliminated earlier.
+//! Selects the filter chain of a listener for a new connection, as Envoy does. The match criteria, such as destination
+//! port and SNI, are applied one after another. Each criterion keeps only the chains that match it most specifically. A
+//! chain that has been eliminated is never reconsidered.
 
 use std::net::SocketAddr;
 
@@ -48,8 +49,9 @@ fn prefix_rank(ranges: &[Cidr], address: std::net::IpAddr) -> Option<i32> {
         .max()
 }
 
-/// Ranks a server name match: an exact name ranks highest, then the longest wildcard suffix, then an empty `patterns`
-/// list, which matches any name.
+/// Ranks how specifically a filter chain's server name `patterns` match the client's SNI `name`. An exact name ranks
+/// highest, followed by wildcards in order of suffix length. An empty `patterns` list matches any name and ranks
+/// lowest. Returns `None` if nothing matches.
 fn server_name_rank(patterns: &[std::sync::Arc<str>], name: Option<&str>) -> Option<usize> {
     if patterns.is_empty() {
         return Some(0);

@@ -5,7 +5,7 @@ use std::future::Future;
 
 use tokio_util::sync::CancellationToken;
 
-/// Drain signals that the connections of one listener watch.
+/// Signals that tell the connections of one listener to drain and, later, to close if they are idle.
 #[derive(Clone, Debug, Default)]
 pub struct Drain {
     started: CancellationToken,

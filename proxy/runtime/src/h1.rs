@@ -1,6 +1,6 @@
-//! The HTTP/1.1 client and server codec. It is hand-written because general-purpose libraries do not offer what a proxy
-//! needs: rejecting all ambiguous framing, running without a task or channel per connection, and freeing the buffers of
-//! idle connections.
+//! The HTTP/1.1 client and server codec. It is hand-written, because general-purpose libraries lack three things that a
+//! proxy needs. This codec rejects all ambiguous message framing. It needs no extra task or channel per connection. It
+//! frees the buffers of idle connections.
 //!
 //! `httparse` parses message heads. Framing, limits and the connection lifecycle are implemented here. Trailers are
 //! read and dropped, as in Envoy without `enable_trailers`.

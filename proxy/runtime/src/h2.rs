@@ -1,11 +1,12 @@
-//! HTTP/2 (RFC 9113) client and server. A connection and its streams are a single value owned by one thread, with no
-//! task, channel or lock per stream. Flood limits are defined in `connection`.
+//! HTTP/2 (RFC 9113) client and server. A connection and its streams are a single value owned by one thread. A stream
+//! needs no task, channel or lock of its own. The limits that protect against frame floods are defined in the
+//! `connection` module.
 //!
-//! Flow control: only a stream's own window applies backpressure. The connection window is replenished when DATA
-//! arrives, not when it is read, so stalled streams never block the others. A connection therefore buffers at most one
-//! stream window for each concurrent stream.
+//! Backpressure comes only from each stream's own flow-control window. The connection-level window is replenished as
+//! soon as DATA arrives, even if the data has not been read. Stalled streams therefore never block other streams. A
+//! connection buffers at most one stream window of data for each concurrent stream.
 //!
-//! Server push and priorities (deprecated by RFC 9113) are deliberately not implemented.
+//! Server push is deliberately not implemented. Neither are stream priorities, which RFC 9113 deprecates.
 
 pub mod client;
 mod connection;
@@ -32,7 +33,8 @@ pub use stream::{Incoming, Lost};
 pub const MAX_CONCURRENT_STREAMS: u32 = 1024;
 /// The default stream window, which is the most that the proxy buffers for a stream whose reader is stalled.
 pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-/// The default connection window. It limits the data in flight on the network, not the data that is buffered.
+/// The default HTTP/2 flow-control window of a connection. The window is replenished as soon as data arrives, so it
+/// limits only the data in flight on the network and not the data that the proxy buffers.
 pub const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Timeout for a PING acknowledgement when the configuration only specifies the keepalive interval.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);

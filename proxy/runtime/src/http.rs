@@ -42,7 +42,8 @@ pub struct HttpConnection {
     pub worker: Rc<Worker>,
     /// Source and original destination of the connection.
     pub downstream: Downstream,
-    /// Connection properties in the form that the core uses for routing.
+    /// The connection's properties, such as its addresses and HTTP version, as the routing logic in
+    /// `trireme_proxy_core` needs them.
     pub connection: Arc<Connection>,
     /// Maximum number of request body bytes that are buffered.
     pub buffer_limit: usize,
@@ -114,7 +115,8 @@ impl HttpConnection {
         !self.connection.hcm.access_logs.is_empty() || !self.downstream.metrics.is_empty()
     }
 
-    /// Returns the peer metadata header to send upstream. The header is sent only to workloads inside the mesh.
+    /// Returns the value of Istio's `x-envoy-peer-metadata` header, which describes this proxy's workload to the
+    /// upstream's proxy. Returns `None` unless the request is outbound to a workload inside the mesh.
     pub(crate) fn outbound_metadata(&self, exchange: &Exchange) -> Option<HeaderValue> {
         if self.inbound || exchange.cluster()?.config.external {
             return None;
@@ -123,8 +125,8 @@ impl HttpConnection {
         self.worker.shared.peer_header.clone()
     }
 
-    /// Removes the peer metadata header. On an inbound connection, returns the client workload that the header
-    /// describes.
+    /// Removes Istio's `x-envoy-peer-metadata` header from a request. On an inbound connection, returns the client
+    /// workload that the header describes.
     pub(crate) fn inbound_peer(&self, headers: &mut Headers) -> Option<Arc<Peer>> {
         let value = headers.remove(&PEER_METADATA)?;
         if !self.inbound {
@@ -133,9 +135,10 @@ impl HttpConnection {
         value.to_str().ok().map(|text| self.worker.peer(text))
     }
 
-    /// Returns the destination service to report in Istio's metrics for a request that did not reach a service. The
-    /// result is the route's service or, if the route has no service, the request's authority. Gateways do not report
-    /// the authority, because their clients could send arbitrary authorities to inflate metric cardinality.
+    /// Returns the destination service to report in Istio's metrics for a request that was never sent to an upstream
+    /// service. This is the service that the matched route points to. If there is none, the request's authority is
+    /// reported instead, except on gateways. A gateway's clients could send arbitrary authorities to inflate metric
+    /// cardinality.
     fn service(&self, exchange: &Exchange) -> Option<Arc<Service>> {
         let worker = &self.worker;
         let by_route = exchange

@@ -1,6 +1,6 @@
-//! The workload identity for mTLS. It consists of a private key, which the proxy generates and never sends to a server,
-//! and the certificate that the control plane issues for that key. This module also exposes the identity to operators
-//! and to applications in the pod.
+//! The workload identity for mTLS: a private key and a certificate. The proxy generates the key and never sends it to a
+//! server. The control plane issues the certificate for that key. This module also makes the identity available to
+//! administrators and to applications in the pod.
 
 pub mod workload_api;
 
@@ -30,8 +30,8 @@ const DAY_S: u64 = 24 * 3600;
 /// A private key whose certificate has not been issued yet.
 pub(crate) struct PendingKey {
     pair: rcgen::KeyPair,
-    /// PEM-encoded PKCS #10 CSR. Its subject is empty because the control plane derives the identity from the proxy's
-    /// token.
+    /// The certificate signing request (PEM-encoded PKCS #10). Its subject is empty, because the control plane derives
+    /// the workload's identity from the token with which the proxy authenticates.
     pub csr: String,
 }
 
@@ -101,8 +101,8 @@ impl Identity {
     }
 }
 
-/// Writes the certificates to `directory` whenever they change, using the same file names as Istio. The private key is
-/// never written.
+/// Writes the workload's certificate chain and the root CA bundle to `directory` whenever they change. The file names
+/// are the same as in Istio. The private key is never written.
 pub async fn write_files(shared: Arc<Shared>, directory: PathBuf) {
     let mut changes = shared.subscribe_secrets();
     changes.mark_changed();

@@ -1,6 +1,6 @@
-//! Listener filters: the TLS inspector and the HTTP inspector. A connection's first bytes are inspected only if filter
-//! chain selection depends on them. In protocols where the server speaks first, an inspector would wait for client
-//! bytes that never arrive.
+//! Envoy's TLS inspector and HTTP inspector listener filters, which detect a connection's protocol from its first
+//! bytes. They run only if the choice of filter chain depends on their result. Running them unnecessarily would stall
+//! protocols in which the server speaks first, because the client sends nothing to inspect.
 
 use std::io;
 use std::net::SocketAddr;
@@ -35,8 +35,9 @@ pub struct Inspectors {
     pub http: bool,
 }
 
-/// Returns the inspectors needed for a connection to `destination`. An inspector is needed if the listener enables the
-/// inspector and the match criteria of a candidate filter chain depend on the inspector's result.
+/// Returns which protocol inspectors (TLS, HTTP) must read the first bytes of a connection to `destination`. An
+/// inspector runs only if the listener enables it and a filter chain that could match the connection depends on its
+/// result.
 #[must_use]
 pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspectors {
     let filters = &listener.listener_filters;

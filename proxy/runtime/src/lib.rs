@@ -1,13 +1,13 @@
 //! The Envoy-compatible data plane. One binary serves as sidecar, gateway, node proxy and forward proxy.
 //!
-//! Its inputs are downstream connections (redirected to the proxy, or made to a gateway's ports) and configuration (xDS
-//! or a static snapshot). Its outputs are upstream connections, telemetry and logs. `proxy/core` makes every routing
-//! decision, and this crate performs the I/O.
+//! The proxy accepts downstream connections that are either redirected to it or made to a gateway's ports. Its
+//! configuration comes from xDS or from a static file. It produces upstream connections, telemetry and logs. The
+//! `proxy/core` crate makes every routing decision, and this crate performs the I/O.
 //!
 //! Invariants:
 //!
-//! - A worker is one thread. Workers share no mutable state except the state in `proxy/core`.
-//! - Configuration is applied as an atomic snapshot, and affects connections and requests that start afterwards.
+//! - Each worker is one thread. The only mutable state that workers share is defined in `proxy/core`.
+//! - Each configuration update is applied atomically. It affects only connections and requests that start afterwards.
 //! - The last valid configuration stays active if the control plane is unreachable or sends an invalid configuration.
 //! - Every buffer has a size limit, defined as a named constant or setting.
 //! - An idle connection holds no buffer.

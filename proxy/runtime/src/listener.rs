@@ -1,6 +1,6 @@
-//! Listener management and downstream connection setup. A socket stays open as long as any listener in the snapshot
-//! uses the socket's address, so updating a listener drops no connections. An open connection keeps its original
-//! listener configuration until the connection is drained.
+//! Manages the proxy's listeners and sets up accepted connections. A listening socket stays open as long as any
+//! configured listener uses its address, so updating a listener drops no connections. An open connection keeps the
+//! listener configuration with which it was accepted until the connection is drained.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -63,7 +63,8 @@ fn addresses(listener: &Listener) -> impl Iterator<Item = SocketAddr> + '_ {
 }
 
 impl Listeners {
-    /// Replaces the listeners with those of `snapshot`. Returns the sockets that must be opened.
+    /// Replaces this worker's listeners with those in the configuration `snapshot`. Returns the listening addresses
+    /// that are new, for which the caller must open sockets.
     fn swap(
         &self,
         snapshot: &Snapshot,
@@ -131,8 +132,8 @@ impl Listeners {
         self.0.borrow().bound.get(&address).cloned()
     }
 
-    /// Returns the virtual listener for an original destination, matching the exact address first and then the wildcard
-    /// address with that port.
+    /// Finds the listener for a redirected connection among the virtual listeners, which have no socket of their own. A
+    /// listener on the exact original `destination` is preferred over one on the wildcard address with the same port.
     fn at_destination(&self, destination: SocketAddr) -> Option<Rc<ActiveListener>> {
         let tables = self.0.borrow();
         let any = match destination {
@@ -241,7 +242,7 @@ pub struct Downstream {
     pub certificate: Option<Arc<PeerCertificate>>,
     /// The identity in the certificate that the proxy presented.
     pub own_identity: Option<Arc<str>>,
-    /// The filter chain's metric overrides.
+    /// The matched filter chain's customizations of Istio's standard metrics.
     pub metrics: Arc<[MetricOverride]>,
     /// SNI sent by the client.
     pub server_name: Option<String>,
@@ -339,8 +340,8 @@ struct TlsTermination {
     own_identity: Option<Arc<str>>,
 }
 
-/// Terminates TLS if the filter chain requires it. `skip_tls` is set only by the `PlaintextAccepted` bug, which is
-/// planted deliberately to test the simulator.
+/// Performs the server-side TLS handshake if the filter chain requires TLS. `skip_tls` is false in normal operation. It
+/// is true only when the deliberate `PlaintextAccepted` bug is enabled to check that the simulator detects it.
 async fn terminate_tls(
     worker: &Rc<Worker>,
     chain: &FilterChain,

@@ -1,7 +1,7 @@
-//! The network abstraction: listening, connecting and name resolution. [`System`] is the real implementation. The
-//! simulator provides its own implementation, so code outside this module must not depend on real sockets. The one
-//! exception is the tunnel relay (`tunnel::relay`), which accesses sockets directly. It first checks that a stream is a
-//! kernel socket, and leaves all other streams alone.
+//! The proxy's network abstraction: listening, connecting and name resolution. [`System`] implements it with kernel
+//! sockets. The deterministic simulator provides its own implementation, so code outside this module must not depend on
+//! kernel sockets. The one exception is `tunnel::relay`, which copies bytes between sockets directly. That module
+//! handles a stream only after checking that it is a kernel socket.
 
 use std::any::Any;
 use std::future::Future;

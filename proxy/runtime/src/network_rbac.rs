@@ -14,8 +14,8 @@ use crate::ext_authz;
 use crate::listener::Downstream;
 use crate::worker::Worker;
 
-/// The prefix of the shadow rules that Istio uses to select which traffic is sent to ext_authz. These rules are not
-/// dry-run policies.
+/// The stat prefix of the RBAC shadow rules that Istio uses to select which traffic is sent to external authorization.
+/// Other shadow rules represent dry-run policies, but rules with this prefix do not.
 const EXT_AUTHZ_SHADOW_PREFIX: &str = "istio_ext_authz_";
 
 /// Authorizes a connection before any data is forwarded. If the connection is denied, returns the reason, formatted
@@ -75,8 +75,8 @@ pub async fn denial_reason(
     None
 }
 
-/// Reports dry-run and audit verdicts. These verdicts do not affect the response, so they are visible only through this
-/// report.
+/// Logs the result of a dry-run or `AUDIT` authorization policy. Such policies do not affect the response, so their
+/// results would otherwise be invisible.
 pub fn report_verdict(
     worker: &Worker,
     downstream: &Downstream,

@@ -1,14 +1,14 @@
 //! The node proxy (ambient mode): one process that acts as the sidecar of every pod on the node that has no sidecar
 //! container.
 //!
-//! The node agent enrolls pods through the directory that is passed on the command line:
+//! The node agent tells the proxy which pods to serve through a directory whose path is passed on the command line:
 //!
 //! ```text
-//! pods/NAME/order.json   enrollment of a pod, see `pod_worker`; a NAME is never reused
-//! pods/NAME/root/        the only files that the pod's configuration can refer to
-//! proxy.sock             any byte from the agent triggers a rescan; each line sent back is a JSON object
-//!                        that maps every NAME to `true` if the pod is served, or else to the reason why not
-//! proxy.pid, proxy.log
+//! pods/NAME/order.json   settings of one pod to serve, see `pod_worker`; a NAME is never reused
+//! pods/NAME/root/        the only files that the pod's proxy configuration can refer to
+//! proxy.sock             any byte from the agent triggers a rescan of pods/; the proxy sends back JSON lines
+//!                        that map every NAME to `true` if the pod is served, or else to an error message
+//! proxy.pid, proxy.log   the proxy's process ID and log
 //! ```
 //!
 //! The process keeps running while the agent is down, and exits when no pod is left.
@@ -33,25 +33,26 @@ use tokio_util::task::AbortOnDropHandle;
 
 use pod_worker::PodWorker;
 
-/// Interval at which the directory is rescanned and the log size is checked, in addition to rescans that the agent
-/// triggers.
+/// Interval at which the node proxy rescans its directory for added and removed pods, and checks whether its log needs
+/// rotating. The node agent can also trigger a rescan at any time.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Size at which the log is rotated. One older file is kept, as for container logs.
 const MAX_LOG_BYTES: u64 = 10 * 1024 * 1024;
 const LOG: &str = "proxy.log";
 
-/// Per-pod status that is reported to the node agent.
+/// The status of each pod, as reported to the node agent: `true` if the proxy serves the pod, or else a message that
+/// explains why it does not.
 type States = watch::Sender<BTreeMap<String, Value>>;
 
 /// The worker threads of all enrolled pods.
 struct PodWorkers {
     serving: BTreeMap<String, (CancellationToken, JoinHandle<()>)>,
-    /// Threads that were told to stop and are still sending their final telemetry.
+    /// Worker threads of removed pods that have been told to stop and may still be sending their final telemetry.
     stopping: Vec<JoinHandle<()>>,
     states: States,
 }
 
-/// Serves the pods enrolled in `directory` until none is left.
+/// Runs the node proxy for the pods that the node agent has registered under `directory`. Returns when no pod is left.
 pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
     let path_of = |name: &str| directory.join(name);
     let _lock = lock_pid_file(&path_of("proxy.pid")).with_context(|| {
@@ -72,7 +73,7 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
     let mut _agent = None;
     loop {
         if let Err(error) = workers.reconcile(&path_of("pods")) {
-            tracing::warn!(%error, "failed to list enrolled pods; continuing with the known ones");
+            tracing::warn!(%error, "failed to list the pods enrolled in the mesh; continuing to serve the previously listed pods");
         } else if workers.serving.is_empty() {
             break;
         }
@@ -90,7 +91,7 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
         }
     }
     for thread in workers.stopping {
-        // The panic hook has already printed any panic.
+        // Ignore a panic of the joined thread, because the panic hook has already printed it.
         let _ = thread.join();
     }
     Ok(())
@@ -101,7 +102,8 @@ impl PodWorkers {
     fn reconcile(&mut self, pods: &Path) -> io::Result<()> {
         let enrolled = enrolled_pods(pods)?;
         self.stopping.retain(|thread| !thread.is_finished());
-        // A failed thread is removed here and restarted below.
+        // Remove the worker threads of pods that are gone, and threads that have exited. If an exited thread's pod is
+        // still enrolled, the code below starts a new thread for it.
         let finished = self.serving.extract_if(.., |name, (_, thread)| {
             !enrolled.contains(name) || thread.is_finished()
         });
@@ -131,7 +133,8 @@ impl PodWorkers {
     }
 }
 
-/// Returns the names of all pods that have an enrollment file.
+/// Returns the names of the pods that the node proxy should serve: the subdirectories of `pods` in which the node agent
+/// has written an enrollment file (`order.json`).
 fn enrolled_pods(pods: &Path) -> io::Result<BTreeSet<String>> {
     let entries = match std::fs::read_dir(pods) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),

@@ -8,8 +8,8 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::shared::Shared;
 
-/// Maximum sleep between checks. The first use of a cluster schedules a sweep but does not wake this task. The task
-/// therefore polls, and notices a newly scheduled sweep within this interval.
+/// Maximum time that the outlier detection task sleeps before it checks again for due sweeps. A cluster schedules its
+/// first sweep when it is first used, without waking this task. The task notices that sweep within this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs outlier detection sweeps and never returns.

@@ -13,17 +13,20 @@ use tokio::time::Instant;
 
 /// Maximum interval between polls. A longer interval would save little additional CPU time.
 const MAX_POLL_INTERVAL: Duration = Duration::from_micros(400);
-/// The poll interval is the mean response time divided by this value. On average, coalescing delays a request by half a
-/// poll interval, and delays the response by another half interval.
+/// Under load, a worker waits between I/O polls for the mean response time divided by this value. On average, that wait
+/// delays a request by half a poll interval and its response by another half.
 const LATENCY_DIVISOR: u32 = 2;
-/// Coalescing is used only if at least this many requests arrive per poll interval on average. With fewer requests,
-/// coalescing saves nothing, because one sleep on a timer costs as much CPU time as being woken twice by I/O events.
+/// A worker delays its I/O polls only if at least this many requests arrive per poll interval on average. With fewer
+/// requests, the delay saves nothing, because one timed sleep costs as much CPU time as two wake-ups by I/O events.
 const MIN_REQUESTS_PER_POLL: u32 = 2;
-/// Request rate below which a worker has spare CPU and does not coalesce.
+/// Requests per second below which a worker thread has spare CPU time, and therefore does not delay its I/O polls to
+/// batch events.
 const MIN_REQUESTS_PER_SECOND: u32 = 10_000;
-/// Delays shorter than this are not worth a timer.
+/// Shortest delay that a worker inserts before an I/O poll. A shorter delay is skipped, because it is not worth the
+/// cost of a timer.
 const MIN_DELAY: Duration = Duration::from_micros(20);
-/// Interval at which the load is evaluated. At `MIN_REQUESTS_PER_SECOND`, one interval contains 100 requests.
+/// Interval at which a worker measures its request rate and mean response time, and recomputes its delay between I/O
+/// polls. At `MIN_REQUESTS_PER_SECOND`, one interval contains 100 requests.
 const WINDOW: Duration = Duration::from_millis(10);
 /// Timer slack of a worker thread. The kernel's default would add 50 µs to every delay.
 const TIMER_SLACK_NANOS: libc::c_ulong = 1000;
@@ -32,9 +35,9 @@ const TIMER_SLACK_NANOS: libc::c_ulong = 1000;
 struct Coalescer {
     window_start: Option<Instant>,
     responses: u32,
-    /// The sum of the response times. The poll interval is derived from the mean response time, so each response time
-    /// is capped at the value that would yield [`MAX_POLL_INTERVAL`]. Without the cap, one slow response would lengthen
-    /// the poll interval and delay many fast responses.
+    /// The sum of the response times in the current measurement window. Their mean determines how long the worker waits
+    /// between I/O polls. Each response time is capped at the value that would yield [`MAX_POLL_INTERVAL`], so that one
+    /// slow response cannot lengthen the wait for many fast responses.
     total_latency: Duration,
     poll_interval: Duration,
     last_poll: Option<Instant>,
@@ -76,7 +79,8 @@ pub fn record_response(latency: Duration) {
     COALESCER.with_borrow_mut(|coalescer| coalescer.record_response(latency));
 }
 
-/// Returns true if the request rate is high enough that polls are being coalesced.
+/// Returns true if this worker thread's request rate is high enough that it currently delays its I/O polls to handle
+/// events in batches.
 pub fn is_loaded() -> bool {
     COALESCER.with_borrow(|coalescer| !coalescer.poll_interval.is_zero())
 }
@@ -132,8 +136,8 @@ mod tests {
     #[test]
     fn no_delay_for_low_rate_fast_responses_or_busy_worker() {
         assert_eq!(pause(&[(90, 50_000)], 0), None);
-        // A single client that sends each request only after it has received the previous response. The second case
-        // adds a few long-polling requests.
+        // No delay is added for a single client that waits for each fast response before it sends the next request. The
+        // second assertion checks that a few long-polling requests do not change this.
         assert_eq!(pause(&[(200, 50)], 0), None);
         assert_eq!(pause(&[(200, 50), (5, 30_000_000)], 0), None);
         assert_eq!(pause(&[(300, 50_000)], 390), None);

@@ -19,9 +19,10 @@ impl Wake for Signal {
     }
 }
 
-/// Polls the inner future only after that future has signalled a wake-up. This saves work if the inner future is
-/// expensive to poll. For example, polling a listener's drain signal takes two locks that all workers share, whereas
-/// checking for a wake-up takes no lock. Once the inner future has completed, every later poll returns `Ready`.
+/// A future wrapper that skips polling the inner future unless that future has signalled a wake-up. This saves work
+/// when a task is polled often for other reasons and the inner future is expensive to poll. For example, polling a
+/// listener's drain signal takes two locks that all worker threads share, whereas checking for a wake-up takes no lock.
+/// Once the inner future has completed, every later poll returns `Ready`.
 pub struct PollOnWake<'a, F> {
     future: Option<Pin<&'a mut F>>,
     signal: Option<Arc<Signal>>,

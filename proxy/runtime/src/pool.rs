@@ -67,7 +67,7 @@ pub struct Dialer {
     pub address: SocketAddr,
     /// Source address to bind.
     pub source: Option<SocketAddr>,
-    /// TLS connector and the SNI to send.
+    /// The TLS connector and the SNI to send to the upstream, or `None` for plaintext connections.
     pub tls: Option<(
         tokio_rustls::TlsConnector,
         rustls::pki_types::ServerName<'static>,
@@ -165,8 +165,9 @@ impl Drop for StreamSlot {
         self.0.streams.set(self.0.streams.get().saturating_sub(1));
         self.0.idle_since.set(Instant::now());
         if self.0.saturated.take() {
-            // Wake the connection's task, which offers the freed slot to pending requests. By the time that task runs,
-            // this request has released its circuit breaker permits.
+            // A request may be waiting for a free stream on this HTTP/2 connection. Wake the connection's task, which
+            // gives the freed stream to a waiting request. By the time that task runs, the finished request has
+            // released its circuit breaker permits.
             self.0.freed.set(true);
             if let Some(task) = self.0.task.get() {
                 task.wake_by_ref();
@@ -175,8 +176,8 @@ impl Drop for StreamSlot {
     }
 }
 
-/// Whether to use stalled HTTP/2 connections. The flow-control window of a stalled connection is exhausted, but the
-/// connection can still carry requests without a body.
+/// Whether the pool may assign a request to a stalled HTTP/2 connection. A connection is stalled if the upstream has
+/// stopped replenishing its flow-control window. Such a connection can still carry requests without a body.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stalled {
     Avoid,
@@ -198,7 +199,8 @@ struct Usage {
     closed: Cell<bool>,
     /// True if a request found no free stream on this connection and may be waiting for a stream to end.
     saturated: Cell<bool>,
-    /// True if a stream has ended since `saturated` was set.
+    /// True if a stream has ended since a request last found no usable stream on this connection (`saturated`), so that
+    /// a waiting request may now be able to use the connection.
     freed: Cell<bool>,
     /// Wakes the task that drives the connection.
     task: OnceCell<Waker>,
@@ -209,7 +211,8 @@ struct Idle {
     since: Instant,
 }
 
-/// Holds a connection's circuit breaker permit and keeps the connection counted in the gauges until it is closed.
+/// Guard for one upstream connection. It holds the connection's circuit breaker permit, and keeps the connection
+/// counted in the active connection gauge until the guard is dropped.
 struct ConnectionGuard {
     pool: Weak<HostPool>,
     stats: Arc<ClusterStats>,
@@ -244,7 +247,8 @@ pub struct HostPool {
     /// The upstream host.
     pub host: Arc<Host>,
     stats: Arc<ClusterStats>,
-    /// The cluster state that the most recent request supplied.
+    /// The runtime state of this host's cluster. Configuration updates replace that state, so each request stores the
+    /// version that it uses here.
     cluster: RefCell<Arc<ClusterState>>,
     priority: Priority,
     http2: Option<bool>,
@@ -253,8 +257,8 @@ pub struct HostPool {
     max_requests: Option<u64>,
     max_age: Option<Duration>,
     max_streams: u32,
-    /// The limit of concurrent streams that is assumed for a new connection until its SETTINGS arrive. This is the
-    /// limit that the host advertised most recently, clamped to the range from 1 to `max_streams`.
+    /// The concurrent stream limit that is assumed for a new HTTP/2 connection until the upstream's SETTINGS frame
+    /// arrives. It is the limit that this host last advertised, but at least 1 and at most the configured maximum.
     expected_streams: Cell<u32>,
     this: Weak<HostPool>,
     idle: RefCell<Vec<Idle>>,
@@ -312,7 +316,7 @@ impl HostPool {
         pool
     }
 
-    /// Returns the cluster state that the most recent request supplied.
+    /// Returns the runtime state of this host's cluster, in the version that the most recent request used.
     #[must_use]
     pub fn cluster(&self) -> Arc<ClusterState> {
         self.cluster.borrow().clone()
@@ -463,7 +467,8 @@ impl HostPool {
         let lease = Lease::Http2(one.sender.clone(), StreamSlot::new(&one.usage));
         let requests = one.usage.requests.get();
         if self.max_requests.is_some_and(|max| requests >= max) {
-            // The connection closes after its last stream.
+            // The connection has reached its maximum number of requests. Remove it from the pool, so that it closes
+            // after its last stream ends.
             self.stats.add(ClusterStat::ConnectionMaxRequests);
             shared.remove(at);
         }
@@ -541,12 +546,13 @@ impl HostPool {
                 Err(_) => return,
             }
         }
-        // A retired pool still serves its pending requests, but gets no new requests and keeps no idle connections.
+        // A pool is retired when its host is removed or its cluster changes. A retired pool still serves its pending
+        // requests but gets no new ones, so close the connection instead of keeping it idle.
         if self.retired.get() {
             return;
         }
-        // Register the watcher task's waker, so that the watcher task is woken when the upstream closes the connection
-        // or sends data.
+        // Poll the idle connection with the waker of the pool's `watch_idle` task. That task is then woken if the
+        // upstream closes the connection or sends unexpected data.
         let watcher = self.watcher.borrow();
         let waker = watcher.as_ref().unwrap_or(Waker::noop());
         if connection
@@ -560,8 +566,8 @@ impl HostPool {
         }
     }
 
-    /// Gives streams to pending requests. If no new connection is being opened, streams on stalled connections are used
-    /// too.
+    /// Assigns free HTTP/2 streams to waiting requests. Connections whose flow-control window is stalled are used only
+    /// if no new connection is being opened.
     fn offer_any_streams(&self) {
         self.offer_streams(Stalled::Avoid);
         if self.connecting.get() == 0 {
@@ -636,8 +642,8 @@ async fn connect(pool: Rc<HostPool>, mut guard: ConnectionGuard) {
             if error == PoolError::Timeout {
                 upstream::ClusterStats::inc(&stats.upstream_cx_connect_timeout);
             }
-            // Fail the pending requests first. Otherwise, releasing the permit would start another connection attempt
-            // for them.
+            // Fail the waiting requests before dropping `guard`. Dropping it releases the connection's circuit breaker
+            // permit, which would start another connection attempt for any request that is still waiting.
             pool.fail_pending(&error);
             drop(guard);
             return;

@@ -19,7 +19,8 @@ use crate::worker::Worker;
 
 const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
-/// Queries the rate limit service. The exchange enforces the timeout.
+/// Asks the global rate limit service whether a request is within its limits. This function has no timeout of its own:
+/// the request state machine (`Exchange`) enforces it.
 pub fn check(worker: &Rc<Worker>, query: RateLimitQuery) -> Local<'static, RateLimitVerdict> {
     let worker = worker.clone();
     Box::pin(async move {

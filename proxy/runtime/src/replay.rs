@@ -22,7 +22,7 @@ struct Recording {
     bytes: usize,
     limit: usize,
     recording: bool,
-    /// True once the body has been given to an attempt.
+    /// True once an upstream attempt has been given a reader for this request body.
     replayed: bool,
     trailers: Option<HeaderMap>,
     complete: bool,
@@ -72,8 +72,8 @@ impl Recorder {
         })))
     }
 
-    /// Returns the body for a new attempt, starting at the first byte. Once the recorded data has been discarded, only
-    /// the most recently returned `Replay` may be read.
+    /// Returns a reader of the request body for a new upstream attempt, starting at the first byte. Once the buffered
+    /// data has been discarded, readers returned by earlier calls must no longer be used.
     #[must_use]
     pub fn replay(&self) -> Replay {
         self.0.borrow_mut().replayed = true;
@@ -152,9 +152,9 @@ impl Recorder {
     }
 }
 
-/// The free buffer space that is required for reading ahead, once an attempt has started to read the body. Without this
-/// headroom, a chunk that is read ahead could exceed the buffer limit. The chunk would then be discarded and never sent
-/// upstream.
+/// Free space that the retry buffer must have before more of the request body is read ahead into it. This applies once
+/// an upstream attempt has started to read the body. Without this headroom, a chunk that is read ahead could overflow
+/// the buffer, and would be discarded without ever being sent upstream.
 const READ_AHEAD_HEADROOM_BYTES: usize = 64 * 1024;
 
 impl Recording {

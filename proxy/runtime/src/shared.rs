@@ -56,7 +56,8 @@ pub struct Shared {
     live: watch::Sender<Arc<LiveConfig>>,
     configuration: Mutex<Configuration>,
     secrets: watch::Sender<(u64, Arc<Secrets>)>,
-    /// A copy of the generation counter in `secrets`, so that changes can be detected without a lock.
+    /// A counter that is incremented whenever the TLS secrets change. It duplicates the counter that is stored with the
+    /// secrets, so that workers can detect a change without taking a lock.
     secrets_generation: AtomicU64,
     rng: Mutex<ChaCha8Rng>,
     connections: AtomicU64,
@@ -67,7 +68,8 @@ pub struct Shared {
     metrics: Mutex<Vec<Arc<Metrics>>>,
     /// Metadata of the proxy's own workload.
     pub peer: Arc<Peer>,
-    /// The workload metadata as a peer metadata header. `None` if the proxy has no workload.
+    /// This workload's metadata, encoded as the value of Istio's `x-envoy-peer-metadata` header. `None` if the proxy
+    /// does not serve a workload.
     pub peer_header: Option<HeaderValue>,
     /// The workload's service cluster name, used in rate limit descriptors.
     pub service_cluster: String,
@@ -124,13 +126,13 @@ impl Shared {
         })
     }
 
-    /// Returns the current monotonic time, as used by the core.
+    /// Returns the monotonic time since the proxy started, which is the clock that `trireme_proxy_core` uses.
     #[must_use]
     pub fn now(&self) -> Nanos {
         self.at(Instant::now())
     }
 
-    /// Converts an `Instant` to the core's monotonic time.
+    /// Converts an `Instant` to the number of nanoseconds since the proxy started.
     #[must_use]
     pub fn at(&self, instant: Instant) -> Nanos {
         Nanos(
@@ -139,7 +141,7 @@ impl Shared {
         )
     }
 
-    /// Converts the core's monotonic time to an `Instant`.
+    /// Converts a number of nanoseconds since the proxy started to an `Instant`.
     #[must_use]
     pub fn instant(&self, at: Nanos) -> Instant {
         self.start + std::time::Duration::from_nanos(at.0)
@@ -151,7 +153,7 @@ impl Shared {
         self.unix_nanos_at(self.at(instant))
     }
 
-    /// Converts the core's monotonic time to nanoseconds since the Unix epoch.
+    /// Converts a monotonic time, measured from the start of the proxy, to nanoseconds since the Unix epoch.
     #[must_use]
     pub fn unix_nanos_at(&self, at: Nanos) -> u64 {
         self.start_unix_nanos
@@ -245,8 +247,9 @@ impl Shared {
                 .is_some_and(|one| crate::dns::is_dns_cluster(one))
         });
         let mut update = Update::default();
-        // Store the resolved endpoints under the cluster's name, where the core looks them up. A DNS cluster whose
-        // configuration has changed keeps its hosts until its host names are resolved again.
+        // Add each DNS cluster's resolved addresses to the configuration as endpoints under the cluster's name, where
+        // load balancing looks them up. If a DNS cluster's configuration has changed, it keeps these addresses until
+        // its host names are resolved again.
         for (name, endpoints) in &resolutions.0 {
             let endpoints = Some(endpoints.clone());
             update.endpoints.push((name.clone(), endpoints));
@@ -356,8 +359,8 @@ impl Shared {
         self.workers_listening.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Returns true if the proxy is configured and not draining, and every worker has applied the configured listeners.
-    /// The last condition is waived if the configuration has no listeners.
+    /// Returns true if the proxy is ready for traffic. It must have received its initial configuration and must not be
+    /// draining. If the configuration has listeners, every worker thread must also have applied them.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let workers = self.workers.load(Ordering::Acquire);

@@ -208,8 +208,8 @@ const SUITES: [(&str, CipherSuite); 6] = [
     ),
 ];
 
-/// Returns a crypto provider that is restricted to the named cipher suites, which may be grouped as `[A|B]`. Unknown
-/// names are ignored.
+/// Returns a rustls crypto provider whose TLS 1.2 cipher suites are restricted to those in `names`. An entry may list
+/// several suites in Envoy's `[A|B]` syntax. Unknown names are ignored. An empty list enables the default suites.
 fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
     if names.is_empty() {
         return provider();
@@ -523,8 +523,9 @@ pub fn client(
     };
     let is_mesh = tls.alpn.iter().any(|name| **name == *MESH_PROTOCOL);
     config.alpn_protocols = if tls.alpn.is_empty() || (is_mesh && !protocols.is_empty()) {
-        // List Istio's ALPN values first. They tell the server's proxy which HTTP version the TLS connection will
-        // carry, so that the proxy can select a filter chain before ALPN negotiation.
+        // Between mesh proxies, offer Istio's ALPN values, such as `istio-h2`, before the standard ones. The server's
+        // proxy reads them from the ClientHello to learn which HTTP version the connection will carry, and selects its
+        // filter chain accordingly.
         let istio_alpn = protocols
             .iter()
             .filter(|_| is_mesh)

@@ -19,8 +19,9 @@ use crate::poll_coalescing;
 /// Maximum size of one read into the worker's scratch buffer.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Number of round trips after which a tunnel counts as busy and may hand its sockets to the `relay` task. A threshold
-/// is needed because handing the sockets over and taking them back costs eight system calls.
+/// Number of round trips after which a tunnel counts as busy. A busy tunnel may hand its sockets to the `relay` task,
+/// which forwards data for many tunnels more cheaply. The threshold exists because handing the sockets over and taking
+/// them back costs eight system calls.
 const BUSY_ROUND_TRIPS: u32 = 8;
 
 thread_local! {
@@ -40,9 +41,9 @@ pub struct Side {
 pub enum Outcome {
     /// Both sides closed.
     Finished,
-    /// The first side failed.
+    /// I/O failed on the connection that was passed to `join` as `first`.
     FirstFailed(io::ErrorKind),
-    /// The second side failed.
+    /// I/O failed on the connection that was passed to `join` as `second`.
     SecondFailed(io::ErrorKind),
     /// The idle timeout expired.
     Idle,
@@ -162,8 +163,8 @@ pub async fn join(
         {
             return outcome;
         }
-        // Wait before using the relay again, because the condition that made the relay return the sockets may recur
-        // immediately.
+        // The tunnel is about to hand its sockets to the shared relay task. Allow no further handover for one check
+        // interval, because whatever makes the relay give the sockets back may recur immediately.
         relay_after = Instant::now() + relay::CHECK_INTERVAL;
         (sides, moved) = match Box::pin(relay::lend(sides, count)).await {
             Ok(returned) => returned,
@@ -172,9 +173,9 @@ pub async fn join(
     }
 }
 
-/// Copies bytes until the tunnel ends. If the tunnel becomes busy enough to hand its sockets to the relay, returns
-/// `None` instead. This early return does not happen before `relay_after`. `moved` is the time at which data was last
-/// transferred.
+/// Copies bytes between a tunnel's two connections and returns how the tunnel ended. Returns `None` instead if the
+/// tunnel becomes busy enough to hand its sockets to the shared relay task, but not before `relay_after`. `moved` is
+/// the time at which data was last transferred.
 async fn copy_bidirectional(
     [first, second]: &mut [Side; 2],
     idle_timeout: Option<Duration>,
@@ -185,16 +186,18 @@ async fn copy_bidirectional(
     let (mut forward, mut backward) = (Flow::Open, Flow::Open);
     let mut deadline = Deadline::new();
     deadline.set(idle_timeout.map(|timeout| moved + timeout));
-    // The time of the first side's last message. It is cleared when the second side responds.
+    // When the `first` connection last sent data that the `second` connection has not yet answered. This is used to
+    // measure round trips.
     let mut request_time: Option<Instant> = None;
-    // The relay needs two check intervals to notice that a tunnel is idle, so it cannot enforce a shorter idle timeout.
+    // Do not hand the sockets to the shared relay task if the idle timeout is short. It can take two check intervals to
+    // notice that a relayed tunnel is idle, so a shorter timeout could not be enforced.
     let timeout_allows_relay =
         idle_timeout.is_none_or(|timeout| timeout >= 2 * relay::CHECK_INTERVAL);
     let mut round_trips = 0;
     std::future::poll_fn(|context| {
-        // The relay only accepts sockets without unsent data. Right after a message has been written, the message may
-        // still be waiting in the write batch. The check is therefore made at the start of the next poll, when the
-        // batch has been sent.
+        // Check whether to hand the sockets to the shared relay task, which accepts only sockets without unsent data.
+        // Do this before copying, because a message that was just written may still be waiting in the thread's write
+        // batch. By the start of the next poll, that batch has been sent.
         if round_trips >= BUSY_ROUND_TRIPS
             && (forward, backward) == (Flow::Open, Flow::Open)
             && relay::is_eligible(first)

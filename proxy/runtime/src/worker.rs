@@ -1,5 +1,6 @@
-//! A worker thread with its own listeners, connections and connection pools. Workers share the configuration, the
-//! statistics and the core's state, so circuit breakers and outlier ejections apply to the whole process.
+//! A worker thread of the proxy, with its own listeners, connections and connection pools. All workers share the
+//! configuration, the statistics and the runtime state of upstream clusters. Circuit breakers and outlier ejections
+//! therefore apply to the whole process.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -59,7 +60,8 @@ struct PoolKey {
 struct PoolEntry {
     pool: Rc<HostPool>,
     config: Arc<Cluster>,
-    /// Generation of the secrets that the pool's dialer was built from.
+    /// The version counter of the TLS secrets at the time when this pool's TLS settings were built. A newer version
+    /// means that the settings must be rebuilt.
     secrets: Cell<u64>,
 }
 
@@ -96,7 +98,7 @@ struct CachedTls<T, C> {
 /// Cached per-cluster data for telemetry.
 #[derive(Clone)]
 pub struct ClusterTelemetry {
-    /// Envoy statistics that the core does not track.
+    /// The cluster's connection statistics, which are kept in addition to the counters in `trireme_proxy_core`.
     pub stats: Arc<ClusterStats>,
     /// The service that the cluster represents.
     pub service: Option<Arc<Service>>,
@@ -137,9 +139,10 @@ pub struct Worker {
 
 /// Maximum number of cached peer metadata entries. The cache has one entry per peer workload, not per request.
 const MAX_PEERS: usize = 4096;
-/// Maximum number of services that appear in metric labels without having a cluster. Examples are external hosts that
-/// appear only in a request's authority, and routes with direct responses. The limit is low because these services are
-/// searched linearly, and each service creates its own metric series.
+/// Maximum number of destination services that are reported in metric labels although no upstream cluster exists for
+/// them. An example is an external host that is known only from a request's authority. Another is the target of a route
+/// with a direct response. The limit is low, because these services are searched linearly and each one creates its own
+/// metric series.
 const MAX_EXTRA_SERVICES: usize = 64;
 
 impl Worker {
@@ -250,7 +253,7 @@ impl Worker {
         self.live.borrow().clone()
     }
 
-    /// Returns the current monotonic time, as used by the core.
+    /// Returns the monotonic time since the proxy started.
     #[must_use]
     pub fn now(&self) -> Nanos {
         self.shared.now()
@@ -323,8 +326,8 @@ impl Worker {
         entry.clone()
     }
 
-    /// Returns metric labels for a service that has no cluster. Returns `None` if the host and name are empty, or if
-    /// `MAX_EXTRA_SERVICES` is reached.
+    /// Returns the destination service labels for metrics of a request that has no upstream cluster. Returns `None` if
+    /// both `host` and `name` are empty, or if `MAX_EXTRA_SERVICES` such services are already tracked.
     #[must_use]
     pub fn service(&self, host: &str, name: &str, namespace: &str) -> Option<Arc<Service>> {
         if host.is_empty() && name.is_empty() {
@@ -406,7 +409,8 @@ impl Worker {
         let server_name = server_name.as_deref();
         let dialer = || self.dialer(cluster, host, client, http2, protocols, server_name);
         if let Some(entry) = self.pools.borrow().get(&key) {
-            // A rotated certificate is used for all connections opened afterwards.
+            // If the TLS secrets have changed, rebuild the pool's TLS settings, so that new connections use the rotated
+            // certificate.
             if entry.secrets.get() != secrets && entry.pool.dialer().tls.is_some() {
                 entry.pool.set_dialer(dialer()?);
                 entry.secrets.set(secrets);
@@ -560,8 +564,9 @@ impl Worker {
     }
 }
 
-/// Returns the TLS context for a host. It comes from the first transport socket match that selects the host's labels,
-/// or from the cluster's default if nothing matches.
+/// Returns the TLS settings for connecting to `host`, or `None` for plaintext. The settings come from the first of the
+/// cluster's `transport_socket_matches` whose labels the host has. If none matches, the cluster's default TLS settings
+/// apply.
 fn tls_context<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamTls>> {
     for one in &config.tls_matches {
         let present = &host.labels.transport;
@@ -572,8 +577,9 @@ fn tls_context<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamT
     config.tls.as_ref()
 }
 
-/// Returns the identity that a host must present. Only a host whose endpoint metadata selects TLS has an expected
-/// identity.
+/// Returns the SPIFFE ID that an upstream host's certificate must contain, taken from the host's endpoint metadata.
+/// Returns `None` if the metadata has no identity, or if the cluster does not choose TLS per endpoint
+/// (`transport_socket_matches`).
 pub(crate) fn expected_identity(config: &Cluster, host: &Host) -> Option<Arc<str>> {
     let metadata = &host.labels.transport;
     let metadata = metadata.iter().find(|(key, _)| **key == *IDENTITY)?;

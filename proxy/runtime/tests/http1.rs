@@ -33,7 +33,8 @@ fn options(drain: Drain) -> server::Options {
     }
 }
 
-/// Responds with the method, the target and the body length. `/echo` returns the body itself.
+/// The test server's request handler. For `/echo`, it responds with the request body. For other paths, it responds with
+/// the request's method, target and body length.
 async fn handle(request: Request) -> Reply {
     let Request {
         method, uri, body, ..
@@ -270,8 +271,9 @@ fn rejects_invalid_chunks() {
                 "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n{chunks}{END}"
             );
             let response = send_raw(address, bytes.as_bytes()).await;
-            // Either the handler saw the body fail (418), or the server rejected the request (400). No later request on
-            // the connection was served.
+            // The invalid chunk must produce exactly one response. The test handler returns 418 if reading the body
+            // fails, and the server returns 400 if it rejects the request itself. No later request on the connection
+            // may be served.
             let seen = statuses(&response);
             assert!(seen == ["400"] || seen == ["418"], "{name}: {response}");
         }
@@ -404,7 +406,8 @@ fn decode(decoder: Decoder, parts: &[&[u8]]) -> Result<(Vec<u8>, bool), String> 
 
 #[test]
 fn parser_accepts_exactly_valid_header_value_bytes() {
-    // The parser uses different code paths for long and short values.
+    // Test every byte in both a short and a long header value, because the parser uses different code paths for the
+    // two.
     for (octet, length) in (0..=u8::MAX).flat_map(|it| [(it, 1), (it, 70)]) {
         let value = [&b"a"[..], &[octet], &b"z".repeat(length)].concat();
         let end = [&b"\r\nhost: a\r\nx: "[..], &value, b"\r\n\r\n"].concat();
@@ -451,7 +454,8 @@ proptest! {
             *byte = value;
         }
         if let Ok(Some(head)) = request(&bytes) {
-            // An accepted request has unambiguous framing and exactly one host.
+            // If the parser accepts the mutated request, the request must not have both `transfer-encoding` and
+            // `content-length`, and it must have exactly one `host` header.
             let chunked = head.headers.contains_key("transfer-encoding");
             prop_assert!(!(chunked && head.headers.contains_key("content-length")));
             prop_assert_eq!(head.headers.get_all("host").count(), 1);

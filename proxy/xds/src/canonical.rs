@@ -1,15 +1,16 @@
 //! Canonical protobuf encoding: sorts map entries by key.
 //!
-//! Protobuf maps are unordered, and the generated types store them in hash maps, so two equal messages can list their
-//! entries in different orders. xDS versions are digests of the encoded bytes, so the bytes must not depend on that
-//! order. Sorting operates on the encoded bytes. A table lists which fields are maps in the messages that Trireme
-//! generates.
+//! Protobuf maps are unordered, and the generated Rust types store them in hash maps. Two equal messages can therefore
+//! encode their entries in different orders. The version of an xDS resource is a digest of its encoded bytes, so those
+//! bytes must not depend on the order. This module sorts the entries directly in the encoded bytes. The `TABLE`
+//! constant lists the map fields of the messages that Trireme generates.
 
 /// The type of a protobuf field that is a map or can contain one.
 enum Field {
     /// A message of the named type, possibly repeated.
     Message(&'static str),
-    /// A map from strings to messages of the named type. The name is empty if the values contain no maps.
+    /// A protobuf map with string keys. The payload is the full message type name of the map's values, or empty if the
+    /// values contain no further maps to sort.
     Map(&'static str),
 }
 
@@ -183,7 +184,8 @@ fn fields_of(name: &str) -> Option<&'static [(u32, Field)]> {
 
 fn sorted(fields: &[(u32, Field)], bytes: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(bytes.len());
-    // Entries of the current map field. prost encodes all entries of a field consecutively.
+    // The encoded entries of the protobuf map field that is being read, buffered so that they can be sorted. prost
+    // encodes all entries of one field consecutively.
     let mut entries: Vec<Vec<u8>> = Vec::new();
     let mut map = 0;
     let mut rest = bytes;

@@ -49,8 +49,8 @@ impl Kind {
         }
     }
 
-    /// Returns true if a state-of-the-world response lists every resource of this type, so that omitted resources are
-    /// deleted. Responses for the other types may be partial.
+    /// Returns true if, in the state-of-the-world xDS protocol, a response must list every resource of this type. A
+    /// resource that such a response omits is deleted. Responses for the other types may list only some resources.
     pub fn is_complete(self) -> bool {
         matches!(self, Kind::Cluster | Kind::Listener)
     }

@@ -1,17 +1,20 @@
-//! xDS support shared by the proxy and the control plane: Envoy's types, resource names and metadata, and parsing into
-//! the proxy's configuration.
+//! xDS support shared by the proxy and the control plane. This crate provides Envoy's protobuf types, helpers for
+//! resource names and metadata, and the parser that converts xDS resources into the proxy's configuration.
 //!
-//! Input: Envoy API v3 protobuf messages from Trireme's control plane, istiod or a test. Output: parts of a
-//! [`trireme_proxy_core::config`] snapshot, or an error. The error names the resource and the field. It also names the
-//! Kubernetes object from which the resource was generated, if the metadata identifies that object. The proxy sends the
-//! error text in its NACK.
+//! The parser's input is Envoy API v3 protobuf messages from Trireme's control plane, from istiod or from a test. Its
+//! output is a part of a [`trireme_proxy_core::config`] snapshot, or an error. The error names the resource and the
+//! field. If the resource's metadata identifies the Kubernetes object from which it was generated, the error names that
+//! object too. The proxy sends the error text in its NACK.
 //!
-//! Invariants: equal messages encode to equal bytes ([`pack`] sorts maps), so versions can be content digests that are
-//! identical on every server. An unsupported field that would change behaviour is rejected. Ignored fields are listed
-//! in [`parse::IGNORED`] with a reason.
+//! Invariants:
 //!
-//! Out of scope: streams and sockets (`server/xds` is the server, and `proxy/runtime` is the client), and generating
-//! each workload's configuration (`server/mesh`).
+//! - Equal messages encode to equal bytes, because [`pack`] sorts maps. A resource's version can therefore be a digest
+//!   of its content that is identical on every server.
+//! - An unsupported field that would change behaviour is rejected.
+//! - Ignored fields are listed in [`parse::IGNORED`] with a reason.
+//!
+//! This crate does no I/O: the xDS server is in `server/xds`, and the client is in `proxy/runtime`. Each workload's
+//! configuration is generated in `server/mesh`.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,6 @@
-//! Istio-compatible `filter_metadata` of xDS resources. It records the Kubernetes object from which a resource was
-//! generated, a cluster's services, and an endpoint's workload.
+//! Reads and writes the Istio-compatible `filter_metadata` of xDS resources. This metadata records three things: the
+//! Kubernetes object from which a resource was generated, the services behind a cluster, and the workload behind an
+//! endpoint.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +12,14 @@ use crate::pb::google::protobuf::{ListValue, Struct, Value};
 pub const ISTIO: &str = "istio";
 /// Istio metadata field that marks a cluster whose service is outside the mesh.
 pub const EXTERNAL: &str = "external";
-/// A Trireme-specific metadata field for clusters that connect upstream with the same HTTP version as the downstream
-/// connection. If the field is set, only gRPC requests keep the downstream version. Envoy and older Trireme proxies
-/// ignore the field.
+/// Name of a Trireme-specific cluster metadata field. It applies to clusters that use the client's HTTP version for
+/// upstream connections. If the field is set, only gRPC requests keep the client's version, and other requests use
+/// HTTP/1.1. Envoy and older Trireme proxies ignore the field.
 pub const GRPC_ONLY: &str = "grpc_alone";
 /// The `filter_metadata` key from which Envoy reads an endpoint's subset labels.
 pub const ENVOY_LB: &str = "envoy.lb";
-/// The `filter_metadata` key whose fields Envoy uses to select a transport socket.
+/// The key in an endpoint's `filter_metadata` whose fields Envoy compares with the cluster's
+/// `transport_socket_matches`, to choose between mTLS and plaintext for that endpoint.
 pub const ENVOY_TRANSPORT_SOCKET_MATCH: &str = "envoy.transport_socket_match";
 
 /// Builder for a protobuf `Struct`, with fields sorted by name.
@@ -125,7 +127,8 @@ pub fn set_object(metadata: &mut Option<Metadata>, reference: &str) {
     set(metadata, ISTIO, "config", string(reference));
 }
 
-/// Returns the reference to the object from which a resource was generated.
+/// Returns the path of the Kubernetes object, such as a VirtualService, from which an xDS resource was generated, as
+/// recorded in the resource's Istio metadata.
 pub fn object(metadata: Option<&Metadata>) -> Option<&str> {
     text(filter(metadata, ISTIO)?, "config")
 }
@@ -230,11 +233,11 @@ pub fn workload(metadata: Option<&Metadata>) -> Option<Workload> {
     Workload::from_text(text(filter(metadata, ISTIO)?, "workload")?)
 }
 
-/// The endpoint label that enables mTLS. An Istio cluster has a transport socket match that selects mTLS for the
-/// endpoints with this label.
+/// The key and value that mark an endpoint as accepting mTLS. Istio's clusters have a `transport_socket_matches` entry
+/// that selects mTLS for endpoints with this label.
 pub const MTLS_LABEL: (&str, &str) = ("tlsMode", "istio");
-/// The name of the field that holds the identity that an endpoint must present. The field is part of the endpoint's
-/// `envoy.transport_socket_match` metadata.
+/// Name of the endpoint metadata field that holds the SPIFFE ID that the endpoint's certificate must contain. The field
+/// is stored under the `envoy.transport_socket_match` key.
 pub const IDENTITY: &str = "identity";
 
 /// Marks an endpoint as accepting mTLS and records its expected identity.

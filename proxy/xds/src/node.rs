@@ -111,7 +111,8 @@ pub struct NodeMetadata {
     pub node_name: String,
     pub cluster_id: String,
     pub workload_name: String,
-    /// `grpc` for a proxyless gRPC client; empty for proxies.
+    /// The `GENERATOR` node metadata, which selects the kind of xDS configuration that the client needs. It is `grpc`
+    /// for a proxyless gRPC client and empty for proxies.
     pub generator: String,
 }
 

@@ -1,8 +1,9 @@
 //! Parses Envoy xDS resources into the proxy's configuration.
 //!
-//! Each resource yields a part of the configuration, or a [`ParseError`] that names the resource, the field and the
-//! source object. The proxy sends the error text in its NACK and keeps its previous configuration. Supported fields are
-//! parsed, unsupported fields that would change behaviour are rejected, and ignored fields are listed in [`IGNORED`].
+//! Parsing a resource yields either a part of the configuration or a [`ParseError`]. The error names the resource, the
+//! invalid field, and the Kubernetes object from which the resource was generated. The proxy sends the error text in
+//! its NACK and keeps its previous configuration. An unsupported field is rejected if it would change behaviour. The
+//! fields that are ignored are listed in [`IGNORED`].
 
 mod access_log;
 mod cluster;
@@ -106,7 +107,7 @@ pub fn cluster(message: &Cluster) -> Result<config::Cluster, ParseError> {
 /// Parses a cluster's endpoints (EDS).
 ///
 /// # Errors
-/// Fails under the same conditions as [`cluster()`].
+/// Like [`cluster()`], fails if a field is invalid, or is unsupported and would change behaviour.
 pub fn endpoints(message: &ClusterLoadAssignment) -> Result<config::Endpoints, ParseError> {
     let name = &message.cluster_name;
     with_resource_name(Kind::Endpoint, name, endpoint::endpoints(message, false))
@@ -115,7 +116,7 @@ pub fn endpoints(message: &ClusterLoadAssignment) -> Result<config::Endpoints, P
 /// Parses a listener (LDS).
 ///
 /// # Errors
-/// Fails under the same conditions as [`cluster()`].
+/// Like [`cluster()`], fails if a field is invalid, or is unsupported and would change behaviour.
 pub fn listener(message: &Listener) -> Result<config::Listener, ParseError> {
     with_resource_name(Kind::Listener, &message.name, listener::listener(message))
 }
@@ -123,7 +124,7 @@ pub fn listener(message: &Listener) -> Result<config::Listener, ParseError> {
 /// Parses a route configuration (RDS).
 ///
 /// # Errors
-/// Fails under the same conditions as [`cluster()`].
+/// Like [`cluster()`], fails if a field is invalid, or is unsupported and would change behaviour.
 pub fn routes(message: &RouteConfiguration) -> Result<config::RouteConfiguration, ParseError> {
     with_resource_name(Kind::Route, &message.name, route::configuration(message))
 }
@@ -131,7 +132,7 @@ pub fn routes(message: &RouteConfiguration) -> Result<config::RouteConfiguration
 /// Parses a secret (SDS).
 ///
 /// # Errors
-/// Fails under the same conditions as [`cluster()`].
+/// Like [`cluster()`], fails if a field is invalid, or is unsupported and would change behaviour.
 pub fn secret(message: &tls_proto::Secret) -> Result<Secret, ParseError> {
     with_resource_name(Kind::Secret, &message.name, tls::secret(message))
 }

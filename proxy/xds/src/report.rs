@@ -1,6 +1,7 @@
-//! Traffic reports that the Trireme proxy sends to its control plane server, on a stream separate from xDS. Reports
-//! contain sampled spans and, while a user is watching the traffic, metrics and tapped requests. The same types are
-//! serialized as JSON between servers and for users.
+//! Traffic reports that the Trireme proxy sends to its control plane server, on a gRPC stream separate from xDS.
+//! Reports carry sampled trace spans. While a user is watching live traffic, they also carry metrics and details of
+//! individual requests (tap). The same types are serialized as JSON when servers exchange this data or return it to
+//! users.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,15 +19,18 @@ pub const SERVICE: &str = "envoy.service.trireme.v1.Reports";
 pub const PATH: &str = "/envoy.service.trireme.v1.Reports/Stream";
 /// Interval between reports while there is data to report.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of flows per report, and also the maximum number of ejected hosts per report. For comparison, a
-/// workload typically talks to a few dozen peers per second.
+/// Maximum number of traffic flows in one report. A flow is a combination of source, destination, service and route.
+/// The same limit applies to the number of ejected hosts. For comparison, a workload typically talks to a few dozen
+/// peers per second.
 pub const MAX_FLOWS: usize = 512;
-/// Maximum number of tapped requests per report, and also the maximum number of spans per report. This is more requests
-/// than a user can read in one report interval, but few enough for a server to process cheaply.
+/// Maximum number of individual requests that one traffic report carries for a user's live request view (tap). The same
+/// limit applies to the number of spans. It is more than a user can read in one report interval, but small enough for a
+/// server to process cheaply.
 pub const MAX_CALLS: usize = 100;
 /// Maximum length of a string in a report. The limit is large enough for the longest possible DNS name.
 pub const MAX_TEXT_BYTES: usize = 256;
-/// Maximum number of distinct outcomes counted per flow.
+/// Maximum number of distinct response outcomes that are counted for one traffic flow. An outcome is a status code with
+/// its response flags, such as `503 UH`.
 const MAX_OUTCOMES: usize = 16;
 /// Number of histogram buckets per doubling of the duration. A bucket's midpoint is within 9% of every value in the
 /// bucket.
@@ -37,15 +41,18 @@ const MAX_BUCKET: u32 = 128;
 /// The data that a server requests from a proxy. Each subscription replaces the previous subscription.
 #[derive(Clone, PartialEq, Message)]
 pub struct ReportSubscription {
-    /// True to report flow metrics and ejected hosts.
+    /// True if the proxy must report request counts and latencies for each traffic flow, and the hosts that outlier
+    /// detection has ejected.
     #[prost(bool, tag = "1")]
     pub figures: bool,
-    /// Tap filters. Requests that match any of them are reported.
+    /// Filters of the users who are watching individual requests live (tap). The proxy reports each request that
+    /// matches any of the filters.
     #[prost(message, repeated, tag = "2")]
     pub taps: Vec<Filter>,
 }
 
-/// Selects the requests to tap. Empty fields match all requests.
+/// Selects which individual requests a proxy reports to a user who is watching them live (tap). An empty field matches
+/// all requests.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Filter {
     #[prost(string, tag = "1")]
@@ -78,7 +85,8 @@ pub struct Report {
     pub ejected: Vec<Ejected>,
     #[prost(message, repeated, tag = "4")]
     pub tapped: Vec<Call>,
-    /// Number of tapped requests dropped because the report was full.
+    /// Number of requests that matched a tap filter but were left out, because the report already had its maximum
+    /// number of requests.
     #[prost(uint32, tag = "5")]
     pub skipped: u32,
     #[prost(message, repeated, tag = "6")]
@@ -225,7 +233,8 @@ pub struct Ejected {
     pub address: String,
 }
 
-/// One request as observed by one proxy, used for tap output and for spans.
+/// One request as observed by one proxy. The same message type carries requests for the live request view (tap) and
+/// trace spans.
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Call {

@@ -53,7 +53,7 @@ fn caused_by(object: &str) -> Option<core::Metadata> {
 
 const OBJECT: &str = "/apis/networking.istio.io/v1/namespaces/shop/virtual-service/reviews";
 
-// Clusters
+// Tests for parsing clusters (CDS).
 
 fn eds_cluster() -> cluster::Cluster {
     cluster::Cluster {
@@ -223,7 +223,7 @@ fn cluster_errors_name_field_and_object() {
     assert!(error_for(&maglev).contains("65536 must be a prime"));
 }
 
-// Endpoints
+// Tests for parsing endpoints (EDS).
 
 fn lb_endpoint(host: &str, version: &str) -> endpoint::LbEndpoint {
     let mut labels = None;
@@ -308,7 +308,7 @@ fn rejects_priority_gaps_and_hostname_endpoints() {
     );
 }
 
-// Routes
+// Tests for parsing route configurations (RDS).
 
 fn weight(name: &str, weight: u32) -> route::weighted_cluster::ClusterWeight {
     route::weighted_cluster::ClusterWeight {
@@ -562,13 +562,14 @@ fn route_errors_name_source_object() {
         .expect_err("should be rejected")
         .to_string();
     assert!(text.contains("domain reviews"), "{text}");
-    // If the route has no source object, the error names the source object of the route's virtual host.
+    // If the invalid route's metadata names no Kubernetes object, the error must name the object in the metadata of the
+    // route's virtual host.
     let mut anonymous = split(|action| action.timeout = seconds(-1));
     anonymous.metadata = None;
     assert!(error_for(anonymous).ends_with("(caused by /apis/host)"));
 }
 
-// Listeners
+// Tests for parsing listeners (LDS).
 
 fn manager(routes: hcm::http_connection_manager::RouteSpecifier) -> hcm::HttpConnectionManager {
     hcm::HttpConnectionManager {

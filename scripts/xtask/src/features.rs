@@ -13,8 +13,8 @@ const PRODUCT_SELECTION: &[&str] = &["-p", "trireme", "-p", "trireme-proxy", "-e
 /// Package selection of `make test`.
 const TEST_SELECTION: &[&str] = &["--workspace", "-e", "normal,dev"];
 
-/// Reports each crate that is compiled with one feature set in the product build, but not with the same feature set in
-/// the test build.
+/// Adds a finding for each crate that the product build compiles with a set of Cargo features that the test build does
+/// not use. Such a crate is compiled twice.
 ///
 /// Build dependencies are skipped, because the features that `cargo tree` shows for them differ from the features that
 /// Cargo actually enables.

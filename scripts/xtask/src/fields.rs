@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 
 /// Schema of all served kinds: each type, followed by its indented fields with their numbers.
 const SCHEMA_FILE: &str = "lib/model/src/schema/types.txt";
-/// The file that lists the exemptions. Each entry is a line with a reason, followed by indented lines with the types
-/// and fields that are exempt for that reason. `*` means every field of a type.
+/// The file that lists the API fields that no code has to read. Each entry starts with a line that gives the reason.
+/// Indented lines follow, each with a type and its exempt fields. `*` means every field of a type.
 const EXEMPTIONS_FILE: &str = "scripts/xtask/unread.txt";
 /// The directories of the code that acts on API objects. `lib/model` is excluded because it mentions every field.
 const SOURCE_DIRECTORIES: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
@@ -27,7 +27,8 @@ pub fn check_unread_fields(root: &Path, findings: &mut Vec<String>) -> Result<()
     })?;
     for (name, fields) in &types {
         let exemptions = exempt.get(name);
-        // `...` marks the inlined fields of another type.
+        // Skip `...` entries. In the schema file, they are not field names but stand for the inlined fields of another
+        // type.
         for field in fields.iter().filter(|field| *field != "...") {
             let is_exempt = exemptions.is_some_and(|it| it.contains(field) || it.contains("*"));
             if !is_read(field) && !is_exempt {

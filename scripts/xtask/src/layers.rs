@@ -93,8 +93,8 @@ fn violations(sources: &Sources, layers: &[&str]) -> Vec<String> {
             ));
         }
     }
-    // Map each name that the crate root imports to the first segment of the import path. That segment names either a
-    // module or another crate.
+    // Find out where each name that `lib.rs` imports or re-exports is defined. Map the name to the first segment of its
+    // import path, which is either a top-level module or another crate.
     let imports = root.references.iter().filter(|it| it.module.is_empty());
     let origins: BTreeMap<&str, &str> = imports
         .filter_map(|import| Some((import.name, *import.target.first()?)))
@@ -211,8 +211,8 @@ fn scan<'a>(text: &'a str, module: &[&'a str]) -> ScanResult<'a> {
     scanned
 }
 
-/// Makes `path` relative to the crate root. A path into another crate resolves to a child of `module`, so it never
-/// counts as a violation.
+/// Converts `path`, as written inside `module`, to a path from the crate root. A path into another crate is treated as
+/// a child of `module`, so it is never reported as a layering violation.
 fn resolve<'a>(module: &[&'a str], path: &[&'a str]) -> Vec<&'a str> {
     let mut resolved = module.to_vec();
     for segment in path {
@@ -271,9 +271,8 @@ fn parse_tree<'t, 'a>(
 /// Returns the tokens after the item, field or statement at the start of `tokens`.
 fn skip_item<'t, 'a>(tokens: &'t [&'a str]) -> &'t [&'a str] {
     let mut depth = 0_usize;
-    // A comma outside brackets normally ends a field. However, angle brackets are not counted as brackets here, so in
-    // an item with generics such a comma can also separate generic parameters. A comma therefore does not end an item
-    // that has generics.
+    // Decide whether a comma outside brackets ends the code being skipped. It does for a struct field. It does not for
+    // a function, type or impl, where it may separate generic parameters, because angle brackets are not tracked here.
     let mut has_generics = false;
     for (index, token) in tokens.iter().enumerate() {
         match (*token, depth) {

@@ -22,7 +22,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 
-/// Pure crates: deterministic and free of I/O.
+/// Directories of the pure crates, which must be deterministic and free of I/O. `cargo xtask tidy` rejects any use of
+/// sockets, clocks or system randomness in them.
 const PURE: &[&str] = &[
     "lib/patches/rust-criu",
     "lib/patches/display-more",
@@ -182,7 +183,8 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
 fn check_purity(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
     let text = std::fs::read_to_string(file)?;
     for (number, line) in text.lines().enumerate() {
-        // Tests are exempt. By convention they are the last item of a file.
+        // Stop at `#[cfg(test)]`, because test code may use I/O and clocks. By convention, the test module is the last
+        // item of a file.
         if line.trim_start().starts_with("#[cfg(test)]") {
             break;
         }

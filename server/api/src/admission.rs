@@ -1,14 +1,15 @@
-//! Admission control: the ordered chain of plugins that every write passes through before it is committed.
+//! Admission control: the ordered chain of plugins that every API write passes through before it is committed.
 //!
-//! A write can take several attempts, for example after a write conflict. There are two kinds of plugin:
-//! - [`BuiltinPlugin`]s use only local state. They are fast and run on every attempt of a write, so they check the
+//! The server may attempt one write several times, for example after a write conflict. There are two kinds of plugin:
+//! - [`BuiltinPlugin`]s use only this server's local state. They are fast and run on every attempt, so they check the
 //!   exact object that is committed.
-//! - [`ExternalPlugin`]s may block on a remote call. Their decision is cached with the write ([`decision`]) and reused
-//!   by later attempts as long as the request makes the same change.
+//! - [`ExternalPlugin`]s may block on a remote call, such as a webhook call. Their decisions are cached for the
+//!   duration of the write ([`decision`]). Later attempts reuse a decision as long as the request makes the same
+//!   change.
 //!
-//! An attempt runs synchronously, so it cannot wait for a remote call. If an attempt reaches an external plugin that
-//! has no valid cached decision, the attempt stops. The write then awaits the plugin, without holding any state other
-//! than the object being written, and starts a new attempt from the latest stored state.
+//! An attempt runs synchronously, so it cannot wait for a remote call. It stops when it reaches an external plugin that
+//! has no valid cached decision. The request handler then calls that plugin, holding no state other than the object
+//! being written. Afterwards, it starts a new attempt from the latest stored state.
 //!
 //! [`plugins`] lists the built-in plugins, in the same order as kube-apiserver.
 
@@ -55,11 +56,13 @@ pub trait ExternalPlugin: Send + Sync {
     /// Returns the plugin name used in rejection messages.
     fn name(&self) -> &str;
 
-    /// Returns true if the plugin applies to the request. Called on every attempt, so it must be fast.
+    /// Returns true if this admission plugin applies to the request. It is called again each time the server retries
+    /// the write, so it must be fast.
     fn handles(&self, review: &Review<'_>) -> bool;
 
-    /// Returns which part of the request the plugin's decisions depend on. The scope determines when a cached decision
-    /// can be reused.
+    /// Returns whether this admission plugin's decision depends on the whole object or only on the fields that the
+    /// request changes. This determines when a retried write can reuse the decision instead of calling the plugin
+    /// again.
     fn decision_scope(&self) -> DecisionScope {
         DecisionScope::Change
     }
@@ -79,7 +82,8 @@ pub trait ExternalPlugin: Send + Sync {
     }
 }
 
-/// Determines when an external plugin's decision can be reused for a later attempt of the same write.
+/// Determines when the server, while retrying a write after a conflict, can reuse an external admission plugin's
+/// earlier decision instead of calling the plugin again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecisionScope {
     /// The decision is reused as long as the request makes the same change: the same fields of the same object, with

@@ -1,10 +1,11 @@
-//! The API aggregation layer: proxies requests for an APIService's group and version to its extension API server, with
-//! the caller's identity in request headers. Streaming responses and connection upgrades are supported.
+//! The API aggregation layer. It proxies requests for an APIService's group and version to that APIService's extension
+//! API server, and passes the caller's identity in request headers. Streaming responses and connection upgrades are
+//! supported.
 //!
-//! Each server watches the APIServices in its local replica of the store. The availability controller, which runs on
-//! the leader, probes the extension API servers and records the result in each APIService. Requests for an unavailable
-//! APIService fail with 503 without a connection attempt. [`discovery`] merges the discovery and OpenAPI documents, and
-//! [`front_proxy`] provides the client certificate that extension API servers trust.
+//! Each server watches the APIServices in its local replica of the store. A controller on the leader probes the
+//! extension API servers and sets each APIService's `Available` condition. Requests for an unavailable APIService fail
+//! with 503 without a connection attempt. [`discovery`] merges the discovery and OpenAPI documents of the extension API
+//! servers. [`front_proxy`] provides the client certificate with which this server authenticates to them.
 
 pub(crate) mod discovery;
 pub(crate) mod front_proxy;
@@ -41,9 +42,11 @@ use crate::storage::store::{Store, Stored, WatchCache, spawn_watch_cache};
 /// Maximum time that a write to an APIService waits for the change to take effect on this server. The wait is normally
 /// short, because the APIService cache lags behind the store by at most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for the aggregator's own requests to an extension API server, as in kube-apiserver.
+/// Timeout for requests that this API server sends to an extension API server on its own behalf, such as discovery
+/// requests. It does not apply to proxied client requests. The value is the same as in kube-apiserver.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum response size for the aggregator's own requests: several times the size of the Kubernetes OpenAPI document.
+/// Maximum size of a response that this API server fetches from an extension API server on its own behalf, such as an
+/// OpenAPI document. The limit is several times the size of the Kubernetes OpenAPI document.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 const HTTPS: u16 = 443;
 /// The request header that carries the authenticated user.
@@ -51,7 +54,8 @@ const USER: &str = "x-remote-user";
 const UID: &str = "x-remote-uid";
 const GROUP: &str = "x-remote-group";
 const EXTRA: &str = "x-remote-extra-";
-/// Prefix of the identity headers, which are stripped from client requests.
+/// Prefix of the headers that pass the authenticated user to an extension API server. Headers with this prefix are
+/// stripped from client requests, so that clients cannot spoof them.
 const IDENTITY_HEADER_PREFIX: &str = "x-remote-";
 /// Characters that must be percent-encoded in a header name.
 const HEADER_NAME_ESCAPES: &AsciiSet = &CONTROLS
@@ -162,7 +166,8 @@ impl Aggregation {
         self.api_services.clone()
     }
 
-    /// Waits until the cache reflects the APIService write at `revision`.
+    /// Waits until this server's in-memory list of APIServices includes the change that was stored at `revision`. Logs
+    /// a warning and returns after `SYNC_TIMEOUT`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut api_services = self.api_services.clone();
         let reached = api_services.wait_for(|api_services| api_services.revision >= revision);
@@ -283,9 +288,9 @@ fn upstream_request(
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     let mut upstream = Request::new(Full::new(body));
     *upstream.method_mut() = parts.method;
-    *upstream.uri_mut() = path
-        .parse()
-        .map_err(|_| Status::bad_request("the request path cannot be proxied"))?;
+    *upstream.uri_mut() = path.parse().map_err(|_| {
+        Status::bad_request("cannot proxy the request because its path is not a valid URI")
+    })?;
     let upgrades = parts.headers.contains_key(header::UPGRADE);
     let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {
@@ -326,7 +331,7 @@ fn set_identity_headers(
         let key = utf8_percent_encode(key, HEADER_NAME_ESCAPES);
         let name = HeaderName::from_bytes(format!("{EXTRA}{key}").as_bytes()).map_err(|_| {
             Status::bad_request(format!(
-                "user extra key {key} is not a valid header name for an extension API server"
+                "cannot forward user extra key {key} to the extension API server because the key is not a valid header name"
             ))
         })?;
         for one in values {
@@ -364,7 +369,8 @@ async fn connect(
         .unwrap_or_else(|_| Err("timed out".to_owned()))
 }
 
-/// Sends a GET request as the aggregator itself and returns the response body.
+/// Sends a GET request for `path` to an extension API server and returns the response body. The request is made with
+/// this API server's own identity, not on behalf of a client.
 pub(crate) async fn fetch(
     aggregator: &Aggregation,
     remote: &Remote,

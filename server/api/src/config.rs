@@ -1,4 +1,5 @@
-//! Request limits and configuration errors, shared by all layers.
+//! The API server's request limits and configuration errors. They are defined here because every other module of the
+//! crate may use them.
 
 use std::time::Duration;
 
@@ -27,10 +28,9 @@ pub struct Limits {
     pub header_timeout: Duration,
     /// Timeout for requests other than watches and streams. The default matches kube-apiserver.
     pub request_timeout: Duration,
-    /// The total concurrency limit, which the priority levels of API Priority and Fairness (APF) share. The limit is
-    /// measured in seats, APF's unit of concurrency. Watches count only during their initialization. Streams do not
-    /// count, and neither do requests at exempt priority levels. The default is the sum of kube-apiserver's default
-    /// in-flight request limits.
+    /// The server's total request concurrency, which API Priority and Fairness (APF) divides among its priority levels.
+    /// The unit is APF seats. A watch counts only while it initializes. Streaming requests and requests at exempt
+    /// priority levels do not count. The default is the sum of kube-apiserver's default in-flight request limits.
     pub max_requests: usize,
     /// Maximum number of concurrent streams per HTTP/2 connection.
     pub max_concurrent_streams: u32,

@@ -1,5 +1,6 @@
-//! Controllers that the API server runs on the leader: bootstrap objects, APIService availability and the
-//! front-proxy CA. They write through the registry, like any client.
+//! Controllers that run inside the API server on the leader. They create the cluster's initial objects, check the
+//! availability of APIServices, and maintain the front-proxy CA. Their writes go through the API server's normal write
+//! path (the registry), like those of any client.
 
 pub(crate) mod availability;
 pub(crate) mod bootstrap;

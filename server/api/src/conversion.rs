@@ -20,7 +20,8 @@ const REVIEW: &str = "ConversionReview";
 /// The only metadata fields that a conversion webhook may change.
 const MUTABLE_METADATA: [&str; 2] = ["labels", "annotations"];
 
-/// Returns true if stored objects must be decoded and converted before they are served.
+/// Returns true if `kind` is a custom resource whose stored objects must be decoded and converted before they are
+/// served.
 pub(crate) fn is_needed(kind: &Kind) -> bool {
     kind.is_from_crd() && !kind.serves_stored_form()
 }
@@ -124,7 +125,7 @@ pub(crate) async fn convert(
     Ok(())
 }
 
-/// Converts one batch of objects by calling the conversion webhook.
+/// Converts one batch of custom resources to `desired_version` by calling the CRD's conversion webhook.
 async fn call_webhook(
     egress: &Egress,
     webhook: &Value,

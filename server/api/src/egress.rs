@@ -1,4 +1,4 @@
-//! Outbound connections: to node agents, to the endpoints of Services, and to webhooks.
+//! The API server's outbound connections to node agents, Service endpoints and webhooks.
 
 pub(crate) mod backend;
 pub(crate) mod ca_bundle;

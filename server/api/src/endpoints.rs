@@ -1,5 +1,5 @@
-//! Transport handlers. They map REST and gRPC requests to the registry's verbs and encode the results. They also serve
-//! non-resource paths, and proxy requests to nodes, pods and Services.
+//! The API server's REST and gRPC handlers. They translate each request into an API verb, pass it to the resource
+//! registry, and encode the result. They also serve non-resource paths, and proxy requests to nodes, pods and Services.
 
 pub(crate) mod grpc;
 mod nonresource;
@@ -19,8 +19,8 @@ use crate::filters::flowcontrol::FlowControl;
 use crate::metrics::Metrics;
 use crate::registry::Registry;
 
-/// The state shared by the transport handlers: the registry, and the filters that a request goes through before the
-/// registry executes it.
+/// The state that the REST and gRPC handlers share. It consists of the resource registry, which executes requests, and
+/// the filters that run first, such as authentication and flow control.
 pub(crate) struct Handler {
     pub registry: Arc<Registry>,
     pub authenticator: Arc<Authenticator>,

@@ -10,9 +10,9 @@ use trireme_raft::Replica;
 
 /// Upper bounds of the latency histogram, in seconds.
 const BUCKETS: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0];
-/// Maximum number of distinct (verb, resource, code) series. Combining all kinds and subresources with all verbs and
-/// the usual response codes gives fewer than 1,000 series. Beyond the limit, requests are counted under the resource
-/// `other`.
+/// Maximum number of series of the request counter, which has the labels verb, resource and code. All kinds and
+/// subresources, combined with all verbs and the usual response codes, need fewer than 1,000 series. Beyond the limit,
+/// requests are counted under the resource `other`.
 const MAX_SERIES: usize = 4096;
 
 #[derive(Default)]

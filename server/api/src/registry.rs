@@ -24,12 +24,12 @@ use crate::storage::store::Store;
 use resource_metrics::ResourceMetrics;
 use verb::watch::FrameCache;
 
-/// The dependencies and caches of the verbs.
+/// The dependencies and caches that the implementations of the API verbs, such as get and create, share.
 pub(crate) struct Registry {
     pub store: Store,
     pub crds: Arc<CrdCache>,
     pub authorizer: Arc<Authorizer>,
-    /// Serves TokenRequest and TokenReview.
+    /// The authenticator, which issues tokens for TokenRequests and verifies tokens for TokenReviews.
     pub authenticator: Arc<Authenticator>,
     pub admission: AdmissionContext,
     /// The client for aggregated API servers. Namespace finalization needs it to delete the namespace's objects on

@@ -1,4 +1,5 @@
-//! Builds the lower layers into an [`Api`](api::Api) and serves it on a port.
+//! The top layer of the API server crate. It assembles the other modules into an [`Api`](api::Api) and serves it on a
+//! TLS port.
 
 pub(crate) mod api;
 pub(crate) mod config;

@@ -1,5 +1,5 @@
-//! The built-in controllers, equivalent to kube-controller-manager. Each one is level-triggered and reconciles one key
-//! against a [`View`].
+//! The built-in controllers, equivalent to kube-controller-manager. Each controller is level-triggered and reconciles
+//! one object key at a time. It reads cluster state from a [`View`], the controllers' shared cache.
 
 mod backend;
 mod certificatecleaner;
@@ -71,8 +71,8 @@ pub use horizontalpodautoscaler::metric_queries;
 pub struct Configuration {
     /// The cluster's CA certificate in PEM format, published as `kube-root-ca.crt` in every namespace.
     pub ca_pem: String,
-    /// The CIDR from which node pod CIDRs are allocated, such as `10.42.0.0/16`. In an IPv6-primary dual-stack cluster,
-    /// this is the IPv6 CIDR, a comma and the IPv4 CIDR.
+    /// The CIDR from which each node's pod CIDR is allocated, such as `10.42.0.0/16`. An IPv6-primary dual-stack
+    /// cluster has two comma-separated CIDRs, with the IPv6 CIDR first.
     pub cluster_cidr: String,
     /// Prefix length of each node's pod CIDR.
     pub node_cidr_prefix: u8,
@@ -97,8 +97,8 @@ impl Default for Configuration {
 pub trait Controller: Send + Sync {
     fn name(&self) -> &'static str;
 
-    /// Returns the keys to reconcile after an object changed. `view` already contains `after`. During the initial list,
-    /// every object is reported with `before` set to `None`.
+    /// Returns the keys to reconcile after an object changed from `before` to `after`. `view`, the controllers' cache,
+    /// already contains `after`. During the initial list, every object is reported with `before` set to `None`.
     fn enqueue(
         &self,
         view: &View,
@@ -186,8 +186,9 @@ fn is_namespace_terminating(view: &View, name: &str) -> bool {
         .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
 }
 
-/// Returns the key of the namespace to reconcile if the changed object is either a Namespace, or an object of kind
-/// `managed_kind` named `name`.
+/// Maps an object change to the key of the Namespace to reconcile, for controllers that maintain one object in every
+/// namespace. That object has the kind `managed_kind` and the name `name`. Changes to anything other than that object
+/// or a Namespace are ignored.
 fn enqueue_namespace(
     managed_kind: &Kind,
     name: &str,

@@ -49,7 +49,8 @@ pub(crate) fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReferen
         .unwrap_or_default()
 }
 
-/// Returns true if the claim has the finalizer that marks its allocation as managed by the scheduler.
+/// Returns true if the ResourceClaim has the DRA finalizer, which shows that its device allocation is managed by the
+/// scheduler rather than set manually.
 pub(crate) fn is_protected(claim: &ResourceClaim) -> bool {
     claim
         .metadata
@@ -59,8 +60,8 @@ pub(crate) fn is_protected(claim: &ResourceClaim) -> bool {
         .any(|it| it == FINALIZER)
 }
 
-/// Returns the metadata for a claim generated for a pod. The name derives from the pod, `purpose` and `variant`, so the
-/// claim cannot be created twice.
+/// Returns the metadata of a ResourceClaim that is generated for a pod. The name is derived deterministically from the
+/// pod and from the strings `purpose` and `variant`, so a retry cannot create a second claim.
 pub(crate) fn metadata_for(pod: &Pod, purpose: &str, variant: &str) -> ObjectMeta {
     let name = pod.metadata.name.clone().unwrap_or_default();
     let uid = pod.metadata.uid.clone().unwrap_or_default();
@@ -141,8 +142,8 @@ pub(crate) fn reserve(claim: &mut ResourceClaim, pod: &Pod) {
     });
 }
 
-/// Removes the reservations of these pod UIDs. Removing the last reservation also deallocates the claim, unless the
-/// claim was allocated manually.
+/// Returns a status update that removes the pods with these UIDs from a ResourceClaim's `reservedFor` list. If no
+/// reservation remains, the update also deallocates the claim, unless the claim was allocated manually.
 pub(crate) fn release(claim: &ResourceClaim, uids: &[&str]) -> Action {
     let mut remaining = consumers(claim).to_vec();
     remaining.retain(|it| !uids.contains(&it.uid.as_str()));
@@ -176,7 +177,8 @@ pub(crate) fn toleration_expiry(
             && (it.operator.as_deref() == Some("Exists")
                 || it.value.as_deref().unwrap_or_default() == value)
     });
-    // `None` sorts first, so a toleration without a time limit wins.
+    // Among the tolerations that match the device taint, take the smallest `tolerationSeconds`. `None` sorts first, so
+    // a toleration without a time limit takes precedence over all others.
     let Some(seconds) = matching.map(|it| it.toleration_seconds).min() else {
         return Some(Timestamp::MIN);
     };

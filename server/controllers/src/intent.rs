@@ -11,13 +11,13 @@ use trireme_model::kinds::Kind;
 /// The result of one reconciliation or scheduling pass.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// The writes to perform, most important first. An intent is attempted only after all intents of a lower
-    /// [`Intent::wave`] have succeeded.
+    /// The planned writes (intents), most important first. Each has a stage number, [`Intent::wave`], and is attempted
+    /// only after all writes with a lower number have succeeded.
     pub intents: Vec<Intent>,
-    /// Reconcile the same key again after this delay, even if the view does not change.
+    /// Reconcile the same key again after this delay, even if no watched object changes.
     pub requeue_after: Option<SignedDuration>,
-    /// Replica counts that an HPA recommended. The caller passes them to [`crate::View::record_recommendations`],
-    /// whether or not the intents succeed.
+    /// The replica counts that an HPA recommended in this reconciliation, for its stabilization windows. The caller
+    /// passes them to [`crate::View::record_recommendations`], even if the planned writes fail.
     pub recommended: Vec<i32>,
 }
 
@@ -51,17 +51,20 @@ pub struct Intent {
     /// succeeded, and intents of the same wave may run concurrently. Pods are created in slow-start waves of 1, 2, 4
     /// pods and so on, so a pod template that admission always rejects costs one rejected request rather than hundreds.
     pub wave: u32,
-    /// Event to record when the action succeeds, or immediately for [`Action::Record`].
+    /// The Kubernetes Event to record when the planned write succeeds. For [`Action::Record`], which writes nothing,
+    /// the Event is recorded immediately.
     pub event: Option<EventRecord>,
-    /// Precondition: none of these objects may exist. They are looked up in the API server, because the view may be
-    /// stale. If any of them exists, the intent is dropped and the key is requeued.
+    /// Objects that must not exist for this write to be performed. They are looked up in the API server, because the
+    /// controllers' cache may be stale. If any of them exists, the write is dropped and the reconciliation key is
+    /// requeued.
     pub absent: Vec<Absent>,
     /// Event to record if the action fails for a reason other than a conflict. The error text is appended to its
     /// message.
     pub failure_event: Option<EventRecord>,
 }
 
-/// An object that must not exist, or must have a different UID, for an intent to be executed.
+/// An object whose absence is a precondition of a controller's planned write (intent). An object with the same name but
+/// a different UID counts as absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Absent {
     pub kind: Kind,
@@ -73,8 +76,8 @@ pub struct Absent {
 
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Creates `object`, which already has a name. An `AlreadyExists` error means that the view was stale, and the key
-    /// is requeued.
+    /// Creates `object`, which already has a name. An `AlreadyExists` error means that the controllers' cache was
+    /// stale, so the reconciliation key is requeued.
     Create {
         kind: Kind,
         namespace: String,
@@ -84,8 +87,8 @@ pub enum Action {
     Update { kind: Kind, object: Value },
     /// Replaces the object's status. Its UID and resource version are preconditions.
     UpdateStatus { kind: Kind, object: Value },
-    /// Applies a JSON merge patch. The preconditions are `metadata.uid` in the patch and, if the result depends on what
-    /// was read, `metadata.resourceVersion`.
+    /// Applies a JSON merge patch. The patch carries its own preconditions. It contains `metadata.uid`, and also
+    /// `metadata.resourceVersion` if it was computed from the object's current content.
     Patch {
         kind: Kind,
         namespace: String,
@@ -97,7 +100,7 @@ pub enum Action {
         kind: Kind,
         namespace: String,
         name: String,
-        /// UID precondition.
+        /// The UID that the object must have for the deletion to proceed.
         uid: String,
         /// Resource version precondition, set if the decision depends on the object's content.
         resource_version: Option<String>,
@@ -137,7 +140,7 @@ pub enum Action {
     /// Signs a CertificateSigningRequest (CSR), or records in the CSR's status why signing failed. The CSR's UID and
     /// resource version are preconditions.
     SignCsr { request: Value },
-    /// Only records the intent's event.
+    /// Changes no object. Used when a controller only needs to record the Kubernetes Event in `Intent::event`.
     Record,
 }
 
@@ -231,7 +234,8 @@ impl EventKind {
     }
 }
 
-/// An event to record. The executor aggregates repeated events into a count.
+/// A Kubernetes Event for a controller to record. The code that executes the controllers' plans merges repeated Events
+/// into one Event with a count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRecord {
     pub regarding: Regarding,

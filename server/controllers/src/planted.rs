@@ -8,15 +8,17 @@ use std::cell::Cell;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Bug {
-    /// A StatefulSet force-deletes a pod on an unreachable node, although the pod may still be running. Property: at
-    /// most one pod with a given name runs across all nodes.
+    /// The StatefulSet controller force-deletes a pod on an unreachable node, although the pod may still be running.
+    /// The simulator detects this bug by checking that at most one pod with a given name runs across all nodes.
     SilentPodReplaced = 1,
-    /// A Job writes its status without a resource version precondition. Property: every succeeded pod is counted.
+    /// The Job controller writes a Job's status without a resource version precondition. The simulator detects this bug
+    /// by checking that every succeeded pod is counted.
     StaleJobTrusted = 1 << 1,
-    /// A reserved PV matches any PVC of the same name, regardless of UID. Property: no PVC gets another PVC's data.
+    /// A PV that is reserved for a PVC matches any PVC of the same name, regardless of UID. The simulator detects this
+    /// bug by checking that no PVC gets another PVC's data.
     ClaimUidIgnored = 1 << 2,
-    /// A PodDisruptionBudget counts evicted pods as healthy while the view still shows them. Property: evictions leave
-    /// enough pods running.
+    /// The disruption controller counts evicted pods as healthy until its cache shows the eviction. The simulator
+    /// detects this bug by checking that evictions leave enough pods running.
     EvictionForgotten = 1 << 3,
 }
 
@@ -40,7 +42,8 @@ impl Bug {
     }
 }
 
-// Thread-local, because a simulation runs on one thread and parallel tests must not affect each other.
+// The bit set of injected bugs that are enabled. It is thread-local, because a simulation runs on one thread and
+// parallel tests must not affect each other.
 thread_local! {
     static ON: Cell<u32> = const { Cell::new(0) };
 }

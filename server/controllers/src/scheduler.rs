@@ -57,8 +57,8 @@ pub use what_if::{Outcome, PodOutcome, WhatIfError, affects_placement, has_pods,
 /// The default scheduler's name. An empty `spec.schedulerName` also selects it.
 pub const SCHEDULER_NAME: &str = scheduler::DEFAULT;
 
-/// Maximum number of bindings per plan, so that the first pods of a burst are bound without waiting until the last pods
-/// are placed. The remaining pods are left to the next plan, which is requested immediately.
+/// Maximum number of pods that one scheduling pass binds. The limit lets the first pods of a burst be bound before the
+/// last ones are placed. The remaining pods are left to the next pass, which is requested immediately.
 const MAX_PODS_PER_PLAN: usize = 2000;
 
 /// Condition message for a pod with scheduling gates.
@@ -89,8 +89,8 @@ pub fn affects_scheduling(kind: &Kind) -> bool {
     .contains(&kind)
 }
 
-/// Returns the kinds that the scheduler reads. Given a view that contains these kinds, the scheduler makes the same
-/// decisions as it does in the cluster.
+/// Returns the resource kinds that the scheduler reads. A cache (`View`) that holds only these kinds is enough to
+/// reproduce the decisions that the scheduler makes in the cluster.
 pub fn required_kinds() -> [&'static Kind; 18] {
     [
         kinds::POD,
@@ -213,8 +213,9 @@ fn apply_decision(view: &View, pod: &Arc<Pod>, decision: Decision<'_>, plan: &mu
             node,
             pre_bind: None,
         } => plan.push(bind(pod, node)),
-        // The pod cannot be bound until these writes take effect. Its resources stay reserved in this plan, and are
-        // reserved again in the next plan because the pod keeps its position in the queue.
+        // A node was chosen, but the pod cannot be bound until the writes to its claims (`claim_writes`) take effect.
+        // The pod's resources stay reserved for the rest of this scheduling pass. The next pass reserves them again,
+        // because the pod keeps its position in the queue.
         Decision::Scheduled {
             pre_bind: Some(claim_writes),
             ..

@@ -78,8 +78,8 @@ pub(crate) fn attached_volume(attachment: &VolumeAttachment) -> &str {
     source.persistent_volume_name.as_deref().unwrap_or_default()
 }
 
-/// Returns the CSIStorageCapacity objects that have enough space for the PVC, or `None` if the class's driver does not
-/// report capacity.
+/// Returns the CSIStorageCapacity objects that report enough space for the PVC. Returns `None` if the StorageClass's
+/// CSI driver does not report capacity.
 pub(crate) fn sufficient_capacities(
     view: &View,
     class: &StorageClass,
@@ -214,7 +214,8 @@ fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), 
     Ok(())
 }
 
-/// Like [`fits`], but also checks that the storage classes match.
+/// Checks that a PV can be bound to a PVC. In addition to the size, volume mode and access mode checks of [`fits`],
+/// their storage classes must match.
 pub(crate) fn satisfies(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -232,7 +233,8 @@ pub(crate) fn candidates<'a>(
     view: &'a View,
     claim: &PersistentVolumeClaim,
 ) -> Vec<&'a Arc<PersistentVolume>> {
-    // A pre-bound PV may have any storage class.
+    // First look for a PV whose `claimRef` already reserves it for this PVC. The storage class of such a PV does not
+    // have to match.
     let reserved = view
         .volumes_for(&ObjectKey::of(&claim.metadata))
         .filter(|volume| volume.metadata.deletion_timestamp.is_none())
@@ -319,7 +321,8 @@ pub(crate) fn can_provision(
         }
 }
 
-/// Returns the first candidate that the node can access and that is not in `assigned`.
+/// Returns the first PV in `candidates` that the node can access. PVs whose names are in `assigned` are skipped,
+/// because other PVCs already use them.
 pub(crate) fn first_accessible<'a>(
     candidates: &'a [Arc<PersistentVolume>],
     node: &Node,
@@ -337,7 +340,7 @@ pub(crate) fn reserve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
     let mut patch = json!({
         "metadata": {
             "uid": volume.metadata.uid,
-            // This precondition ensures that only one of two competing PVCs gets the PV.
+            // The PV's resource version is a precondition, so that only one of two competing PVCs can reserve the PV.
             "resourceVersion": volume.metadata.resource_version,
         },
         "spec": {"claimRef": {

@@ -73,8 +73,8 @@ pub enum ViewError {
     Nameless { kind: String },
 }
 
-/// Initial backoff for a pod whose binding failed. The backoff doubles with each failure, up to `MAX_BINDING_BACKOFF`.
-/// Both values are kube-scheduler's defaults.
+/// Initial scheduling backoff for a pod whose binding to a node failed. The backoff doubles with each failure, up to
+/// `MAX_BINDING_BACKOFF`. The initial and maximum values are kube-scheduler's defaults.
 const INITIAL_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
 const MAX_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
@@ -82,22 +82,22 @@ const MAX_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct View {
     now: Timestamp,
-    /// The served kinds. Objects of other kinds cannot be looked up.
+    /// The resource kinds that the API server currently serves. This cache holds no objects of other kinds.
     kinds: Arc<Kinds>,
     pub(crate) objects: Objects,
     pub(crate) index: Indexes,
     pub(crate) usage: Usage,
     pub(crate) heartbeats: Heartbeats,
-    /// Missing nodes that still have pods bound to them, each with the view time at which the node was first observed
-    /// to be missing.
+    /// The nodes whose Node object does not exist although pods are still bound to them. The value is the time at which
+    /// this cache first observed the node to be missing.
     absent_nodes: BTreeMap<String, Timestamp>,
     /// The assumed pods, each with its UID and node. A pod is "assumed" if this scheduler has bound the pod but the
     /// watch has not delivered the binding yet.
     assumed: BTreeMap<ObjectKey, (String, String)>,
     /// Pods whose binding failed, with the number of consecutive failures and the end of their backoff.
     failed_bindings: BTreeMap<ObjectKey, (u32, Timestamp)>,
-    /// The last API error for each controller and key. The error is kept until a write by that controller for that key
-    /// succeeds.
+    /// The error from each controller's last failed write, keyed by controller name and reconciliation key. An entry is
+    /// kept until a write by that controller for that key succeeds.
     failures: BTreeMap<(&'static str, ObjectKey), String>,
     metrics: Option<PodMetrics>,
     /// The scaling history of each HPA.
@@ -123,7 +123,8 @@ impl View {
         }
     }
 
-    /// Returns the served kinds. To feed the view, list and watch each kind in [`Kinds::watchable`].
+    /// Returns the resource kinds that the API server serves. To fill this cache, its owner must list and watch each
+    /// kind in [`Kinds::watchable`].
     pub fn kinds(&self) -> &Arc<Kinds> {
         &self.kinds
     }
@@ -147,12 +148,14 @@ impl View {
         }
     }
 
-    /// Returns the current time for all decisions based on this view.
+    /// Returns the time that controllers and the scheduler use as "now". This time advances only through `set_now`, and
+    /// is not read from the system clock.
     pub fn now(&self) -> Timestamp {
         self.now
     }
 
-    /// Advances the view's time. An earlier time is ignored.
+    /// Sets the time that controllers and the scheduler use as "now". That time never moves backwards, so an earlier
+    /// value is ignored.
     pub fn set_now(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
@@ -187,7 +190,8 @@ impl View {
         }
     }
 
-    /// Like [`View::update`], for an object that is already decoded.
+    /// Adds or replaces an already decoded object in the cache, and returns it as it was before and after.
+    /// [`View::update`] does the same for an object in JSON form.
     pub fn upsert(&mut self, object: Object) -> Transition {
         let object = match object {
             Object::Pod(pod) => Object::Pod(self.with_assumption(pod)),
@@ -220,13 +224,14 @@ impl View {
         }
     }
 
-    /// Returns the view time since which the node has been missing while pods are bound to it.
+    /// If pods are bound to a node whose Node object does not exist, returns the time at which this cache first
+    /// observed that.
     pub(crate) fn absent_since(&self, node: &str) -> Option<Timestamp> {
         self.absent_nodes.get(node).copied()
     }
 
     /// Treats the pod as bound to `node` before the watch delivers the binding. Call this when sending a
-    /// [`crate::Action::Bind`], so that the next plan does not allocate the same resources again.
+    /// [`crate::Action::Bind`], so that the next scheduling pass does not allocate the same resources again.
     pub fn assume(&mut self, pod: &ObjectKey, uid: &str, node: &str) {
         let Some(existing) = self.objects.pods.get(pod).cloned() else {
             return;
@@ -289,8 +294,9 @@ impl View {
             .map(String::as_str)
     }
 
-    /// If the updated pod is assumed, sets its assumed node again. This is needed because, before the watch delivers
-    /// the binding, the watch may deliver an earlier update in which the pod is still unbound.
+    /// Sets `spec.nodeName` on an updated pod if the scheduler has bound the pod but the watch has not delivered the
+    /// binding yet. Before it delivers the binding, the watch may deliver an earlier update in which the pod is still
+    /// unbound.
     fn with_assumption(&mut self, pod: Arc<Pod>) -> Arc<Pod> {
         let key = ObjectKey::of(&pod.metadata);
         let Some((uid, node)) = self.assumed.get(&key) else {

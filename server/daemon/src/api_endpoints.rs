@@ -33,7 +33,8 @@ fn ready_addresses(status: &ReplicaStatus) -> Vec<SocketAddr> {
 pub async fn publish(replica: Arc<Replica>, api: Arc<Api>, shutdown: CancellationToken) {
     let mut published = Vec::new();
     let status = replica.status();
-    // Right after an election, a healthy follower may not have responded yet.
+    // Publish the servers' addresses immediately only if all voters respond. Otherwise wait one interval, because right
+    // after an election a healthy follower may not have responded yet.
     let mut delay = match ready_addresses(&status).len() == status.voters.len() {
         true => Duration::ZERO,
         false => POLL_INTERVAL,

@@ -1,7 +1,7 @@
-//! Assembles the parts of a server that run on top of its Raft replica: the API server with the xDS service, the mesh
-//! informer, and compaction.
+//! Assembles the components of a server that run on top of its Raft replica. These are the API server with the xDS
+//! service, the informer that feeds the service mesh, and revision compaction.
 //!
-//! The assembly needs neither a data directory nor TLS, so simulated servers can be built from the same parts in the
+//! This needs neither a data directory nor TLS, so the simulator can build its servers from the same components in the
 //! same way.
 
 use std::sync::Arc;
@@ -21,7 +21,8 @@ pub struct AssemblyInputs {
     pub name: String,
     /// API server configuration. Its gRPC services are served together with the xDS service.
     pub api: ApiConfig,
-    /// This server's mesh configuration source, initially empty.
+    /// The source from which this server's xDS service reads the service mesh configuration. It is empty at first, and
+    /// is filled by the mesh informer.
     pub source: MeshSource,
     /// Registry of the workloads that are connected to this server for xDS.
     pub registry: Arc<Registry>,

@@ -43,7 +43,8 @@ pub struct AuditOptions {
 struct Shared {
     queued_bytes: AtomicUsize,
     lost: AtomicU64,
-    /// True if an error has already been logged for the current period in which lines are being dropped.
+    /// True while audit log lines are being dropped and an error about that has already been logged. It is reset by the
+    /// next successful write.
     loss_logged: AtomicBool,
 }
 
@@ -186,7 +187,8 @@ async fn reload_policy(
             () = tokio::time::sleep(RELOAD_INTERVAL) => {}
             () = shutdown.cancelled() => return,
         }
-        // The file may be missing briefly while an editor replaces it.
+        // If the audit policy file cannot be read, try again at the next interval. It may be missing briefly while an
+        // editor replaces it.
         let Ok(latest) = std::fs::read_to_string(&path) else {
             continue;
         };

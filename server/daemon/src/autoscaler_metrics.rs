@@ -18,8 +18,8 @@ use trireme_model::{kinds, meta};
 
 /// Poll interval, the same as the sync period of Kubernetes' autoscaler.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// Concurrency limit for listing pod metrics (one list per namespace), and also for querying metrics adapters. To serve
-/// a list, the API server queries the nodes, and concurrent lists share the results of those queries.
+/// Maximum number of concurrent requests for pod metrics, each of which lists one namespace. The same limit applies to
+/// metrics adapter queries. The API server queries the nodes to serve a list, and concurrent lists share those results.
 const CONCURRENT_LISTS: usize = 8;
 
 pub struct Usage {
@@ -27,7 +27,8 @@ pub struct Usage {
     pub query_adapters: BTreeMap<MetricQuery, MetricResponse>,
 }
 
-/// The poll that is in progress, if any, and the time of the next one.
+/// Polls the metrics for HorizontalPodAutoscalers. It tracks the poll that is in progress, if any, and the time of the
+/// next poll.
 #[derive(Default)]
 pub struct MetricsPoller {
     next: Option<Instant>,

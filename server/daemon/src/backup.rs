@@ -39,7 +39,9 @@ pub(crate) fn write(
     scheduled_by: &str,
     out: &mut dyn Write,
 ) -> io::Result<Header> {
-    let mut written = Err(io::Error::other("the replica's state is unavailable"));
+    let mut written = Err(io::Error::other(
+        "failed to read the local replica's state for the backup",
+    ));
     replica.with_state(&mut |view| {
         written = trireme_state::meta(view)
             .map_err(io::Error::other)

@@ -13,12 +13,12 @@ const PODS_PER_CALL: usize = 128;
 /// Number of concurrent `Bind` calls, so that the server can process other calls while one call waits for the disk. The
 /// limit leaves capacity for users' writes.
 const MAX_CONCURRENT_CALLS: usize = 4;
-/// Number of concurrent bindings per batch when the server does not support batch binding and each binding is a
-/// separate call. Multiplied by `MAX_CONCURRENT_CALLS`, this value equals the limit on concurrent writes that applies
-/// to any other controller's plan.
+/// Number of concurrent pod bindings per batch if the API server does not support batch binding, so that each binding
+/// is a separate call. With `MAX_CONCURRENT_CALLS` batches in flight, the total equals the limit on concurrent writes
+/// for any other controller.
 const FALLBACK_CONCURRENCY: usize = 16;
 
-/// Executes intents that are all bindings.
+/// Binds pods to nodes in batches. Every planned write in `intents` must be a pod binding.
 pub(crate) async fn bind_all(
     client: &Client,
     recorder: &EventRecorder,
@@ -68,7 +68,8 @@ async fn bind_batch(
     let rejections = match client.bind_all(bindings.collect()).await {
         Ok(rejections) => rejections,
         Err(error) if error.is_unknown_call() => {
-            // During an upgrade, the server may run an older release without batch binding.
+            // The API server does not know the batch `Bind` call, which can happen during an upgrade from an older
+            // release. Bind the pods with one call each.
             let results = futures_util::stream::iter(intents)
                 .map(|intent| execute_intent(&client, recorder, kinds, intent))
                 .buffer_unordered(FALLBACK_CONCURRENCY);

@@ -17,8 +17,8 @@ pub enum BootstrapError {
     Tls(#[from] trireme_client::TlsError),
 }
 
-/// Writes everything that a first server needs to its data directory. The identity is written last, so that an
-/// interrupted bootstrap starts over.
+/// Writes the CAs, keys, join token and certificates of a new cluster's first server to its data directory. The
+/// identity file `server.json` is written last, so that an interrupted bootstrap starts over.
 pub fn bootstrap(directory: &Directory, identity: &Identity) -> Result<(), BootstrapError> {
     let cluster = CertificateAuthority::generate("trireme-cluster-ca")?;
     let peer = CertificateAuthority::generate("trireme-peer-ca")?;
@@ -59,7 +59,8 @@ pub fn issue_server_certificates(
     Ok(())
 }
 
-/// Returns the server's name and the hosts of its API and peer addresses.
+/// Returns the names and addresses that this server's certificates must cover: the server's name, and the host parts of
+/// its API address and its Raft peer address.
 pub fn own_addresses(identity: &Identity) -> Vec<String> {
     let mut addresses = vec![identity.name.clone()];
     for address in [&identity.api_address, &identity.peer_address] {

@@ -32,12 +32,14 @@ use crate::{dual_stack_cidr, renewal};
 
 /// Timeout for fetching another server's status.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
-/// A learner that has not caught up within this time stays a learner, and the caller must retry.
+/// How long to wait for a joining server, a Raft learner, to catch up so that it can be promoted to a voter. After the
+/// timeout, it stays a learner and the caller must retry.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of log entries by which a healthy follower may trail the leader.
 const HEALTHY_LAG_ENTRIES: u64 = 1000;
 
-/// Implements the service, with the cluster settings and keys that joining machines receive.
+/// The implementation of the `trireme.v1.Cluster` gRPC service. It holds the cluster settings and keys that are given
+/// to joining machines.
 pub struct ClusterService {
     pub directory: Directory,
     pub identity: ServerIdentity,
@@ -129,9 +131,9 @@ impl Cluster for ClusterService {
                 let secrets_key =
                     secrets_key.map_err(|error| Status::internal(error.to_string()))?;
                 reply.secrets_key = secrets_key.unwrap_or_default();
-                // A server whose data was wiped must rejoin under a new ID, because it has lost the record of its Raft
-                // votes. The ID has 48 random bits, which keeps it short enough for people to read while making
-                // collisions unlikely.
+                // Give every joining server a new random Raft ID. A server whose data was wiped must not reuse its old
+                // ID, because it has lost the record of its Raft votes. With 48 bits, the ID is short enough to read
+                // and collisions are unlikely.
                 reply.server_id = rand::random::<u64>() >> 16 | 1;
             }
             join_request::Role::Unspecified => {
@@ -178,7 +180,7 @@ impl Cluster for ClusterService {
                 .await
                 .map_err(|_| {
                     Status::deadline_exceeded(format!(
-                        "server {} is a learner that has not caught up within {} s; it is not a voter yet",
+                        "server {} did not catch up with the Raft log within {} s, so it is still a learner and not a voter",
                         server.name,
                         PROMOTE_TIMEOUT.as_secs()
                     ))

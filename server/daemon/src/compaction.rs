@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 use trireme_raft::Replica;
 use trireme_state::Command;
 
-/// Number of times per retention period that the current revision is sampled. Compaction happens only at sampled
-/// revisions, so a revision may be kept up to a tenth longer than the retention period.
+/// Number of times per history retention period that the store's current revision is recorded. The store is compacted
+/// only up to a recorded revision, so a revision may be kept up to a tenth longer than the retention period.
 const SAMPLES: u32 = 10;
 
 /// Runs until cancelled. Only the leader compacts, but every server periodically samples the current revision, so that

@@ -1,5 +1,5 @@
-//! Mesh status controller: the leader writes the validation conditions of Istio objects and the addresses of Ingresses,
-//! as computed by `server/mesh`.
+//! Mesh status controller, which runs on the leader. It writes the validation conditions of Istio objects and the
+//! addresses of Ingresses to their status. The `server/mesh` crate computes the values.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,14 +16,14 @@ use trireme_xds_server::MeshSource;
 use crate::event;
 use crate::execute::execute;
 
-/// Minimum interval between passes over all objects. A burst of changes, such as `kubectl apply` of a directory, is
-/// then evaluated only once, when all the objects that refer to each other have been created.
+/// Minimum interval between evaluations of the mesh objects' status. A burst of changes, such as `kubectl apply` of a
+/// directory, is then evaluated only once, after all the objects that refer to each other have been created.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay after a write was rejected. The quota or admission policy that rejected the write would probably reject an
 /// immediate retry too.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(3);
-/// Interval at which a warning that still applies is recorded again. It is shorter than the one hour after which Events
-/// expire.
+/// Interval at which the warning Event for a mesh object is recorded again while the warning still applies. It is
+/// shorter than the one hour after which Events expire.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 /// Identifies a warning: the object's UID, the reason and the message.
@@ -51,7 +51,8 @@ fn record_new(
     }
 }
 
-/// Runs while this server is the leader. `changes` signals that an input of the conditions has changed.
+/// Runs the mesh status controller while this server is the leader. `changes` signals that the status conditions of
+/// mesh objects may need to be recomputed.
 pub async fn run(
     client: Client,
     recorder: EventRecorder,
@@ -75,7 +76,8 @@ pub async fn run(
             () = shutdown.cancelled() => return,
         }
         if settled {
-            // Wait for the rest of a burst of changes before evaluating the objects.
+            // A change has just arrived. Go through the loop again to wait for `DEBOUNCE_INTERVAL`, so that a burst of
+            // changes is evaluated only once.
             settled = false;
             continue;
         }
@@ -89,8 +91,8 @@ pub async fn run(
             settled = true;
             continue;
         }
-        // Another pass over the objects follows after a delay. By then the view includes the writes of this plan. Any
-        // write that was based on a stale view has failed its precondition.
+        // Write the status updates. The objects are evaluated again after a delay, when the mesh's cache includes these
+        // writes. A write that was based on stale data fails its precondition, and is recomputed then.
         let outcome = execute(&client, &recorder, &kinds, plan).await;
         if let Some(rejection) = outcome.rejection {
             tracing::warn!(rejection, "failed to update the status of mesh objects");

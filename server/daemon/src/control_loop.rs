@@ -1,11 +1,12 @@
-//! The control loop (observe, decide, execute), which runs the scheduler and all controllers on the leader.
+//! The control loop, which runs the scheduler and all controllers on the leader. It applies watch events to the view,
+//! which is the controllers' cache of cluster state. It then reconciles the affected keys. Each reconciliation returns
+//! a list of writes, called a plan, which the loop executes.
 //!
-//! A controller never reconciles a key while the key's last plan is executing, or before the view (the controllers'
-//! cache of cluster state) includes that plan's writes. A stale view therefore cannot cause a controller to create an
-//! object twice.
+//! A key is not reconciled again until its last plan has finished and the view includes that plan's writes. A stale
+//! view therefore cannot cause a controller to create an object twice.
 //!
 //! The loop has its own thread, because planning for thousands of pods on the async runtime would delay Raft heartbeats
-//! for too long. The plans' writes run as ordinary async tasks.
+//! for too long. The writes run as ordinary async tasks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,15 +32,15 @@ use crate::execute::{Outcome, execute, is_binding};
 use crate::informer::{self, Informer, InformerUpdate};
 use crate::{csr_signer, stored};
 
-/// Maximum number of plans that execute concurrently. Each plan already sends several writes concurrently, so a higher
-/// limit would not help: the additional writes would only wait in the Raft queue.
+/// Maximum number of reconciliations whose writes are executed concurrently. Each one already sends several writes at a
+/// time, so with a higher limit the additional writes would only wait in the Raft queue.
 const MAX_CONCURRENT_PLANS: usize = 64;
-/// Initial delay of the exponential backoff for a key whose plan failed.
+/// Initial delay of the exponential backoff for a reconciliation key whose writes failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// Maximum number of scheduler plans whose bindings are in flight while the next plan is computed. The view assumes
-/// that the pods of those plans are bound. With a higher limit, the scheduler would keep planning on that assumption
-/// for longer before it noticed a rejected binding.
+/// Maximum number of scheduling passes whose pod bindings may still be in flight when the next pass starts. The
+/// scheduler assumes that those bindings succeed. With a higher limit, it would keep scheduling on that assumption for
+/// longer before it noticed a rejected binding.
 const MAX_BINDING_PLANS: usize = 4;
 /// Delay before the scheduler runs again after a failed write other than a binding.
 const SCHEDULER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,28 +55,31 @@ struct ControlLoop {
     recorder: EventRecorder,
     view: View,
     controllers: Vec<Box<dyn Controller>>,
-    /// The controller index that stands for the scheduler in work items: the index of the last controller plus one. The
-    /// scheduler's work item always has an empty key.
+    /// The pseudo controller index that identifies the scheduler in the work queue. It is one more than the index of
+    /// the last real controller. The scheduler's work item always has an empty key.
     scheduler: usize,
-    /// Binding plans that are waiting to be executed.
+    /// The batches of pod bindings that the scheduler has planned and that are waiting to be executed.
     bindings: VecDeque<Plan>,
-    /// Number of binding plans that are waiting or executing.
+    /// Number of batches of pod bindings from the scheduler that are waiting to be executed or are executing.
     pending_binding_plans: usize,
-    /// The time until which the scheduler is paused. After each plan, the scheduler pauses for as long as planning
-    /// took. While there are unschedulable pods, every change triggers a new plan, so without the pause the scheduler
-    /// would starve all other work of CPU.
+    /// The time before which the scheduler may not run again. After each scheduling pass, the scheduler pauses for as
+    /// long as the pass took. While there are unschedulable pods, every change triggers a new pass, so without the
+    /// pause the scheduler would starve all other work of CPU.
     scheduler_paused_until: Instant,
     ready: BTreeSet<WorkItem>,
     delayed: BTreeSet<(Instant, WorkItem)>,
-    /// The due time of each delayed item. This map ensures that an item appears at most once in `delayed`.
+    /// The time at which each delayed work item is due. It is used to ensure that an item appears at most once in the
+    /// `delayed` queue.
     due: BTreeMap<WorkItem, Instant>,
-    /// Items whose plan is executing. The value is true if the item was queued again meanwhile.
+    /// The work items whose writes are currently being executed. The value is true if the item was queued again in the
+    /// meantime.
     busy: BTreeMap<WorkItem, bool>,
-    /// The revision of each item's last writes. An entry is removed once the view has reached that revision.
+    /// The work items that must not be reconciled until the controllers' cache includes their last writes. The value is
+    /// the store revision of those writes. An entry is removed once the cache has reached that revision.
     unobserved_writes: BTreeMap<WorkItem, Revision>,
     /// Number of consecutive failures of each item.
     failures: BTreeMap<WorkItem, u32>,
-    /// The view's current revision.
+    /// The store revision up to which the controllers' cache (`view`) is up to date.
     view_revision: Revision,
     metrics_poller: MetricsPoller,
 }
@@ -167,8 +171,8 @@ impl ControlLoop {
                 Some(finished) = running.join_next() => self.finish(finished),
                 () = tokio::time::sleep_until(wake) => {}
             }
-            // Collect finished plans on every iteration, so that a continuous stream of watch updates cannot delay
-            // their handling indefinitely.
+            // Collect the results of finished writes on every iteration, so that a continuous stream of watch updates
+            // cannot delay their handling indefinitely.
             while let Some(finished) = running.try_join_next() {
                 self.finish(finished);
             }
@@ -235,7 +239,8 @@ impl ControlLoop {
         }
     }
 
-    /// Applies a change to the view and queues the affected items.
+    /// Applies an object change to the controllers' cache, and queues the keys that the controllers and the scheduler
+    /// must reconcile because of it.
     fn observe(&mut self, kind: &Kind, change: Change) {
         let transition = match self.view.update(kind, change) {
             Ok(transition) => transition,
@@ -356,7 +361,8 @@ impl ControlLoop {
         plan
     }
 
-    /// Reconciles queued items until an item produces a non-empty plan, and returns that item and its plan.
+    /// Reconciles queued work items until one of them needs writes. Returns that item and its plan, which lists the
+    /// writes.
     fn decide(&mut self) -> Option<(WorkItem, Plan)> {
         loop {
             if let Some(bindings) = self.bindings.pop_front() {
@@ -387,8 +393,8 @@ impl ControlLoop {
         }
     }
 
-    /// Returns true if the item is in backoff. Such an item is not reconciled even if the view changes, so a write that
-    /// keeps failing costs only one request per backoff interval.
+    /// Returns true if the work item is in backoff after failed writes. Such an item is not reconciled even if its
+    /// objects change, so a write that keeps failing costs only one request per backoff interval.
     fn backing_off(&self, item: &WorkItem) -> bool {
         self.failures.contains_key(item)
             && self.due.get(item).is_some_and(|due| *due > Instant::now())
@@ -412,20 +418,21 @@ impl ControlLoop {
         let failed = outcome.conflict || outcome.rejection.is_some();
         if item.0 > self.scheduler {
             self.pending_binding_plans -= 1;
-            // Pods whose binding failed get their own backoff in the view. Requeue the scheduler immediately, so that
-            // other pods do not wait.
+            // If some pod bindings failed, run the scheduler again immediately so that other pods do not wait. The pods
+            // whose binding failed have their own per-pod backoff.
             if failed {
                 self.queue((self.scheduler, ObjectKey::default()));
             }
             return;
         }
-        // Wait for the view to include these writes even if the plan partially failed. Otherwise the next plan could
-        // allocate the same resources a second time.
+        // Block this work item until the controllers' cache includes its successful writes, even if other writes
+        // failed. Otherwise, the next reconciliation could allocate the same resources a second time.
         if let Some(written) = outcome.written.filter(|it| *it > self.view_revision) {
             self.unobserved_writes.insert(item.clone(), written);
         }
         if failed && item.0 == self.scheduler {
-            // If the view changed while the failed plan was executing, retry immediately.
+            // One of the scheduler's writes failed. Retry immediately if the cluster state changed while the writes
+            // were executing, and after a delay otherwise.
             if changed {
                 self.ready.insert(item);
             } else {

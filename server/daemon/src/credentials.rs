@@ -25,8 +25,8 @@ pub struct Credentials {
     pub directory: Directory,
     pub identity: Identity,
     pub peer_ca: Arc<CertificateAuthority>,
-    /// The CAs that this server trusts, both to verify its API clients and to verify the other servers when it calls
-    /// their APIs.
+    /// The CAs that this server trusts. It uses them to verify its API clients, and to verify other servers when it
+    /// calls their APIs.
     pub trust: Arc<TrustStore>,
     ca: RwLock<Arc<CertificateAuthority>>,
     /// Number of CA rotations since startup.

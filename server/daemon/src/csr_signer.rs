@@ -1,4 +1,5 @@
-//! CSR signer: signs the approved CertificateSigningRequests in a plan with the cluster CA.
+//! Signs approved CertificateSigningRequests with the cluster CA. The CSR signing controller only plans a `SignCsr`
+//! action, and this module turns that action into a status update.
 
 use std::time::Duration;
 

@@ -43,11 +43,13 @@ pub struct Identity {
     pub cluster_dns: String,
     /// True if this server bootstrapped the cluster. No other server may start a cluster from an empty store.
     pub bootstrap: bool,
-    /// True once the server is a member of the Raft group. Until then, it resumes joining at startup.
+    /// True once this server is a member of the Raft group. While it is false, the server tries to complete its join at
+    /// each startup.
     pub member: bool,
     /// API addresses of other servers, used to finish joining.
     pub others: Vec<String>,
-    /// True if the server was restored from a backup, whose state contains the original cluster's tokens.
+    /// True if this server was restored from a backup. Its store then still contains the tokens of the cluster that the
+    /// backup was taken from.
     #[serde(default)]
     pub restored: bool,
     /// The cluster's IPv6 pod and Service CIDRs; empty if it has none.

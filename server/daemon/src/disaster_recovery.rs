@@ -59,7 +59,8 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivo
         .with_context(|| format!("failed to open {}", store.display()))?;
     let ca = required(&directory, "ca")?;
     let ca = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
-    // Save the root encryption key first, because it is derived from the peer CA that is about to be replaced.
+    // Save the root key for Secret encryption to a file first. The key is derived from the Raft peer CA, which is about
+    // to be replaced.
     let root_key = root::text(&root::of(&directory)?);
     directory.write(root::FILE, &root_key)?;
     let peer = CertificateAuthority::generate("trireme-peer-ca")?;

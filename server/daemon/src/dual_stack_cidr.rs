@@ -13,13 +13,14 @@ const DEFAULT_SERVICE_CIDR: &str = "10.43.0.0/16";
 
 #[derive(Debug)]
 pub(crate) struct ClusterCidrs {
-    /// The pod CIDRs that are fixed when the cluster is created: the primary family's CIDR, followed by the IPv4 CIDR
-    /// if IPv6 is primary.
+    /// The pod CIDRs that are fixed when the cluster is created. This is the CIDR of the primary IP family. If IPv6 is
+    /// primary in a dual-stack cluster, a comma and the IPv4 CIDR follow.
     pub pods: String,
     pub services: String,
     /// The IPv6 CIDRs, whether they are primary or secondary.
     pub ipv6: Option<Ipv6>,
-    /// True if a flag was set, as opposed to using the defaults.
+    /// True if `--cluster-cidr` or `--service-cidr` was set. False if both flags were omitted, so that the defaults
+    /// apply.
     is_explicit: bool,
 }
 
@@ -76,8 +77,8 @@ impl ClusterCidrs {
         })
     }
 
-    /// Rejects flags that would change the cluster's primary IP family, or any CIDR of a cluster whose primary family
-    /// is IPv6.
+    /// Checks `--cluster-cidr` and `--service-cidr` against the existing cluster's CIDRs in `identity`. The flags must
+    /// not change the primary IP family. If the primary family is IPv6, they must not change any CIDR.
     pub fn check_against(&self, identity: &Identity) -> Result<()> {
         let (pods, services) = (&identity.cluster_cidr, &identity.service_cidr);
         let is_same = (pods, services) == (&self.pods, &self.services);
@@ -108,7 +109,9 @@ impl ClusterCidrs {
 fn read_ipv4(text: &str) -> Result<IpRange> {
     match text.parse::<IpRange>() {
         Ok(range) if range.is_ipv6() => {
-            bail!("{text:?}: only an IPv4 CIDR may follow an IPv6 CIDR")
+            bail!(
+                "invalid CIDR {text:?}: only an IPv4 CIDR may follow an IPv6 CIDR in a dual-stack pair"
+            )
         }
         read => read.map_err(|error| anyhow!("{text:?}: {error}")),
     }
@@ -136,7 +139,7 @@ pub(crate) fn enable_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result
     };
     if !identity.ipv6.is_empty() && identity.ipv6 != requested {
         bail!(
-            "the flags specify the IPv6 CIDRs {requested}, but the cluster's are {} and cannot change",
+            "the flags specify the IPv6 CIDRs {requested}, but the cluster's IPv6 CIDRs are {} and cannot change",
             identity.ipv6
         );
     }

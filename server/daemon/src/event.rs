@@ -4,8 +4,9 @@ use jiff::Timestamp;
 use trireme_client::{Event, EventRecorder};
 use trireme_controllers::{EventKind, EventRecord};
 
-/// Queues a controller's event. `at` is the time at which the action started rather than finished. Events that result
-/// from the action, such as the node starting a bound pod, therefore have later timestamps than this event.
+/// Queues a Kubernetes Event from a controller. `at` is the time at which the controller's write started, rather than
+/// when it finished. Events that result from the write, such as a node starting a bound pod, therefore sort after this
+/// Event.
 pub fn record(
     recorder: &EventRecorder,
     component: &'static str,

@@ -1,4 +1,4 @@
-//! Executes the controllers' plans through the API, like any other client.
+//! Executes the writes that the controllers plan. The writes go through the API, like those of any other client.
 
 use futures_util::StreamExt;
 use serde_json::json;
@@ -10,8 +10,8 @@ use trireme_state::Revision;
 
 use crate::{bind, event};
 
-/// Maximum number of concurrent writes per plan. This is enough to fill a batch of Raft log entries, but low enough
-/// that users' writes are not starved.
+/// Maximum number of concurrent writes from one reconciliation. This is enough to fill a batch of Raft log entries, but
+/// low enough that users' writes are not starved.
 const MAX_CONCURRENT_WRITES: usize = 64;
 
 /// The lifetime of a service account token that is stored in a Secret. The token must stay valid as long as the Secret
@@ -21,18 +21,20 @@ const MAX_TOKEN_LIFETIME_SECONDS: u64 = 1 << 32;
 /// The result of executing a plan.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The revision that the view must reach before the same key is reconciled again.
+    /// The store revision of the executed writes. The controllers' cache must reach this revision before the same key
+    /// is reconciled again.
     pub written: WrittenRevision,
     /// Pods whose binding failed. They must be removed from the scheduler's assumed pods.
     pub unbound: Vec<(String, String)>,
-    /// True if a precondition failed because the view was stale. The key must be reconciled again after the view has
-    /// advanced.
+    /// True if a write's precondition failed because the controllers' cache was stale. The key must be reconciled again
+    /// after the cache has caught up.
     pub conflict: bool,
     /// The first error other than a conflict.
     pub rejection: Option<String>,
 }
 
-/// Executes a plan wave by wave. A wave only starts after the previous one has succeeded completely.
+/// Executes the writes that a reconciliation planned. The writes are grouped into numbered stages, called waves. A wave
+/// starts only after all writes of the previous wave have succeeded.
 pub async fn execute(
     client: &Client,
     recorder: &EventRecorder,
@@ -81,7 +83,8 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Creates the `Failure` for an intent that may or may not have taken effect.
+    /// Creates the `Failure` for a planned write (intent) whose outcome is unknown, because the request failed in a way
+    /// that does not show whether it took effect.
     pub(crate) fn unknown(intent: &Intent, error: &Error) -> Failure {
         Failure {
             conflict: false,
@@ -121,7 +124,8 @@ pub(crate) async fn execute_intent(
     report_result(recorder, intent, started_at, result)
 }
 
-/// Logs the result of an intent that started at `started_at`, and records its event.
+/// Logs the result of a controller's planned write (intent), and records the Kubernetes Event for its success or
+/// failure. `started_at` is the time at which the write was sent.
 pub(crate) fn report_result(
     recorder: &EventRecorder,
     intent: Intent,
@@ -162,7 +166,8 @@ pub(crate) fn report_result(
     }
 }
 
-/// Checks an intent's `Absent` precondition. Returns a failure if the object exists or if the lookup fails.
+/// Asks the API server whether `object` is absent, which is a precondition of a controller's planned write. Returns a
+/// failure if the object exists or if the lookup fails.
 async fn check_absent(client: &Client, object: &Absent, action: &Action) -> Option<Failure> {
     let (conflict, message) = match client
         .get(&object.kind, &object.namespace, &object.name)
@@ -170,7 +175,8 @@ async fn check_absent(client: &Client, object: &Absent, action: &Action) -> Opti
     {
         Ok(found) if object.uid.is_empty() || meta::uid(&found) == object.uid => (
             true,
-            "an object that must be deleted first still exists".to_owned(),
+            "the action is blocked by an object that must be deleted first and still exists"
+                .to_owned(),
         ),
         Ok(_) => return None,
         Err(error) if error.is_not_found() => return None,
@@ -248,14 +254,14 @@ async fn perform(
             uid,
             node,
         } => {
-            // The view treats the pod as bound as soon as the scheduler has chosen a node (`View::assume`), so the
-            // caller does not need to wait for the revision of this write.
+            // Return no revision to wait for. The controllers' cache already treats the pod as bound from the moment
+            // that the scheduler chose its node (`View::assume`).
             client.bind(namespace, name, uid, node).await?;
             Ok(None)
         }
         Action::FinalizeNamespace { name, object } => {
-            // The view may not include the newest objects yet, so ask the API server whether the namespace is really
-            // empty.
+            // The controllers' cache may not include the newest objects yet, so ask the API server whether the
+            // namespace is really empty before finalizing it.
             let watched = served.watchable().into_iter();
             let remaining =
                 first_nonempty_kind(client, watched.filter(Kind::is_namespaced), Some(name));
@@ -268,7 +274,8 @@ async fn perform(
                 .update_subresource(kinds::NAMESPACE, "finalize", object)
                 .await;
             match stored {
-                // Removing the last finalizer deleted the namespace, so there is no revision to wait for.
+                // Removing the last finalizer deletes the namespace, so return no revision for the controllers' cache
+                // to catch up to.
                 Ok(_) => Ok(None),
                 Err(error) if error.is_not_found() => Ok(None),
                 Err(error) => Err(error),
@@ -279,7 +286,8 @@ async fn perform(
             name,
             patch,
         } => {
-            // The view may not include the newest custom resources yet, so ask the API server whether any remain.
+            // The controllers' cache may not include the newest custom resources yet, so ask the API server whether any
+            // remain before finalizing the CRD.
             let objects = objects.iter().cloned();
             if let Some(remaining) = first_nonempty_kind(client, objects, None).await? {
                 return Err(Error::Request(format!(
@@ -291,7 +299,8 @@ async fn perform(
                 .patch(crd, "", name, "", PatchType::Merge, patch)
                 .await;
             match stored {
-                // Removing the last finalizer deleted the CRD, so there is no revision to wait for.
+                // Removing the last finalizer deletes the CRD, so return no revision for the controllers' cache to
+                // catch up to.
                 Ok(_) => Ok(None),
                 Err(error) if error.is_not_found() => Ok(None),
                 Err(error) => Err(error),
@@ -333,7 +342,8 @@ async fn perform(
                 .await?;
             Ok(Some(revision(&stored)))
         }
-        // `csr_signer` replaces this action before the plan is executed.
+        // A `SignCsr` action should never get here, because the `csr_signer` module replaces it with a status update
+        // before the writes are executed.
         Action::SignCsr { request } => {
             let name = meta::name(request);
             Err(Error::Request(format!(

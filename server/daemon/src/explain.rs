@@ -28,7 +28,8 @@ pub fn explain(
     })
 }
 
-/// Returns the source workload: the named pod, or one of a Deployment's pods, preferably a running one.
+/// Returns the workload that sends the request whose route is to be explained. If the query names a pod, this is that
+/// pod. If it names a Deployment, this is one of the Deployment's pods, preferably a running one.
 fn workload(mesh: &Mesh, query: &ExplainRouteRequest) -> Result<Workload, Status> {
     let (namespace, name) = (&query.from_namespace, &query.from_name);
     let pods = &mesh.view().pods;

@@ -1,9 +1,8 @@
-//! Informer for the controllers: lists all objects in this server's replica, then delivers their changes in a single
-//! order.
+//! The informer for the controllers. It lists all objects in this server's replica, and then delivers their changes.
 //!
-//! A single watch covers all kinds (there may be a thousand), so events of different kinds arrive in revision order. A
-//! view that has applied everything from this informer is therefore a consistent snapshot of the cluster at one
-//! revision.
+//! A single watch covers all kinds, of which there may be a thousand, so events of different kinds arrive in revision
+//! order. A cache that has applied everything from this informer is therefore a consistent snapshot of the cluster at
+//! one revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,7 +18,7 @@ use trireme_state::{Event, KeyValue, Revision};
 
 use crate::stored;
 
-/// Maximum number of events that are applied to the view before the controllers reconcile. Applying events in batches
+/// Maximum number of watch events that are applied to the controllers' cache before the controllers reconcile. Batching
 /// lets the controllers handle a burst of changes in one reconciliation.
 const MAX_BATCH_EVENTS: usize = 4096;
 /// Delay before relisting after the watch has ended.
@@ -56,7 +55,8 @@ impl Informer {
         }
     }
 
-    /// Sets the kinds to watch. A kind with the same name and another version counts as a different kind.
+    /// Sets the resource kinds to watch. Kinds that were not watched before are listed first. A kind whose API version
+    /// changed counts as new.
     pub fn set_kinds(&mut self, served: &Kinds) {
         let watched = served.watchable().into_iter();
         let now = watched.map(|kind| (kind.prefix(None), kind)).collect();
@@ -77,7 +77,9 @@ impl Informer {
         loop {
             match self.try_next().await {
                 Ok(update) => return update,
-                Err(error) => tracing::debug!(error, "relisting the controllers' objects"),
+                Err(error) => {
+                    tracing::debug!(error, "relisting the objects that the controllers watch")
+                }
             }
             self.watch = None;
             self.restart_at = Instant::now() + RELIST_DELAY;
@@ -89,7 +91,8 @@ impl Informer {
             Some(watch) => watch,
             None => {
                 tokio::time::sleep_until(self.restart_at).await;
-                // A new leader may not have applied everything that its predecessor committed.
+                // Wait for a linearizable read before listing. A newly elected leader may not yet have applied
+                // everything that its predecessor committed.
                 let barrier = self.replica.read_barrier().await;
                 self.revision = barrier.map_err(|error| error.to_string())?;
                 self.unlisted = self.kinds.values().cloned().collect();
@@ -104,7 +107,7 @@ impl Informer {
         let mut events = Vec::new();
         let mut next = Some(watch.next().await);
         while let Some(batch) = next {
-            let batch = batch.ok_or("the replica has stopped")?;
+            let batch = batch.ok_or("the local Raft replica has stopped")?;
             let batch = batch.map_err(|error| error.to_string())?;
             self.revision = self.revision.max(batch.revision);
             let known = |event: Arc<Event>| Some((kind_of(&self.kinds, &event.kv.key)?, event));
@@ -118,8 +121,9 @@ impl Informer {
     }
 }
 
-/// Compares the view with a full list of a kind. Returns two collections: the deleted objects, and the new or changed
-/// objects. An object that was deleted and recreated under the same name appears in both collections.
+/// Compares the controllers' cache (`view`) with a fresh list of all objects of a kind. Returns the keys of the deleted
+/// objects, and the new or changed objects. An object that was deleted and recreated under the same name appears in
+/// both results.
 pub fn diff<'a>(
     view: &View,
     kind: &Kind,
@@ -220,7 +224,8 @@ mod tests {
         assert!(events.iter().map(|(kind, _)| kind).eq(written));
         assert_eq!(informer.synced_revision(), Some(replica.revision()));
 
-        // Simulate a watch that fell behind a compaction.
+        // Drop the informer's watch, as happens when the watch falls behind a compaction. The informer must then list
+        // all objects again.
         informer.watch = None;
         assert_eq!(informer.synced_revision(), None);
         delete(&replica, "deleted").await;

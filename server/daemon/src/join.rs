@@ -31,7 +31,8 @@ impl JoinError {
     }
 }
 
-/// Obtains certificates and the cluster's keys, and writes them to the data directory. The identity is written last.
+/// Exchanges the join token for this server's certificates and the cluster's keys, and writes them to the data
+/// directory. The identity file `server.json` is written last, after everything else is in place.
 pub async fn join(
     directory: &Directory,
     mut identity: Identity,

@@ -20,17 +20,18 @@ use trireme_xds_server::MeshSource;
 /// Maximum refresh interval, which bounds how long a revoked key is trusted. A shorter cache lifetime in the issuer's
 /// response takes precedence.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
-/// Minimum interval between fetches. It doubles after each failure, up to a minute.
+/// Minimum interval between two fetches of a JWT issuer's key set. After each failed fetch, the interval doubles, up to
+/// a minute.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// Interval between checks of which key sets are needed.
+/// Interval at which the fetcher checks which JWT key sets (JWKS) the mesh configuration needs.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the keys of an unreachable issuer stay valid: one week, as in Istio.
 const MAX_OUTAGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Maximum number of issuers. Each issuer needs a task and a Secret. An organization typically has only a few issuers.
 const MAX_ISSUERS: usize = 1024;
-/// Maximum size of a key set, which is embedded in the listeners of every workload that uses it. The largest providers'
-/// sets are 20 KB.
+/// Maximum size of a JWT key set (JWKS). The key set is embedded in the proxy listener configuration of every workload
+/// that uses it. The key sets of the largest identity providers are 20 KB.
 const MAX_JWKS_BYTES: usize = 64 * 1024;
 
 #[derive(Clone)]
@@ -40,7 +41,7 @@ struct JwksFetcher {
     source: MeshSource,
 }
 
-/// Runs while this server is the leader.
+/// Keeps the key sets (JWKS) of the mesh's JWT issuers up to date in Secrets. Runs while this server is the leader.
 pub(crate) async fn run(
     api: Arc<Api>,
     client: Client,
@@ -92,7 +93,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the state to store after a fetch attempt.
+/// Returns the cached key set (JWKS) to store after an attempt to fetch it. If the fetch failed, the previous keys are
+/// kept until the issuer has been failing for longer than `MAX_OUTAGE`.
 fn next_state(
     url: &str,
     current: CachedJwks,
@@ -131,7 +133,8 @@ impl JwksFetcher {
             .take(16)
             .fold(0u128, |all, byte| (all << 8) | u128::from(*byte));
         let name = format!("issuer-keys-{digest:032x}");
-        // Returns `None` while the mesh is relisting its objects.
+        // Looks up the currently stored key set in the mesh's cache. The outer `Option` is `None` while the mesh is
+        // relisting its objects.
         let current = || {
             self.source
                 .with(|mesh| mesh.view().jwks.get(&name).cloned())

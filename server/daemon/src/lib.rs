@@ -1,11 +1,11 @@
-//! The server daemon: wires together Raft, the store, the API server and the controllers.
+//! The server daemon, which wires together Raft, the store, the API server and the controllers.
 //!
-//! [`run`] takes [`ServerOptions`], serves the API on one port and Raft on another, and runs the scheduler and the
-//! controllers while this server is the leader.
+//! [`run`] takes [`ServerOptions`], and serves the API on one port and Raft on another. While this server is the
+//! leader, it also runs the scheduler and the controllers.
 //!
-//! Invariants: controllers write through the gRPC API like any other client. Every intent (a write that a controller
-//! has planned) carries its precondition. An object is not reconciled again until the controllers' view of the cluster
-//! includes the writes from its previous reconciliation.
+//! Three invariants hold. Controllers write through the gRPC API like any other client. Every write that a controller
+//! plans carries its precondition. An object is not reconciled again until the controllers' cache includes the writes
+//! from its previous reconciliation.
 //!
 //! Controller logic is in `server/controllers`, object semantics are in `lib/model`, and replication is in
 //! `server/raft`.

@@ -28,8 +28,9 @@ const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 /// Storage key prefix of all RBAC roles and bindings.
 const RBAC_PREFIX: &[u8] = b"/registry/rbac.authorization.k8s.io/";
 
-/// Feeds `source` with this replica's objects until shutdown. `conditions` is notified when the status conditions of
-/// objects need to be recomputed.
+/// Lists and watches the service mesh's objects in this server's replica, and feeds them to `source`, from which proxy
+/// configuration is built. Runs until shutdown. `conditions` is notified when the objects' status conditions need to be
+/// recomputed.
 pub async fn run_informer(
     replica: Arc<Replica>,
     api: Weak<Api>,
@@ -41,7 +42,7 @@ pub async fn run_informer(
     loop {
         tokio::select! {
             error = list_and_watch(&replica, &api, &source, &conditions, is_relist) => {
-                tracing::debug!(error, "relisting the mesh's objects");
+                tracing::debug!(error, "relisting the objects that the mesh control plane watches");
             }
             () = shutdown.cancelled() => return,
         }
@@ -102,8 +103,9 @@ async fn list_and_watch(
             .any(|it| it.kv.key.starts_with(RBAC_PREFIX))
             && let Some(api) = api.upgrade()
         {
-            // Reauthorize before applying this batch, so that a revoked client does not receive a Secret that changed
-            // after the revocation.
+            // RBAC changed in this batch of watch events. Authorize the connected xDS clients again before applying the
+            // batch, so that a client whose access was revoked does not receive a Secret that changed after the
+            // revocation.
             api.wait_for_rbac(batch.revision).await;
             source.reauthorize();
         }
@@ -125,11 +127,11 @@ async fn list_and_watch(
             conditions.send_modify(|round| *round += 1);
         }
     }
-    "the replica has stopped".to_owned()
+    "the local Raft replica has stopped".to_owned()
 }
 
-/// Decodes a stored object. An object that claims hostnames is annotated with its create revision, so that competing
-/// claims to a hostname can be ordered by age.
+/// Decodes a stored object for the service mesh. If its kind can claim hostnames, the object is annotated with the
+/// store revision at which it was created. The mesh uses that revision to order competing claims to a hostname by age.
 fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
     let mut value = object(kv)?;
     if CLAIMING_KINDS.contains(&kind) {
@@ -142,7 +144,8 @@ fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
 /// Returns a function that identifies the client of an xDS stream. The stream must already have been accepted by
 /// [`admit`].
 pub fn identify(api: &Arc<Api>) -> IdentifyFn {
-    // Hold a weak reference: the API owns the xDS service, which owns this function.
+    // Hold only a weak reference to the `Api`, to avoid a reference cycle. The `Api` owns the xDS service, which owns
+    // the returned function.
     let api = Arc::downgrade(api);
     Box::new(move |extensions: &Extensions| {
         let (api, identity) = (api.clone(), extensions.get::<Identity>()?.clone());
@@ -231,7 +234,7 @@ fn check(
         return denied(format!("the token belongs to service account {account:?}"));
     }
     if !claimed(&metadata.name, &id.pod) {
-        return denied("the node metadata names another pod".to_owned());
+        return denied("the xDS node metadata names a different pod than the node ID".to_owned());
     }
     let bound = identity.extra.get(POD_NAME).and_then(|names| names.first());
     if let Some(pod) = bound {
@@ -241,9 +244,9 @@ fn check(
         return Ok(());
     }
     match account_of(&ObjectKey::new(id.namespace, id.pod)) {
-        Some(pod_account) if pod_account != account => {
-            denied(format!("that pod uses service account {pod_account:?}"))
-        }
+        Some(pod_account) if pod_account != account => denied(format!(
+            "the pod in the xDS node ID uses service account {pod_account:?}"
+        )),
         _ => Ok(()),
     }
 }

@@ -26,14 +26,16 @@ const NAMESPACE: &str = "istio-system";
 /// The finalizer that protects the CA's Secret. Without the CA, workloads could not authenticate each other, so the
 /// finalizer must be removed explicitly before the Secret can be deleted.
 const FINALIZER: &str = "mesh.trireme.io/authority";
-/// Cluster version from which all servers configure proxies with workload identities.
+/// The minimum cluster version for creating the mesh CA. From this version on, all servers configure proxies with mTLS
+/// workload identities.
 const MIN_CLUSTER_VERSION: trireme_state::ClusterVersion = 2;
 /// Time to wait for a new CA certificate to reach every proxy. The wait is skipped in a cluster that is younger than
 /// this delay, because such a cluster has no proxies yet.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(60);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs on the leader until shutdown.
+/// Runs the mesh CA controller, which creates, activates and rotates the CA for workload identities. Runs on the leader
+/// until shutdown.
 pub(crate) async fn run(client: Client, replica: Arc<Replica>, shutdown: CancellationToken) {
     let reconciling = async {
         let (mut last_error, mut is_initialized) = (String::new(), false);
@@ -60,7 +62,8 @@ pub(crate) async fn run(client: Client, replica: Arc<Replica>, shutdown: Cancell
     shutdown.run_until_cancelled(reconciling).await;
 }
 
-/// Returns true if an object is old enough to have propagated to all proxies.
+/// Returns true if the object was created more than `PROPAGATION_DELAY` ago, which is enough time for a CA certificate
+/// to reach all proxies.
 fn has_propagated(object: &Value) -> bool {
     let created = meta::creation_timestamp(object).parse::<Timestamp>();
     created.is_ok_and(|created| {
@@ -81,7 +84,8 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
         if stored(replica, kinds::SECRET, PLUG_IN_CA_SECRET)
             .is_some_and(|it| meta::annotations(&it).contains_key(CA_IN_USE_ANNOTATION))
         {
-            // The generated CA was deleted in favour of the user-provided one.
+            // The self-signed mesh CA was deleted in favor of a user-provided CA, which is already in use. Do not
+            // generate a new CA.
             return Ok(true);
         }
         let mesh = client.get(kinds::NAMESPACE, "", NAMESPACE).await;
@@ -103,7 +107,8 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
     activate(client, secret).await
 }
 
-/// Activates a user-provided CA when it is due, and advances the rotation of the generated one.
+/// Marks a user-provided mesh CA as in use once all proxies have had time to trust it. Also performs the next rotation
+/// step of the self-signed mesh CA, if one is due.
 async fn reconcile(client: &Client, replica: &Replica) -> Result<()> {
     let provided = stored(replica, kinds::SECRET, PLUG_IN_CA_SECRET);
     if let Some(provided) = provided {

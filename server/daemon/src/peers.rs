@@ -7,7 +7,7 @@ use tonic::Status;
 use trireme_client::{Client, ClientConfig};
 use trireme_proto::v1::{AddServerReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus};
 
-/// Maximum number of cached clients. A cluster has fewer servers than this.
+/// Maximum number of cached API clients for other servers. No cluster has this many servers.
 const MAX_PEERS: usize = 64;
 
 pub struct Peers {
@@ -37,7 +37,7 @@ impl Peers {
         })
     }
 
-    /// Returns the workloads that are connected to the server at `address`.
+    /// Returns the xDS sync status of the mesh workloads that are connected to the server at `address`.
     pub async fn mesh_status(&self, address: &str) -> Result<MeshStatusReply, Status> {
         let result = self.client(address)?.mesh_status(true).await;
         result.map_err(|error| Status::unavailable(error.to_string()))

@@ -8,7 +8,8 @@ use trireme_raft::Replica;
 
 use crate::directory::Identity;
 
-/// Interval between membership queries while no peer contacts this server.
+/// Interval at which a server that has lost contact with the quorum asks the other servers whether it is still a
+/// member.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive responses that must confirm the removal. A single response is not enough, because it may come
 /// from a server with an outdated member list.

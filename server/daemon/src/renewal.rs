@@ -12,8 +12,8 @@ use trireme_state::RangeRequest;
 
 const NODE_USER_PREFIX: &str = "system:node:";
 
-/// Verifies the proof and issues the certificate. An expired certificate can be renewed as long as its Node object
-/// exists.
+/// Verifies a node's proof that it holds the private key of its current certificate, and issues a new certificate. An
+/// expired certificate can be renewed as long as the node's Node object exists.
 pub async fn renew(
     replica: &Replica,
     ca: &CertificateAuthority,

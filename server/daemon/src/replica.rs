@@ -1,4 +1,5 @@
-//! Opens this server's Raft replica: RocksDB in the data directory, and mTLS to and from its peers.
+//! Opens this server's Raft replica. The replica stores its data in RocksDB in the data directory, and uses mTLS for
+//! all connections with the other servers.
 
 use std::sync::Arc;
 
@@ -46,7 +47,8 @@ pub async fn open(
     Ok((replica, server))
 }
 
-/// Returns the Raft cluster ID: a digest of the peer CA's certificate.
+/// Returns the Raft cluster ID, which is a digest of the certificate of the peer CA (the CA for Raft connections
+/// between servers).
 pub fn cluster(ca_pem: &str) -> Result<String> {
     let digest = trireme_client::certificate_sha256(ca_pem)?;
     Ok(digest[..CLUSTER_ID_BYTES]

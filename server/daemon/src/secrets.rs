@@ -27,7 +27,7 @@ pub use keyring::Keyring;
 
 use trireme_state::ClusterVersion;
 
-/// The cluster version from which Secrets are encrypted.
+/// The first cluster version at which Secrets are encrypted at rest.
 pub(crate) const ENCRYPTION_CLUSTER_VERSION: ClusterVersion = 2;
 const CURRENT_KEY: &str = "/sealing/current";
 const OLD_KEY_PREFIX: &str = "/sealing/old/";

@@ -45,7 +45,7 @@ pub const PEER_PORT: u16 = 6444;
 /// that a new leader performs.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// Interval between checks of whether the membership has been loaded from the log.
+/// How often a restarting server checks whether its Raft replica has loaded the member list from the Raft log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
@@ -61,7 +61,7 @@ const ANONYMOUS_METHODS: [&str; 3] = [
 /// How long a stopping server waits for the leader transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a server with an empty directory becomes part of a cluster.
+/// How a server with an empty data directory becomes part of a cluster.
 #[derive(Clone, Debug)]
 pub enum Start {
     /// Bootstrap a new cluster.
@@ -71,7 +71,8 @@ pub enum Start {
         servers: Vec<String>,
         token: JoinToken,
     },
-    /// Only resume an existing server; fail if the directory is empty.
+    /// Neither bootstrap nor join: restart the server that the data directory already contains, and fail if the
+    /// directory is empty.
     Resume,
 }
 
@@ -79,8 +80,9 @@ pub enum Start {
 pub struct ServerOptions {
     pub data: PathBuf,
     pub name: String,
-    /// Address at which other machines reach this server. If it differs from the stored address, the membership is
-    /// updated. An unset address or port keeps its stored value.
+    /// IP address at which other machines reach this server. If it differs from the address stored in the data
+    /// directory, the server's Raft membership entry is updated. If this field or one of the two ports below is unset,
+    /// the stored value is kept.
     pub address: Option<IpAddr>,
     pub api_port: Option<u16>,
     pub peer_port: Option<u16>,
@@ -105,8 +107,8 @@ pub struct ServerOptions {
     pub version: String,
 }
 
-/// The inputs of the mesh tasks that run on the leader: this server's mesh state, and a channel that signals when
-/// status conditions need to be recomputed.
+/// The inputs of the service mesh tasks that run on the leader. `source` provides this server's mesh state. `changes`
+/// signals when the status conditions of mesh resources need to be recomputed.
 #[derive(Clone)]
 struct MeshInputs {
     source: MeshSource,
@@ -120,7 +122,7 @@ pub async fn run(
     ready: Arc<Notify>,
     shutdown: CancellationToken,
 ) -> Result<()> {
-    // This only fails if the same provider is already installed.
+    // Ignore the result: installation only fails if this crypto provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let stop = CancellationToken::new();
     // Start auditing first, so that an invalid policy is rejected before anything else happens.
@@ -287,7 +289,8 @@ pub async fn run(
         () = supervise_leader_tasks(
             &directory, &identity, &replica, &api, &credentials, &client_tls, &mesh_inputs, &shutdown,
         ) => None,
-        // A replica with a failed store must not continue. The supervisor restarts the process.
+        // Exit if the replica's storage has failed, because the replica must not continue. The process supervisor then
+        // restarts the server.
         failure = replica.failed() => Some(format!("the store has failed: {failure}")),
         () = wait_until_removed(&identity, &replica, &client_tls) => Some(format!(
             "server {} (id {}) was removed from the cluster; to rejoin, empty {} and start with --join",
@@ -325,14 +328,14 @@ async fn load_or_create_identity(
     if let Some(mut identity) = directory.identity()? {
         if identity.name != options.name && !options.name.is_empty() {
             bail!(
-                "{} belongs to server {:?}; it cannot become {:?} (use another --data)",
+                "data directory {} belongs to server {:?} and cannot be used for server {:?} (use another --data)",
                 options.data.display(),
                 identity.name,
                 options.name
             );
         }
-        // Add the server addresses from `--join`, because all previously known servers may have been replaced while
-        // this server was down.
+        // Add the addresses from `--join` to the stored list of other servers, because all servers in that list may
+        // have been replaced while this server was down.
         if let Start::Join { servers, .. } = &options.start {
             identity.others.retain(|known| !servers.contains(known));
             identity.others.extend(servers.iter().cloned());
@@ -437,9 +440,8 @@ async fn become_member(
                 .initialize(BTreeMap::from([(identity.id, member)]))
                 .await?;
         }
-        // Record on disk that this server is a member only after this server has become the leader, because only then
-        // is its store guaranteed to be non-empty. If no leader is elected in time, the membership is recorded at the
-        // next start.
+        // Set `identity.member` on disk only after this server has become the leader, because only then is its Raft
+        // store guaranteed to be non-empty. If no leader is elected in time, the flag is set at the next start.
         if replica.wait_for_leader(LEADER_TIMEOUT).await.is_none() {
             return Ok(());
         }
@@ -455,8 +457,8 @@ async fn become_member(
             );
         }
     } else {
-        // Also try this server's own new address. If this server is the only member and its address has changed, none
-        // of the stored addresses is reachable.
+        // Collect the API addresses to which the membership request can be sent. Include this server's own new address:
+        // if this server is the only member and its address has changed, none of the stored addresses is reachable.
         let cluster_members = replica.status().members.into_values();
         let mut servers: Vec<String> = cluster_members.map(|member| member.api_address).collect();
         servers.extend(identity.others.iter().cloned());
@@ -732,6 +734,6 @@ async fn sleep_with_backoff(backoff: &mut Duration, shutdown: &CancellationToken
     *backoff = (now * 2).min(MAX_BACKOFF);
     tokio::select! {
         () = tokio::time::sleep(now) => Ok(()),
-        () = shutdown.cancelled() => bail!("stopped before joining the cluster"),
+        () = shutdown.cancelled() => bail!("the server was stopped before joining the cluster"),
     }
 }

@@ -17,13 +17,13 @@ pub const SECRET_TYPE: &str = "trireme.io/join-token";
 pub const NAMESPACE: &str = "kube-system";
 /// Name of the Secret that holds the initial join token, which the first server creates.
 pub const FIRST_NAME: &str = "join-token";
-/// Length of a token's secret: 192 bits, which cannot be guessed.
+/// Length of the random secret in a join token. 192 bits are too many to guess.
 const SECRET_BYTES: usize = 24;
 /// Maximum number of Secrets in `kube-system` that are searched for a token.
 const MAX_SECRETS: usize = 1000;
 
-/// Returns the Secret name for a cluster's initial token. A restored cluster needs a distinct name, because it also
-/// contains the original cluster's Secret.
+/// Returns the name of the Secret that holds a cluster's initial join token. A cluster restored from a backup needs a
+/// different name, because the backup already contains the original cluster's token Secret.
 pub fn first_name(token: &JoinToken, restored: bool) -> String {
     if !restored {
         return FIRST_NAME.to_owned();
@@ -39,7 +39,7 @@ pub fn generate(ca_sha256: [u8; 32]) -> JoinToken {
     JoinToken::new(secret.to_vec(), ca_sha256)
 }
 
-/// Restrictions of a token: the roles that it admits, and its expiry.
+/// The restrictions of a join token: whether it admits servers as well as nodes, and when it expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenRestrictions {
     /// True if the token admits only nodes and no servers. The distinction matters because a joining server receives
@@ -88,7 +88,8 @@ impl TokenRestrictions {
     }
 }
 
-/// Returns the Secret that makes a token valid.
+/// Returns the Secret that stores a join token and its restrictions. Servers accept the token only while this Secret
+/// exists.
 pub fn object(
     name: &str,
     token: &JoinToken,

@@ -3,7 +3,8 @@
 use trireme_identity::{AuthorityError, CertificateAuthority};
 use trireme_xds_server::mesh::CertificateRequest;
 
-/// Returns a certificate chain and a new private key, both PEM. The key is empty if the workload sent a CSR.
+/// Issues a mesh workload's certificate. Returns the certificate chain and a newly generated private key, both in PEM
+/// format. The returned key is empty if the workload sent a CSR.
 pub(crate) fn issue(order: &CertificateRequest) -> Option<(Vec<u8>, Vec<u8>)> {
     let result = try_issue(order).inspect_err(|error| {
         tracing::error!(%error, identity = order.identity, "failed to issue a workload certificate");

@@ -15,8 +15,8 @@ use crate::tap::Taps;
 use crate::traces::Store;
 use crate::traffic::Window;
 
-/// How long a query stays active after a client last polled it, in seconds. This is several times the duration of a
-/// slow poll (a poll in which one server times out), so a query does not expire between two polls of a client.
+/// How long a dashboard query stays active after a client last polled it, in seconds. The value is several times the
+/// duration of a poll in which one server times out, so a query does not expire between two polls.
 pub const QUERY_TTL_SECONDS: u64 = 10;
 
 /// The authenticated identity of a proxy.
@@ -43,7 +43,8 @@ pub struct Hub {
     start: Instant,
     state: Mutex<State>,
     queried: Notify,
-    /// Notified when the telemetry requested from some proxy may have changed.
+    /// Notified when this server may need different telemetry from one of its proxies, because a dashboard query has
+    /// started or expired.
     pub subscription_changes: watch::Sender<()>,
 }
 
@@ -76,7 +77,8 @@ impl Hub {
         result
     }
 
-    /// Runs a query, and keeps the expiry task running until the query has expired.
+    /// Calls `run` to evaluate a dashboard query against the telemetry state. Also records the time of the query and
+    /// wakes the task that removes expired queries.
     pub fn query<T>(&self, run: impl FnOnce(&mut State, u64) -> T) -> T {
         self.queried.notify_one();
         self.with(|state, now_s| {

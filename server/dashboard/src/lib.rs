@@ -68,12 +68,14 @@ impl Dashboard {
         })
     }
 
-    /// Returns the gRPC service that proxies report to. `admit` verifies a proxy's claimed identity.
+    /// Returns the gRPC service to which mesh proxies send their telemetry. `admit` verifies the identity that a proxy
+    /// claims.
     pub fn reports(&self, admit: stream::Admit) -> Reports {
         Reports::new(self.hub.clone(), admit, self.shutdown.clone())
     }
 
-    /// Returns the API port's handler with the dashboard mounted on it.
+    /// Returns the HTTP handler for the server's API port, which serves the Kubernetes API, the dashboard's files and
+    /// the dashboard's query endpoints.
     pub fn port(self: Arc<Self>, api: Arc<Api>) -> Port {
         Port::new(api.clone()).with_dashboard(
             file,

@@ -11,8 +11,8 @@ use trireme_model::status::Status;
 use crate::Dashboard;
 use crate::servers::unavailable;
 
-/// Explains a pod's scheduling. The result reveals nodes and other users' pods, so it requires permission to list
-/// everything that the scheduler reads.
+/// Explains why a pod is not scheduled. The explanation reveals nodes and other users' pods, so `user` needs permission
+/// to list every kind that the scheduler reads.
 pub async fn explain(
     dashboard: &Dashboard,
     api: &Api,

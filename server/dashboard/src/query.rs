@@ -20,7 +20,8 @@ use crate::traffic::{PartialTraffic, Traffic};
 use crate::{Dashboard, placement};
 
 pub const QUERY_PREFIX: &str = "/dashboard/api/";
-/// Path prefix under which servers fetch each other's partial results.
+/// Path prefix of the server-to-server endpoints. Each server only has telemetry from its own proxies, so the server
+/// that handles a dashboard query fetches the other servers' partial results here.
 const PARTIAL_PREFIX: &str = "part/";
 
 /// The combined result from all servers.
@@ -48,7 +49,8 @@ pub fn path_of(endpoint: &str, parameters: &[(&str, &str)]) -> String {
     format!("{QUERY_PREFIX}{endpoint}?{query}")
 }
 
-/// The parameters of a query, with methods that compute this server's partial result.
+/// The URL parameters of a dashboard query. The methods of this type evaluate the query against the telemetry that this
+/// server holds.
 struct Query(BTreeMap<String, String>);
 
 impl Query {
@@ -161,8 +163,8 @@ pub async fn handle(
         Permission::ProxyDashboard.check(api, user)?;
         return partial_result(hub, endpoint, &query);
     }
-    // Any query may open connections to other servers. Register the query with the hub, so that the connections are
-    // closed when the last query has expired.
+    // Any dashboard query may open connections to other servers. Record the query in the telemetry hub, whose expiry
+    // task closes those connections once no query is active.
     hub.query(|_, _| ());
     let namespace = query.text("namespace").to_owned();
     match endpoint {

@@ -19,7 +19,8 @@ const PART_TIMEOUT: Duration = Duration::from_millis(1500);
 pub struct Servers {
     replica: Arc<Replica>,
     tls: rustls::ClientConfig,
-    /// Clients by member address, kept while any query is active.
+    /// Cached clients for the cluster's servers, keyed by API address. They are kept while any dashboard query is
+    /// active.
     clients: Mutex<BTreeMap<String, Client>>,
 }
 

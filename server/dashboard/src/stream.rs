@@ -29,10 +29,10 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A proxy closes its telemetry stream together with its xDS stream, so this limit is slightly longer than the maximum
 /// age of an xDS stream, and the xDS stream normally ends first.
 const MAX_AGE: Duration = Duration::from_secs(75 * 60);
-/// Minimum interval between reports, so that no proxy can keep a server busy.
+/// Minimum interval between two telemetry reports from one proxy, so that no proxy can keep a server busy.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Checks that the caller may act as this xDS node.
+/// A callback that checks whether the caller of a gRPC request may use the proxy identity (xDS `Node`) that it claims.
 pub type Admit = Arc<dyn Fn(&Extensions, &Node) -> Result<(), Status> + Send + Sync>;
 
 /// The gRPC service defined in [`trireme_xds::report`].
@@ -60,7 +60,9 @@ impl Reports {
         let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, reports.message()).await;
         let node = first.unwrap_or(Ok(None))?.and_then(|first| first.node);
         let node = node.ok_or_else(|| {
-            Status::invalid_argument("the first telemetry report on a stream must include the node")
+            Status::invalid_argument(
+                "the first telemetry report on a stream must include the proxy's xDS node identity",
+            )
         })?;
         (self.admit)(&extensions, &node)?;
         let id = node.id.parse::<NodeId>();
@@ -104,7 +106,8 @@ struct ReportStream {
 }
 
 impl ReportStream {
-    /// Processes reports until the proxy's subscription changes, and returns the new subscription.
+    /// Processes a proxy's telemetry reports until its subscription (the telemetry that the server requests from it)
+    /// changes. Returns the new subscription.
     async fn next(mut self) -> Result<Option<(ReportSubscription, ReportStream)>, Status> {
         let subscription = loop {
             tokio::select! {

@@ -15,10 +15,12 @@ const MAX_TAPS: usize = 64;
 /// Maximum number of taps per user, so that one user cannot use up [`MAX_TAPS`]. A user needs several taps, because
 /// changing a filter opens a new tap while the old tap stays open for a few seconds.
 const MAX_TAPS_PER_USER: usize = 16;
-/// Maximum number of requests buffered per tap between polls: a few screens of output, about 300 KB.
+/// Maximum number of captured mesh requests that one request tap buffers between two polls by the dashboard client.
+/// This is a few screens of output, about 300 KB.
 const MAX_BUFFERED_CALLS: usize = 500;
 
-/// A user's selection of proxies and requests. Empty fields match anything.
+/// A request tap: specifies which proxies and which of their requests a dashboard user wants to capture. Empty fields
+/// match anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tap {
     pub user: String,
@@ -76,7 +78,8 @@ impl Taps {
         self.open.len()
     }
 
-    /// Registers a proxy until it is dropped.
+    /// Registers a connected proxy, so that request taps can match it. The registration ends when the `ProxyIdentity`
+    /// is dropped.
     pub fn join(&mut self, proxy: Weak<ProxyIdentity>) {
         self.members.retain(|known| known.strong_count() > 0);
         self.members.push(proxy);

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use prost::Message as _;
 use trireme_xds::report::{Call, Filter};
 
-/// Capacity of the store: about 25,000 spans. When the store is full, it evicts the oldest span of the namespace that
-/// uses the most space.
+/// Capacity of the in-memory span store in bytes, enough for about 25,000 spans. When the store is full, it evicts the
+/// oldest span of the namespace that uses the most space.
 const MAX_BYTES: usize = 16 << 20;
 /// Maximum number of traces in a response, enough to fill one or two screens.
 pub const MAX_TRACES: usize = 50;
@@ -16,7 +16,8 @@ pub const MAX_TRACES: usize = 50;
 /// reusing a trace ID.
 const MAX_SPANS: usize = 200;
 
-/// Criteria that at least one span of a trace must match. Empty fields match anything.
+/// The criteria of a trace search. A trace is found if at least one of its spans matches the criteria. Empty fields
+/// match anything.
 #[derive(Default)]
 pub struct Search<'a> {
     pub namespace: &'a str,
@@ -48,7 +49,8 @@ pub fn is_id(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|it| it.is_ascii_hexdigit())
 }
 
-/// Returns the newest distinct traces among the hits.
+/// Sorts search hits (pairs of start time and trace ID) from newest to oldest. Returns at most `MAX_TRACES` hits, with
+/// one hit per trace.
 pub fn newest<Id: Ord + Clone>(mut found: Vec<(u64, Id)>) -> Vec<(u64, Id)> {
     found.sort_unstable_by_key(|(start, _)| Reverse(*start));
     let mut seen = BTreeSet::new();

@@ -12,13 +12,14 @@ use crate::hub::QUERY_TTL_SECONDS;
 /// Window over which rates are averaged, in seconds. It is long enough for stable rates at a few requests per second,
 /// and short enough to show a change quickly.
 const WINDOW_SECONDS: u64 = 15;
-/// Number of seconds after a subscription starts until all proxies are reporting complete one-second intervals.
+/// Number of seconds from the time a dashboard user starts to observe a namespace until all of its proxies report
+/// traffic for complete one-second intervals.
 const WARMUP_SECONDS: u64 = 2;
 /// Once per second, proxies report each host that outlier detection has ejected. After this many seconds without such a
 /// report, the host is considered to be back in service.
 const EJECTION_TTL_SECONDS: u64 = 3;
-/// Maximum number of tracked flows. The same limit applies to ejected hosts. At about 10 KB per flow, the flows use up
-/// to 40 MB while a large mesh is observed.
+/// Maximum number of traffic flows (distinct `FlowKey`s) that a server tracks. The same limit applies to the hosts that
+/// outlier detection has ejected. At about 10 KB per flow, the flows use up to 40 MB while a large mesh is observed.
 const MAX_TRACKED_FLOWS: usize = 4096;
 /// Maximum number of namespaces that are observed individually.
 const MAX_SUBSCRIPTIONS: usize = 256;
@@ -31,14 +32,15 @@ struct NamespaceSubscription {
 /// The traffic that this server's proxies have reported for the observed namespaces.
 #[derive(Default)]
 pub struct Window {
-    /// Active subscriptions by namespace; the empty name means all namespaces.
+    /// The namespaces whose traffic dashboard users are observing. The empty string as a key stands for all namespaces.
     subscriptions: BTreeMap<String, NamespaceSubscription>,
-    /// Counts of each flow, by the second in which they were reported.
+    /// The traffic counters of each flow. The inner map is keyed by the second in which the counters were reported.
     flows: BTreeMap<FlowKey, BTreeMap<u64, Counts>>,
     ejected: BTreeMap<Ejected, u64>,
 }
 
-/// One server's partial result.
+/// The traffic that one server's proxies have reported. A dashboard query merges these partial results from all
+/// servers.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PartialTraffic {
@@ -92,8 +94,9 @@ impl Window {
         if self.subscriptions.len() >= MAX_SUBSCRIPTIONS
             && !self.subscriptions.contains_key(namespace)
         {
-            let message =
-                format!("too many namespaces are being observed (limit {MAX_SUBSCRIPTIONS})");
+            let message = format!(
+                "traffic metrics are already being collected for too many namespaces (limit {MAX_SUBSCRIPTIONS})"
+            );
             return Err(Status::too_many_requests(message, QUERY_TTL_SECONDS as u32));
         }
         let since_s = self
@@ -135,7 +138,8 @@ impl Window {
     }
 }
 
-/// The traffic of one flow.
+/// The rates and counters of one traffic flow. The flow's key includes its source, destination, requested host, route
+/// and subset.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Row {
@@ -152,11 +156,12 @@ pub struct Row {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
-    /// Length in seconds of the period for which all servers have data; initially 0.
+    /// Length, in seconds, of the most recent period for which all servers have traffic data. It is 0 when observation
+    /// has just started.
     pub seconds: u64,
     pub rows: Vec<Row>,
     pub ejected: BTreeSet<Ejected>,
-    /// True if a server dropped flows because it reached its limit.
+    /// True if the result is incomplete, because a server reached its limit on the number of tracked flows.
     pub full: bool,
 }
 

@@ -7,7 +7,8 @@ use crate::metrics::{DURATION_BOUNDS, FlowReport, LevelReport, RejectReason, WID
 use crate::rules::{Distinguisher, Request, Schema};
 use crate::shuffle_sharding::flow_hash;
 
-/// Index of the catch-all level and flow, used for requests that match no FlowSchema.
+/// Index of the catch-all entry in both `Dispatcher::levels` and `Dispatcher::flows`. Requests that match no FlowSchema
+/// use these entries.
 const CATCH_ALL_INDEX: usize = 0;
 const CATCH_ALL: &str = "catch-all";
 
@@ -91,7 +92,8 @@ pub struct Dispatcher {
     seats: u64,
     levels: Vec<Level>,
     flows: Vec<Flow>,
-    /// Indexes of the active flows, in matching order.
+    /// Indexes into `flows` of the currently configured FlowSchemas, in the order in which they are matched against a
+    /// request.
     order: Vec<usize>,
     slots: Vec<Slot>,
     free: Vec<usize>,
@@ -99,8 +101,8 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Creates a dispatcher. `seats` is the number of non-exempt requests that the server executes concurrently. Until
-    /// it is configured, all requests belong to one level.
+    /// Creates an API Priority and Fairness dispatcher. `seats` is the number of non-exempt requests that the server
+    /// executes concurrently. Until `configure` is called, all requests belong to one catch-all priority level.
     pub fn new(seats: u64) -> Dispatcher {
         let level = LevelSpec {
             name: CATCH_ALL.to_owned(),
@@ -174,8 +176,8 @@ impl Dispatcher {
         match levels.position(|level| !level.active && level.is_idle()) {
             Some(index) => {
                 self.levels[index] = Level::new(spec);
-                // The flows of the removed level still refer to this slot. Clear their names, so that they are not
-                // mistaken for flows of the new level.
+                // The FlowSchema entries of the removed priority level still refer to this index. Clear their names, so
+                // that they are not mistaken for entries of the new priority level.
                 let old = self.flows.iter_mut().filter(|flow| flow.level == index);
                 old.for_each(|flow| flow.schema.name.clear());
             }
@@ -251,8 +253,9 @@ impl Dispatcher {
             .unwrap_or(CATCH_ALL_INDEX)
     }
 
-    /// Admits a request that needs `width` seats, capped at its level's maximum. A queued request waits until a later
-    /// call returns its ticket.
+    /// Decides whether a new request executes, is queued or is rejected. The request needs `width` seats (units of
+    /// concurrency), capped at its priority level's per-request maximum. A queued request may start once a later
+    /// dispatcher call, such as `finish`, returns its ticket.
     pub fn arrive(&mut self, request: &Request<'_>, width: u64, now_us: u64) -> Arrival {
         self.advance(now_us);
         let now_us = self.now_us;

@@ -10,13 +10,13 @@ use crate::shuffle_sharding::{MAX_HAND_SIZE, deal};
 const MAX_QUEUES: usize = 4096;
 /// Upper limit on the seats of one request, as in Kubernetes. A priority level may impose a lower limit.
 const MAX_WIDTH: u64 = 10;
-/// Minimum duration charged for a request, in microseconds. If fast requests were free, a flow that sends many of them
-/// would always be served first.
+/// Minimum duration that fair queuing charges to a queue for one request, in microseconds. If fast requests were free,
+/// a flow that sends many of them would always be served first.
 const MIN_CHARGE_US: u64 = 50;
 /// Maximum `Retry-After` value, in seconds.
 const MAX_RETRY_AFTER_SECONDS: u32 = 32;
 
-/// A PriorityLevelConfiguration.
+/// The settings of one priority level, taken from a PriorityLevelConfiguration object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LevelSpec {
     pub name: String,
@@ -37,7 +37,7 @@ pub struct Shares {
 /// How a level handles requests for which no seat is free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitResponse {
-    /// Requests are never limited.
+    /// The priority level is exempt from concurrency limits, so its requests always execute immediately.
     Exempt,
     Reject,
     Queue {
@@ -55,12 +55,14 @@ struct Queue {
     waiting_seats: u64,
     /// Seats occupied by this queue's executing requests.
     seats: u64,
-    /// The sum of `seats * start time` over the executing requests.
+    /// The sum of `seats * start time` over this queue's executing requests. It is used to compute how many
+    /// seat-microseconds those requests have used so far.
     weighted_start_us: u64,
-    /// Seat-microseconds used by finished requests, plus the amount that was added to bring the queue up to the level's
-    /// virtual time when the queue became active again.
+    /// Seat-microseconds used by this queue's finished requests. When an idle queue becomes active again, this value is
+    /// also raised so that the queue's usage is at least the priority level's `virtual_time`.
     finished_work: u64,
-    /// The level's dispatch count when this queue was last served.
+    /// The value of the priority level's dispatch counter when this queue was last served. Among otherwise equal
+    /// queues, the least recently served queue goes first.
     last_dispatch: u64,
 }
 
@@ -157,7 +159,8 @@ impl Level {
         self.upper = self.nominal + borrowed;
     }
 
-    /// Returns the seats that are currently unavailable to other levels.
+    /// Returns the number of seats that this priority level occupies or reserves, and that other levels therefore
+    /// cannot borrow.
     pub fn claimed(&self) -> u64 {
         if !self.active && self.is_idle() {
             return 0;
@@ -183,8 +186,8 @@ impl Level {
         }
     }
 
-    /// Returns the occupied fraction of the level's nominal seats, for ordering levels. Levels that have borrowed sort
-    /// last.
+    /// Returns the fraction of this priority level's nominal seats that is occupied, as a fixed-point number. The level
+    /// with the lowest value is served first, so levels that have borrowed seats are served last.
     pub fn load(&self) -> u64 {
         match self.nominal {
             0 => u64::MAX,
@@ -192,8 +195,9 @@ impl Level {
         }
     }
 
-    /// Returns the maximum number of seats per request. The limit ensures that the level can run one maximum-size
-    /// request from each queue in a flow's hand at the same time. Kubernetes uses the same formula.
+    /// Returns the maximum number of seats that one request may occupy. Shuffle sharding assigns each flow `hand`
+    /// queues, and the limit lets the priority level run one maximum-size request from each of those queues at the same
+    /// time. Kubernetes uses the same formula.
     pub fn max_width(&self) -> u64 {
         match self.spec.response {
             LimitResponse::Exempt | LimitResponse::Reject => MAX_WIDTH,

@@ -69,7 +69,7 @@ pub struct FlowReport {
     /// Queue wait times of requests that were never executed.
     pub waited_rejected: Histogram,
     pub executed: Histogram,
-    /// Durations of watch requests until the watch was established.
+    /// Histogram of the time that watch requests took to establish their watch.
     pub watch_setup: Histogram,
     pub widths: Histogram,
 }

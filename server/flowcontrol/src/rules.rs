@@ -59,7 +59,8 @@ pub enum Distinguisher {
     Namespace,
 }
 
-/// Matches a request if any subject matches, and any resource or non-resource rule matches.
+/// One rule of a FlowSchema. A request matches if it matches one of `subjects`, and also matches one entry of either
+/// `resources` or `paths`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
     pub subjects: Vec<Subject>,
@@ -108,7 +109,8 @@ impl Schema {
         self.rules.iter().any(|rule| rule.matches(request))
     }
 
-    /// Returns the request's flow distinguisher within this schema.
+    /// Returns the value that identifies the request's flow within this FlowSchema: the user name, the namespace, or an
+    /// empty string if the schema has no distinguisher.
     pub(crate) fn flow<'a>(&self, request: &'a Request<'a>) -> &'a str {
         match self.distinguisher {
             Distinguisher::None => "",

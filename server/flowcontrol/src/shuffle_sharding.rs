@@ -1,7 +1,7 @@
 //! Shuffle sharding: deterministically assigns each flow a small subset (its hand) of a level's queues.
 
-/// Upper bound on the hand size. No valid configuration reaches it, because the number of possible hands must fit in 60
-/// bits.
+/// Upper bound on the hand size, which is the number of queues that shuffle sharding assigns to one flow. No valid
+/// configuration reaches this bound, because the number of possible hands must fit in 60 bits.
 pub(crate) const MAX_HAND_SIZE: usize = 20;
 
 /// Hashes a schema name and a flow distinguisher with FNV-1a and the SplitMix64 finalizer, so that every bit depends on

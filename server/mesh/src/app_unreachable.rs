@@ -5,14 +5,16 @@
 
 use crate::proto::{accesslog, core, hcm, route};
 
-/// The response header that marks an unreachable application.
+/// The header that a sidecar adds to its error response when it cannot connect to its own application. Client proxies
+/// retry such responses.
 const HEADER: &str = "x-trireme-unreached";
 /// Envoy's response flag for an upstream connection failure.
 const CONNECTION_FAILURE: &str = "UF";
 const CONNECT_FAILURE: &str = "connect-failure";
 const RETRIABLE_HEADERS: &str = "retriable-headers";
 
-/// Returns the local reply configuration that adds the marker header on an inbound connection manager.
+/// Returns the Envoy local reply configuration for a sidecar's inbound listener. It adds `x-trireme-unreached` to the
+/// error response when the sidecar cannot connect to its application.
 pub fn local_reply_config() -> hcm::LocalReplyConfig {
     use accesslog::access_log_filter::FilterSpecifier;
     let failed = accesslog::ResponseFlagFilter {
@@ -39,7 +41,8 @@ pub fn local_reply_config() -> hcm::LocalReplyConfig {
     }
 }
 
-/// Extends a policy that retries on `connect-failure` so that it also retries responses that carry the marker header.
+/// If `policy` retries on `connect-failure`, makes it also retry responses with the `x-trireme-unreached` header. The
+/// destination's sidecar sets that header when it cannot connect to its application.
 pub fn add_retry_condition(policy: &mut route::RetryPolicy) {
     use route::header_matcher::HeaderMatchSpecifier;
     let mut conditions = policy.retry_on.split(',').map(str::trim);

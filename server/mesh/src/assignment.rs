@@ -39,7 +39,8 @@ pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<Loc
     (setting.enabled != Some(false)).then_some(setting)
 }
 
-/// Returns true if clients in different localities may get different assignments.
+/// Returns true if client proxies in different localities may get different EDS load assignments under this traffic
+/// policy.
 pub fn depends_on_locality(mesh: &MeshConfig, policy: &TrafficPolicy) -> bool {
     locality_setting(mesh, policy)
         .is_some_and(|it| !it.distribute.is_empty() || policy.outlier_detection.is_some())
@@ -148,7 +149,8 @@ fn distributed(groups: Vec<Group>, setting: &LocalityLbSetting, client: &Localit
     let Some(rule) = rules.find(|rule| client.matches(&rule.from)) else {
         return groups;
     };
-    // Each locality uses its most specific matching pattern: `eu/a/*` before `eu/*`.
+    // A locality may match several patterns in the `distribute` rule. Sort the patterns so that the most specific one
+    // applies: `eu/a/*` comes before `eu/*`.
     let mut patterns: Vec<(&String, &u32)> = rule.to.iter().collect();
     patterns.sort_by_key(|(pattern, _)| std::cmp::Reverse(depth(pattern)));
     let mut groups: Vec<Option<Group>> = groups.into_iter().map(Some).collect();

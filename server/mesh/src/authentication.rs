@@ -81,7 +81,7 @@ pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFi
         filter.rules.push(jwt::RequirementRule {
             r#match: Some(route::RouteMatch {
                 headers,
-                // The empty prefix also matches `OPTIONS *`.
+                // Match every path. Unlike the prefix `/`, the empty prefix also matches the request `OPTIONS *`.
                 path_specifier: Some(route::route_match::PathSpecifier::Prefix(String::new())),
                 ..match_any()
             }),
@@ -116,7 +116,8 @@ fn any(mut requirements: Vec<jwt::JwtRequirement>) -> jwt::JwtRequirement {
     }
 }
 
-/// Builds a requirement that passes if any issuer validates a token, or if no issuer finds an invalid token.
+/// Builds an Envoy JWT requirement that accepts a request with a valid token or without a token. The requirement passes
+/// if any of `issuers` validates a token, or if none of them finds an invalid token.
 fn valid_or_missing(issuers: std::ops::Range<usize>) -> jwt::JwtRequirement {
     let missing = || requires(RequiresType::AllowMissing(protobuf::Empty {}));
     let each = issuers

@@ -126,7 +126,7 @@ pub fn http_filters(view: &View, workload: &Workload, port: u32) -> Vec<hcm::Htt
     filters
 }
 
-/// The inbound port of a TCP filter chain.
+/// The inbound port for which the authorization filters of a TCP filter chain are built.
 #[derive(Clone, Copy, Default)]
 pub struct TcpPort {
     pub port: u32,
@@ -226,8 +226,9 @@ pub fn rbac_policies(view: &View, policy: &AuthorizationPolicy, http: bool) -> P
     translated.collect()
 }
 
-/// Finds an Envoy RBAC policy name in `text`. Returns the object from which that policy was generated, and the index of
-/// the rule in that object.
+/// Finds a generated Envoy RBAC policy name in `text`, such as `ns[..]-policy[..]-rule[..]` or
+/// `ns[..]-binding[..]-rule[..]`. Returns the AuthorizationPolicy or ServiceRoleBinding that the name refers to, and
+/// the index of the rule in that object.
 pub fn origin(text: &str) -> Option<(String, &str)> {
     let (_, rest) = text.split_once("ns[")?;
     let parts: Vec<&str> = rest.split(['[', ']']).collect();
@@ -251,7 +252,8 @@ fn providers<'a>(view: &'a View, workload: &Workload) -> BTreeSet<&'a str> {
     custom_policies.into_iter().map(provider).collect()
 }
 
-/// Builds shadow RBAC rules that select the traffic that an `ext_authz` provider must check. If the provider is
+/// Builds the RBAC rules for the `CUSTOM` AuthorizationPolicies that use the `ext_authz` provider `name`. These are
+/// shadow (non-enforcing) rules that only mark the traffic that the provider must check. If the provider is
 /// unavailable, the rules deny that traffic instead.
 fn provider_rules(
     view: &View,

@@ -46,7 +46,8 @@ pub fn parse_name(name: &str) -> Option<(u32, &str, &str)> {
     parts.next().is_none().then_some(parsed)
 }
 
-/// A cluster under construction. `finish` packs the HTTP options into its protocol options extension.
+/// An Envoy cluster under construction. The HTTP options are kept separately in `http` until `finish` packs them into
+/// the cluster's `typed_extension_protocol_options`.
 pub(crate) struct ClusterBuilder {
     pub cluster: pb::Cluster,
     pub http: Option<upstream::HttpProtocolOptions>,
@@ -80,7 +81,8 @@ impl ClusterBuilder {
     fn finish(mut self) -> pb::Cluster {
         if let Some(mut http) = self.http {
             use upstream::http_protocol_options as options;
-            // Envoy requires a protocol. Use HTTP/1.1, the default for a cluster without options.
+            // Envoy requires `HttpProtocolOptions` to specify an upstream protocol. If none is set, use HTTP/1.1, which
+            // is also the default for a cluster without these options.
             http.upstream_protocol_options.get_or_insert_with(|| {
                 options::UpstreamProtocolOptions::ExplicitHttpConfig(options::ExplicitHttpConfig {
                     protocol_config: Some(

@@ -24,18 +24,19 @@ pub use ownership::warnings;
 pub(crate) use policies::policy_kind;
 pub use status::{CONTROLLER, StatusUpdate, pending_updates, plan};
 
-/// The category of a finding. Each category maps to one condition type.
+/// The category of a problem that mesh configuration analysis finds in an object. Each category is reported as one
+/// status condition type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Concern {
     /// The object refers to something that does not exist.
     Unresolved,
     /// The object conflicts with another object.
     Conflict,
-    /// All or part of the object is unreachable because an earlier rule matches everything.
+    /// All or some of the object's routes are unreachable, because an earlier route matches every request.
     Shadowed,
-    /// The object takes only partial effect.
+    /// The object is valid, but only part of its configuration takes effect.
     Limited,
-    /// Proxies reject part of the object.
+    /// Part of the configuration that is generated from the object would be rejected by the mesh proxies.
     Rejected,
 }
 
@@ -61,7 +62,7 @@ impl Concern {
     }
 }
 
-/// One problem with one object.
+/// A problem that mesh configuration analysis found in one object. It is reported in that object's status conditions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
     /// The object's kind, such as `VirtualService`.
@@ -130,7 +131,7 @@ impl<'a> Findings<'a> {
     }
 }
 
-/// Returns all findings, sorted by kind, object and concern.
+/// Analyzes the mesh configuration and returns all problems found, sorted by kind, object and problem category.
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let mut found = routing::findings(mesh);
     found.extend(rules::findings(mesh));
@@ -152,7 +153,8 @@ pub fn by_object(mesh: &Mesh) -> BTreeMap<(&'static str, ObjectKey), Vec<Finding
     by_object
 }
 
-/// Resolves a host from the given namespace, falling back to a wildcard service if there is no exact match.
+/// Finds the service that `host` refers to, among the services visible from `namespace`. If there is no exact match,
+/// falls back to a service whose wildcard host covers `host`.
 fn service<'a>(mesh: &'a Mesh, host: &str, namespace: &str) -> Option<&'a Service> {
     let registry = &mesh.view().registry;
     if let Some(exact) = registry.visible(host, namespace) {

@@ -24,7 +24,8 @@ use crate::workload::{Role, Workload};
 /// The request to explain.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Method, path and headers. The authority is `host`, with `:port` if a client would include it.
+    /// The HTTP method, path and headers of the request. Its `:authority` is the `host` field below, followed by
+    /// `:port` if a client would include the port.
     pub head: RequestHead,
     /// The destination as the client specifies it: `reviews`, `reviews.shop`, `api.example.com` or `10.96.0.7`.
     pub host: String,
@@ -210,7 +211,8 @@ fn through_routes(
     }
 }
 
-/// Returns the Envoy message of the matched route, which has more detail than the proxy's parsed form.
+/// Returns the Envoy protobuf `Route` that corresponds to `matched`. The protobuf message has more detail than the
+/// proxy's parsed representation of the route.
 fn envoy_route<'a>(
     message: &'a pb::RouteConfiguration,
     matched: &MatchedRoute,

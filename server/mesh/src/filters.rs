@@ -1,5 +1,6 @@
-//! EnvoyFilter support, limited to rate limiting: the HTTP filters, the clusters of rate limit services, and per-route
-//! and per-virtual-host settings. All other EnvoyFilter patches have no effect.
+//! Applies EnvoyFilter resources. Only rate limiting is supported: patches may add rate limit HTTP filters, add the
+//! clusters of rate limit services, and set rate limits on routes and virtual hosts. All other EnvoyFilter patches have
+//! no effect.
 
 mod rate_limit;
 
@@ -67,7 +68,8 @@ fn patches<'a>(
         .collect()
 }
 
-/// Returns the HTTP filters to insert in the connection manager for this port, in execution order.
+/// Returns the rate limit HTTP filters that EnvoyFilters add to the workload's HTTP connection manager on `port`, in
+/// execution order.
 pub fn http_filters(
     view: &View,
     workload: &Workload,
@@ -153,7 +155,8 @@ pub fn routes(
 
 type Fields = serde_json::Map<String, serde_json::Value>;
 
-/// Returns the patch's value if the patch matches this route configuration.
+/// Returns the JSON `value` of an EnvoyFilter patch, or `None` if the patch's `match` does not select this route
+/// configuration.
 fn value<'a>(
     patch: &'a ConfigPatch,
     context: Context,
@@ -191,7 +194,8 @@ fn matches_virtual_host(patch: &ConfigPatch, host: &route::VirtualHost) -> bool 
     })
 }
 
-/// Validates one patch in isolation with the proxy's parser.
+/// Checks that a proxy would accept one EnvoyFilter patch. The patch is converted to xDS on its own and run through the
+/// proxy's xDS parser.
 pub fn validate_patch(patch: &ConfigPatch) -> validate::ValidationResult {
     let Some(value) = patch.patch.as_ref().map(|it| &it.value) else {
         return Ok(());

@@ -1,5 +1,6 @@
-//! Generates gateway listeners and routes from three sources: the Istio Gateways that select a gateway workload,
-//! together with their VirtualServices; Ingresses, on the built-in ingress gateway; and Gateway API listeners.
+//! Generates the listeners and routes of gateway proxies. The configuration comes from three sources. The first is the
+//! Istio Gateways that select the gateway workload, with their VirtualServices. The second is Ingresses, which only
+//! apply to the built-in ingress gateway. The third is Gateway API listeners.
 
 pub mod api;
 pub mod ingress;
@@ -37,7 +38,8 @@ pub use tls::{downstream, secret_name};
 
 /// A Gateway server, bound to a port of the gateway workload.
 pub struct Server {
-    /// The Gateway that defines the server or, for an Ingress server, the first Ingress that needs it.
+    /// The object that this gateway server was generated from. This is a Gateway or, if the server was generated for
+    /// Ingresses, the first Ingress that needs it.
     pub source: Source,
     /// The address that the server binds to on the gateway workload. The `port` field is the port on the workload,
     /// which may differ from the Service port.
@@ -45,7 +47,8 @@ pub struct Server {
     pub port: u32,
     /// `namespace/name` of the Gateway.
     pub gateway: String,
-    /// The xDS metadata reference to the source object. It is set only if the server comes from exactly one object.
+    /// The path of the object that defines this gateway server, to be recorded in xDS metadata. It is `None` unless the
+    /// server comes from exactly one object.
     pub reference: Option<String>,
     /// The namespace pattern and hostname of each `hosts` entry.
     pub hosts: Vec<(String, String)>,
@@ -60,14 +63,14 @@ pub struct Server {
     pub listener: Option<(ObjectKey, usize)>,
 }
 
-/// How a server distinguishes between hosts.
+/// How a gateway server determines which host a connection or request is meant for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Traffic {
-    /// By the `Host` header.
+    /// The host is taken from the HTTP `Host` header.
     Http,
-    /// By SNI.
+    /// The host is taken from the SNI of the TLS handshake.
     Tls,
-    /// Hosts cannot be distinguished.
+    /// The traffic is opaque TCP, so the gateway cannot tell which host it is meant for.
     Tcp,
 }
 
@@ -91,9 +94,9 @@ impl Server {
             || (self.protocol == Protocol::Https && terminates_tls(&self.server))
     }
 
-    /// Returns true if the server affects traffic for the host even when no route is attached to the server. Returns
-    /// false for a wildcard host on a plain HTTP or TLS passthrough server, because such a wildcard only determines
-    /// which routes may attach.
+    /// Returns true if merely declaring `host` on this gateway server affects traffic for that host, even when no route
+    /// is attached. A wildcard host on a plain HTTP or TLS passthrough server has no such effect, because it only
+    /// determines which routes may attach.
     pub fn occupies(&self, host: &str) -> bool {
         !host::is_wildcard(host)
             || match self.traffic() {
@@ -132,7 +135,8 @@ pub fn gateways_for_workload<'a>(
     gateways
 }
 
-/// Returns one workload for each distinct gateway of the cluster, whether or not it has pods yet.
+/// Returns one representative `Workload` for each distinct gateway deployment (namespace and pod labels) in the
+/// cluster, including gateways that have no pods yet.
 pub fn workloads(view: &View) -> Vec<Workload> {
     let selectors: BTreeSet<_> = view.gateways.values().map(|it| &it.spec.selector).collect();
     let pods = view.pods.values().filter(|pod| {
@@ -229,8 +233,9 @@ pub fn istio_servers(view: &View, workload: &Workload) -> Vec<Server> {
 }
 
 fn add_if_compatible(view: &View, on_port: &mut Vec<Server>, one: Server) {
-    // A wildcard host on a TLS passthrough server does not claim ownership of any host, so such a server must not
-    // displace another namespace's server.
+    // Do not treat two TLS servers from different namespaces as conflicting if one of them is a passthrough server and
+    // host ownership is enforced. A wildcard host on a passthrough server does not claim any host, so it must not
+    // displace the other namespace's server.
     let is_independent = |other: &Server| {
         view.ownership.is_enforced
             && other.source.key.namespace != one.source.key.namespace
@@ -316,7 +321,8 @@ fn can_share(old: &Server, new: &Server) -> bool {
         return false;
     }
     if is_tls_passthrough(&old.server) && is_tls_passthrough(&new.server) {
-        // Passthrough servers are distinguished by the SNI hosts that VirtualServices match.
+        // Two TLS passthrough servers can always share a port. Their connections are distinguished by the `sniHosts` of
+        // the attached VirtualServices.
         return true;
     }
     let names = |it: &Server| {
@@ -541,7 +547,9 @@ fn sni_chains(
                     |name: &str| owners.permits(context.view, namespace, name, server.port);
                 let mut server_names = matched.sni_hosts.clone();
                 server_names.retain(|name| permits(name));
-                // A filter chain without server names would match every connection.
+                // Skip this TLS route match if host ownership leaves it with no SNI hosts, because a filter chain
+                // without server names would match every connection. A match that never listed SNI hosts is kept only
+                // if its namespace may use the host `*`.
                 let is_denied =
                     server_names.is_empty() && !(matched.sni_hosts.is_empty() && permits("*"));
                 if !applies || is_denied {

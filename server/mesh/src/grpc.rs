@@ -33,7 +33,8 @@ fn ports(scope: &Scope) -> impl Iterator<Item = (&Service, &Port)> {
     })
 }
 
-/// Returns one API listener for each name under which a service can be dialled.
+/// Returns the xDS API listeners for a proxyless gRPC client: one for each `HOST:PORT` name under which the client can
+/// dial a service.
 pub fn listeners(scope: &Scope) -> Vec<Resource> {
     let mut listeners = Vec::new();
     for (service, port) in ports(scope) {
@@ -85,7 +86,8 @@ pub fn route_names(scope: &Scope) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns the route configuration of a service port. `name` is the port's cluster name.
+/// Returns the route configuration of one service port for a proxyless gRPC client. The route configuration has the
+/// same `name` as the port's cluster: `outbound|PORT||HOST`.
 pub fn routes(
     view: &View,
     scope: &Scope,

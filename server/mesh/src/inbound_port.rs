@@ -20,14 +20,15 @@ pub struct InboundPort {
     pub protocol: Protocol,
     /// The services that target this port, in order of precedence.
     pub services: Vec<Arc<Service>>,
-    /// The port number of the first service.
+    /// The Service port that maps to this pod port, taken from the first entry of `services`.
     pub service_port: u32,
     /// The application's address and port. `None` means the connection's original destination.
     pub endpoint: Option<(String, u32)>,
     pub connection_pool: Option<ConnectionPoolSettings>,
     /// Set if the sidecar terminates TLS on this port.
     pub tls: Option<ServerTlsSettings>,
-    /// Metadata reference to the Sidecar that declares the port.
+    /// The path of the Sidecar resource that declares this port, to be recorded in xDS metadata. `None` if no Sidecar
+    /// declares the port.
     pub reference: Option<String>,
     /// The address on which the proxy listens directly, if traffic to this port is not intercepted.
     pub bind: Option<String>,
@@ -72,8 +73,8 @@ pub fn inbound_ports(view: &View, scope: &Scope, workload: &Workload) -> Vec<Inb
         .collect()
 }
 
-/// Parses a `defaultEndpoint`. `127.0.0.1:PORT` is the application on loopback, and `0.0.0.0:PORT` means the pod's own
-/// IP.
+/// Parses the `defaultEndpoint` of a Sidecar ingress listener into the address and port of the application.
+/// `127.0.0.1:PORT` is the application on loopback, and `0.0.0.0:PORT` means the pod's own IP.
 fn endpoint(listener: &IngressListener, workload: &Workload) -> Option<(String, u32)> {
     let text = listener.default_endpoint.as_str();
     if text.is_empty() {

@@ -1,4 +1,4 @@
-//! Invalidation: which xDS resources an object change makes stale, and for which workloads.
+//! Tracks which xDS resources become stale when a Kubernetes or Istio object changes, and which workloads are affected.
 
 use std::collections::BTreeSet;
 
@@ -51,9 +51,10 @@ impl Types {
 /// combined with [`Invalidation::merge`] before a push.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Invalidation {
-    /// Hosts for which only the endpoints changed.
+    /// The hostnames of services for which only the endpoints changed, so that only their EDS resources are stale.
     pub endpoints: BTreeSet<String>,
-    /// Resource types for which any resource of any workload may have changed.
+    /// The xDS resource types that are stale as a whole: any resource of these types may have changed, for any
+    /// workload.
     pub types: Types,
     /// The changed pods whose change affects only their own proxy's configuration.
     pub workloads: BTreeSet<ObjectKey>,
@@ -64,7 +65,8 @@ pub struct Invalidation {
 }
 
 impl Invalidation {
-    /// Invalidates the given types and the status conditions if `changed` is true.
+    /// If `changed` is true, returns an invalidation that marks the xDS resource `types` and the status conditions of
+    /// Istio objects as stale. Otherwise returns an empty invalidation.
     pub(crate) fn when(changed: bool, types: Types) -> Invalidation {
         Invalidation {
             types: if changed { types } else { Types::NONE },
@@ -91,7 +93,7 @@ impl Invalidation {
 pub struct Affected {
     /// Types for which all subscribed resources must be regenerated.
     pub types: Types,
-    /// Names of additional EDS resources to regenerate.
+    /// The names of individual EDS resources to regenerate, in addition to the whole resource types in `types`.
     pub endpoints: BTreeSet<String>,
     /// The current version of the workload's scope, which is the set of services that are visible to the workload.
     pub scope_version: ScopeVersion,

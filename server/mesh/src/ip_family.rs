@@ -107,7 +107,8 @@ impl IpFamilies {
         });
     }
 
-    /// Makes a listener on the wildcard address bind in every IP family in `self`. The listener's name is unchanged.
+    /// If the listener is on the wildcard address `0.0.0.0`, makes it bind the wildcard address of every IP family in
+    /// `self`. The listener's name is unchanged.
     pub fn bind_all_families(self, listener: &mut listener::Listener) {
         use core::address::Address::SocketAddress;
         use core::socket_address::PortSpecifier::PortValue;

@@ -19,7 +19,7 @@ const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 /// Istio's default JWKS fetch timeout.
 const DEFAULT_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The content of a JWKS Secret.
+/// A JWKS that the leader has fetched from `url`, as stored in a Secret for all servers to read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CachedJwks {
     pub url: String,
@@ -47,7 +47,8 @@ pub fn is_discovery(url: &str) -> bool {
     url.ends_with(DISCOVERY_PATH)
 }
 
-/// Returns all URLs to fetch, each with its timeout.
+/// Returns the URLs of all JWKS or OIDC discovery documents that the mesh's JWT rules refer to, each with its fetch
+/// timeout.
 pub fn urls_to_fetch(view: &View) -> BTreeMap<String, Duration> {
     let new = view
         .request_authentications
@@ -89,7 +90,8 @@ pub(crate) fn fetched<'a>(view: &'a View, url: &str) -> Option<&'a CachedJwks> {
     view.jwks.values().find(|it| it.url == url)
 }
 
-/// Returns a rule's JWKS, if it is available and usable.
+/// Returns the JWKS text for a JWT rule, either inline or previously fetched. Returns `None` if it is missing or
+/// contains no signing key of a supported type.
 pub(crate) fn usable_jwks<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a str> {
     let text = match url(rule) {
         Some(url) => &fetched(view, &url)?.keys,

@@ -75,7 +75,8 @@ pub use view::{
 };
 pub use workload::{Role, Workload};
 
-/// Returns the xDS metadata reference to an object in Istio's networking API group.
+/// Returns the API path of an object in Istio's networking API group. Generated xDS resources record this path in their
+/// metadata to identify the object that they came from.
 pub(crate) fn reference(kind: &str, key: &ObjectKey) -> String {
     let group = trireme_model::istio::GROUP;
     trireme_xds::metadata::object_reference(group, "v1", kind, &key.namespace, &key.name)

@@ -121,7 +121,8 @@ pub fn http(manager: &crate::proto::hcm::HttpConnectionManager) -> pb::Filter {
     network_filter(HTTP_MANAGER, manager)
 }
 
-/// Makes the listener virtual: it binds no socket and receives connections from `virtualOutbound`.
+/// Makes the listener virtual: it does not bind a socket, and only receives connections that the sidecar's
+/// `virtualOutbound` listener hands off to it.
 fn unbound(listener: &mut pb::Listener) {
     listener.bind_to_port = boolean(false);
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Node topology labels.
+/// The Node labels that provide the region, zone and sub-zone of the workloads on that node.
 const REGION_LABEL: &str = "topology.kubernetes.io/region";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 const SUB_ZONE_LABEL: &str = "topology.istio.io/subzone";

@@ -31,10 +31,12 @@ use crate::{gateway, grpc, listener, mtls, route, secret, validate};
 /// per service. When the cache is full, the entries with the smallest keys are evicted, and are regenerated on demand.
 const MAX_CACHED_ASSIGNMENTS: usize = 20_000;
 
-/// Cache key of a load assignment: host, cluster name, scope and client location.
+/// The cache key of an EDS `ClusterLoadAssignment`. The elements are the service host, the Envoy cluster name, the key
+/// of the client's Sidecar scope, and the client's location (locality, node and labels).
 type AssignmentKey = (String, String, ScopeKey, String);
 
-/// The mesh's view of the cluster, with caches of the configuration generated from it.
+/// The state of the mesh control plane: typed copies of the Kubernetes and Istio objects that it watches, and caches of
+/// the xDS configuration generated from them.
 #[derive(Debug, Default)]
 pub struct Mesh {
     view: View,
@@ -57,7 +59,8 @@ impl Mesh {
         View::watched()
     }
 
-    /// Returns true if an object of a watched kind can affect the mesh, judging by its name alone.
+    /// Returns false for a watched object that cannot affect the mesh, so that the caller can skip it. This applies to
+    /// every ConfigMap except the one that holds the MeshConfig.
     pub fn reads(kind: &ObjectKind, namespace: &str, name: &str) -> bool {
         use crate::mesh_config::{CONFIG_MAP, NAMESPACE};
         kind != trireme_model::kinds::CONFIG_MAP || (namespace, name) == (NAMESPACE, CONFIG_MAP)
@@ -67,7 +70,8 @@ impl Mesh {
         &self.view
     }
 
-    /// Applies one object change and returns what it invalidates. A malformed object leaves the mesh unchanged.
+    /// Applies the creation, update or deletion of one watched object. Returns the xDS resources that the change makes
+    /// stale. A malformed object leaves the mesh unchanged.
     pub fn update(
         &mut self,
         kind: &'static ObjectKind,
@@ -81,8 +85,8 @@ impl Mesh {
         for object in &invalidation.objects {
             rejections.remove(object);
         }
-        // Scopes do not depend on endpoints or on the contents of Secrets, so clear the cached scopes only if another
-        // resource type was invalidated.
+        // A Sidecar scope (the services and rules that are visible to a workload) does not depend on endpoints or
+        // Secret contents. Clear the cached scopes only if clusters, listeners or routes became stale.
         let scope_types = Types::CLUSTERS.union(Types::LISTENERS).union(Types::ROUTES);
         if invalidation.types.intersects(scope_types) {
             self.routings = OnceLock::new();
@@ -170,9 +174,10 @@ impl Mesh {
                 .is_some_and(|it| it == "ingressgateway" || it == "egressgateway")
     }
 
-    /// Generates the subscribed resources of one type for a workload. Unknown names are omitted, except that an unknown
-    /// route configuration is returned empty because Envoy waits for it. This method does not authorize access to
-    /// Secrets; use [`Mesh::secrets`] for anything sent to a client.
+    /// Generates a workload's xDS resources of type `kind` that match the subscription `names`. Unknown names are
+    /// omitted. The exception is an unknown route configuration, which is returned empty because Envoy waits for it.
+    /// This method does not authorize access to Secrets, so use [`Mesh::secrets`] for Secrets that are sent to a
+    /// client.
     pub fn generate(&self, workload: &Workload, kind: Kind, names: &Subscription) -> Vec<Resource> {
         let scope = self.scope(workload);
         let mut resources = match kind {
@@ -208,8 +213,9 @@ impl Mesh {
         )
     }
 
-    /// Returns the part of an invalidation that affects a workload. `scope_version` is the version that the workload's
-    /// scope had when the workload's configuration was last generated.
+    /// Determines which of the stale xDS resources in `invalidation` must be regenerated for one workload.
+    /// `scope_version` identifies the set of services that the workload could see when its configuration was last
+    /// generated. If that set has changed, everything must be regenerated.
     pub fn affected(
         &self,
         invalidation: &Invalidation,

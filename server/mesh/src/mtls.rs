@@ -59,7 +59,8 @@ pub fn identity(view: &View, namespace: &str, account: &str) -> String {
     format!("spiffe://{domain}/ns/{namespace}/sa/{account}")
 }
 
-/// Returns the mTLS mode of a workload port. Port 0 stands for all undeclared ports.
+/// Returns the mTLS mode of one port of the workload with this namespace and these labels. Port 0 stands for all ports
+/// that no Service or Sidecar declares.
 pub fn mode(view: &View, namespace: &str, labels: &BTreeMap<String, String>, port: u32) -> Mode {
     mode_at(
         view,
@@ -78,7 +79,8 @@ pub(crate) fn mode_at(view: &View, workload_port: WorkloadPort<'_>) -> Mode {
     }
     let configured = peer_authentication(view, workload_port).map(|(mode, _)| mode);
     match configured.or_else(|| workload_port.policy(view).map(legacy_mode)) {
-        // Certificates are not being issued yet, so no client could satisfy `STRICT`.
+        // Treat `STRICT` as `PERMISSIVE` while the mesh CA is not issuing certificates yet, because no client could use
+        // mTLS.
         Some(Mode::Strict) if !view.issues_identities() => Mode::Permissive,
         mode => mode.unwrap_or(Mode::Permissive),
     }

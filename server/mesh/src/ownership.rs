@@ -1,9 +1,12 @@
-//! Host ownership: determines which namespaces may define routes for a host that affect clients in other namespaces.
+//! Host ownership. A namespace can normally define routes for any host, and those routes affect clients in other
+//! namespaces. This module decides which namespaces are allowed to do so for each host.
 //!
-//! A Service's hosts belong to its namespace ([`mesh`]). A hostname on a gateway ([`gateway`]) and an external host of
-//! a ServiceEntry belong to the namespace that claimed them first ([`owners`]). The root namespace may route any host,
-//! and every namespace may route the requests of its own clients. Ownership is always computed so that [`violations`]
-//! can be reported, but it affects proxy configuration only if the cluster enforces ownership.
+//! A Service's hosts belong to the Service's namespace ([`mesh`]). Hostnames on a gateway ([`gateway`]) belong to the
+//! namespace that claimed them first ([`owners`]), and so do the external hosts of ServiceEntries. The Istio root
+//! namespace may route any host. Every namespace may route the requests of its own clients.
+//!
+//! Ownership is always computed, so that [`violations`] can be reported. It affects proxy configuration only if the
+//! cluster enforces ownership.
 
 mod gateway;
 mod mesh;
@@ -51,7 +54,8 @@ impl Settings {
     }
 }
 
-/// An object that claims or owns hosts.
+/// Identifies a Kubernetes or Istio object that uses (claims) or owns a hostname, for host ownership checks and their
+/// reports.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Source {
     pub kind: &'static Kind,
@@ -76,9 +80,10 @@ pub enum DenialReason {
     OwnedBy(Source),
     /// The host has the form of a Service DNS name in the given namespace, but no such Service exists.
     Namespace(String),
-    /// An administrator has assigned the host to other namespaces.
+    /// An administrator has assigned the host to other namespaces, using an annotation on the `kube-system` Namespace.
     Assigned,
-    /// The claim is so broad that it could include hosts or addresses of any namespace.
+    /// The requested wildcard host, address range or port is so broad that it could capture the traffic of any
+    /// namespace.
     TooBroad,
 }
 
@@ -93,15 +98,18 @@ pub struct Violation {
     pub is_on_gateway: bool,
 }
 
-/// Sort key for claims, earliest first: the store revision, then the creation time if the revision is unknown.
+/// The sort key that decides which object claimed a hostname first. It is the storage revision at which the claim was
+/// made, followed by the object's creation time, which decides if the revision is unknown.
 type Rank = (u64, Option<Timestamp>);
 
-/// The parts of an object's metadata that its claims depend on.
+/// An object that claims hostnames, reduced to the metadata that determines when it claimed each hostname and which
+/// namespaces it shares them with.
 struct Claimant {
     source: Source,
     created: Rank,
-    /// The claims that admission has recorded on the object, by host. Each entry holds the claim's target, the claim's
-    /// listener, and the revision at which the claim was made.
+    /// The hostname claims that the API server's admission has recorded on the object, keyed by host. Each entry holds
+    /// the claim's target (such as a route's Gateway or the class of an Ingress), the listener, and the storage
+    /// revision at which the claim was made.
     recorded: BTreeMap<String, Vec<(String, String, u64)>>,
     shares: Vec<String>,
 }
@@ -127,9 +135,9 @@ impl Claimant {
         }
     }
 
-    /// Returns the rank of the object's claim on `host`. `host` must be spelled as it is in the object. A route has one
-    /// claim per Gateway, and `gateway` selects among those claims. A Gateway has one claim per port, and `port`
-    /// selects among those claims.
+    /// Returns the sort key that tells when this object claimed `host`. The earliest claim on a host wins. `host` must
+    /// be spelled as it is in the object. A route has a separate claim for each Gateway, so `gateway` selects one of
+    /// them. A Gateway has a separate claim for each port, so `port` selects one of them.
     fn rank(&self, host: &str, gateway: Option<&str>, port: Option<u32>) -> Rank {
         let all = self.recorded.get(&host.to_ascii_lowercase());
         let matching = all.into_iter().flatten().filter(|(target, listener, _)| {
@@ -189,8 +197,8 @@ fn gateway_owners(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
     built
 }
 
-/// Returns the host owners that a gateway's configuration must respect. If the cluster does not enforce ownership, the
-/// returned value permits everything.
+/// Returns the table of which namespace owns each hostname and port on the gateway `workload`. If the cluster does not
+/// enforce host ownership, returns an empty table that permits everything.
 pub fn enforced(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
     match view.ownership.is_enforced {
         true => gateway_owners(view, workload),
@@ -198,7 +206,8 @@ pub fn enforced(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
     }
 }
 
-/// Returns all violations, whether or not the cluster enforces ownership.
+/// Returns every case in which an object uses a host, port or address that belongs to another namespace. These are
+/// returned whether or not the cluster enforces host ownership.
 pub fn violations(view: &View) -> BTreeSet<Violation> {
     let mut found = mesh::violations(view);
     for workload in crate::gateway::workloads(view) {

@@ -26,7 +26,7 @@ pub enum Treatment {
     Http,
     Tcp,
     Auto,
-    /// The traffic is not proxied.
+    /// Mesh proxies do not handle traffic of this protocol.
     None,
 }
 

@@ -26,7 +26,8 @@ pub use matching::{header, is_catch_all, match_any, route_match};
 
 /// Istio's size limit for the body of a direct response.
 const DIRECT_RESPONSE_MAX_BYTES: u32 = 1024 * 1024;
-/// VirtualService hosts that match no service are routed only on this port. Clients resolve such hosts through DNS.
+/// The only port on which sidecars route a VirtualService host that matches no Service or ServiceEntry. Clients resolve
+/// such hosts through DNS.
 const UNREGISTERED_HOSTS_PORT: u32 = 80;
 
 /// Parses a route configuration name: `HOST:PORT` for a service that uses protocol detection, otherwise `PORT`.
@@ -154,8 +155,9 @@ fn virtual_hosts(
     hosts
 }
 
-/// Groups the hosts on a port by their routes. Hosts that have a VirtualService come first, ordered by the age of the
-/// VirtualService, oldest first. The remaining hosts follow, with a default route.
+/// Groups the hosts on an outbound port so that the hosts in a group share the same Envoy routes. Groups that have a
+/// VirtualService come first, oldest VirtualService first. Each remaining host then gets a group with the default
+/// route.
 fn groups(
     view: &View,
     scope: &Scope,
@@ -252,9 +254,9 @@ fn groups(
     groups
 }
 
-/// Selects the VirtualService for each host. An exact match wins over a wildcard, a more specific wildcard over a
-/// broader wildcard, and an older VirtualService over a newer one. Host ownership takes precedence over all of these
-/// rules.
+/// Selects the VirtualService that applies to each host, and returns its index in `routings`. An exact host match wins
+/// over a wildcard, and a more specific wildcard wins over a broader one. Otherwise the older VirtualService wins. Host
+/// ownership rules between namespaces override this order.
 fn choose<'a>(
     view: &View,
     client: &str,

@@ -15,7 +15,8 @@ use crate::view::View;
 /// The reserved gateway name that stands for all sidecars.
 pub const MESH_GATEWAY: &str = "mesh";
 
-/// A preprocessed VirtualService, from which configuration is generated.
+/// A VirtualService in the form that xDS generation uses: its hosts and gateway names are fully qualified, and its
+/// delegate VirtualServices are inlined.
 #[derive(Debug, Clone)]
 pub struct Routing {
     pub key: ObjectKey,
@@ -27,7 +28,8 @@ pub struct Routing {
     pub visibility: Visibility,
     /// The spec, with fully qualified destinations and with delegates inlined.
     pub spec: istio::VirtualServiceSpec,
-    /// The xDS metadata reference to the VirtualService.
+    /// The API path of the VirtualService. Generated routes record it in their xDS metadata to identify where they came
+    /// from.
     pub reference: String,
 }
 
@@ -227,7 +229,8 @@ fn delegated(
                 });
                 let narrowed: Vec<HttpMatchRequest> = pairs.collect();
                 if narrowed.is_empty() {
-                    // No request can satisfy both matches.
+                    // No request can satisfy both the match conditions of the delegating VirtualService route and those
+                    // of this route in the delegate, so skip this route.
                     continue;
                 }
                 narrowed
@@ -286,7 +289,8 @@ fn inherit(route: &mut HttpRoute, root: &HttpRoute) {
     }
 }
 
-/// Returns the intersection of two matches, or `None` if they conflict.
+/// Combines a match condition of a delegating VirtualService route (`outer`) with one of its delegate (`inner`). The
+/// result matches the requests that satisfy both. Returns `None` if the two conditions conflict.
 fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpMatchRequest> {
     fn either<T: Clone>(outer: &Option<T>, inner: &Option<T>) -> Option<Option<T>> {
         match (outer, inner) {
@@ -310,7 +314,8 @@ fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpM
         Some(all)
     }
     let uri = match (&outer.uri, &inner.uri) {
-        // The delegate's path must be under the delegating prefix.
+        // If the delegating VirtualService matches on a URI prefix, the delegate VirtualService's URI must start with
+        // that prefix.
         (Some(istio::StringMatch::Prefix(outer)), Some(uri)) => match uri {
             istio::StringMatch::Prefix(text) | istio::StringMatch::Exact(text)
                 if text.starts_with(outer.as_str()) =>

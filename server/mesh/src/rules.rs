@@ -1,4 +1,5 @@
-//! Preprocessed DestinationRules: merges the rules for each host, and selects the merged rule that applies to a client.
+//! Indexes DestinationRules for xDS generation. The DestinationRules that one namespace defines for a host are merged
+//! into one rule. The index then selects the merged rule that applies to a given client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,11 +20,12 @@ pub struct Rule {
     pub host: String,
     pub namespace: String,
     pub visibility: Visibility,
-    /// The workload selector for clients. Empty selects all clients.
+    /// The DestinationRule's `workloadSelector`, which selects the client workloads that the rule applies to. An empty
+    /// selector selects all clients.
     pub selector: BTreeMap<String, String>,
     pub policy: Option<TrafficPolicy>,
     pub subsets: Vec<Subset>,
-    /// The xDS metadata reference to the oldest of the DestinationRules.
+    /// The API path of the oldest of the merged DestinationRules. Generated clusters record it in their xDS metadata.
     pub reference: String,
 }
 
@@ -32,7 +34,8 @@ impl Rule {
         self.subsets.iter().find(|subset| subset.name == name)
     }
 
-    /// Returns the effective traffic policy for a port of a subset, or of the whole service.
+    /// Returns the traffic policy that this DestinationRule specifies for `port`. If `subset` is set, the subset's
+    /// settings override the rule's top-level settings.
     pub fn policy(&self, port: u32, subset: Option<&Subset>) -> TrafficPolicy {
         let mut policy = port_policy(self.policy.as_ref(), port);
         if let Some(specific) = subset.and_then(|subset| subset.traffic_policy.as_ref()) {
@@ -65,7 +68,8 @@ fn replace_port_settings(policy: &mut TrafficPolicy, specific: PortTrafficPolicy
     policy.tls = specific.tls;
 }
 
-/// Overrides the rule's policy with the settings of a subset.
+/// Overrides a DestinationRule's top-level traffic `policy` with each setting that the `subset` policy specifies,
+/// including the subset's settings for `port`.
 fn overlay(policy: &mut TrafficPolicy, subset: &TrafficPolicy, port: u32) {
     fn or<T: Clone>(base: &mut Option<T>, replacement: &Option<T>) {
         if replacement.is_some() {
@@ -88,7 +92,8 @@ fn overlay(policy: &mut TrafficPolicy, subset: &TrafficPolicy, port: u32) {
 #[derive(Debug, Default)]
 pub struct RuleIndex {
     exact: BTreeMap<(String, String), Vec<Arc<Rule>>>,
-    /// Rules with wildcard hosts by namespace, most specific first.
+    /// The DestinationRules whose host is a wildcard, keyed by namespace. Each list is sorted with the most specific
+    /// host first.
     wildcards: BTreeMap<String, Vec<Arc<Rule>>>,
     pub uses_workload_selector: bool,
 }

@@ -20,22 +20,26 @@ use crate::service::{Resolution, Service};
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
 
-/// Maximum number of cached results per scope. The limit is needed because clients can request route configurations
-/// with arbitrary names. A real mesh stays below the limit: it needs one entry per port, plus one entry per service
-/// that uses protocol detection. Results that do not fit in the cache are regenerated on each request.
+/// Maximum number of generated xDS results that one `Scope` (a group of workloads that see the same services) caches.
+/// The limit is needed because clients can request route configurations with arbitrary names. A real mesh stays below
+/// the limit: it needs one entry per port, plus one entry per service that uses protocol detection. Results that do not
+/// fit are regenerated on each request.
 const MAX_CACHED_RESULTS: usize = 16_384;
 
-/// The properties of a workload that determine its scope.
+/// The properties of a workload that determine which services and rules it sees (its scope). Workloads with the same
+/// key share their generated configuration.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScopeKey {
     pub role: Role,
     pub namespace: String,
     pub sidecar: Option<ObjectKey>,
-    /// The workload's labels. Empty unless some configuration depends on labels.
+    /// The workload's labels. They are left empty unless some mesh configuration depends on labels, so that more
+    /// workloads have the same key and share generated configuration.
     pub labels: BTreeMap<String, String>,
     pub families: IpFamilies,
-    /// True if the workload is a pod. Clients that are not pods report their own properties, which cannot be verified,
-    /// so configuration generated for those clients is never reused for pods.
+    /// True if the workload is a pod. An xDS client that is not a pod reports its own properties, which cannot be
+    /// verified. Having this field in the cache key ensures that configuration generated for such a client is never
+    /// reused for pods.
     pub is_pod: bool,
 }
 
@@ -62,9 +66,10 @@ pub struct EgressPort {
 pub struct Scope {
     pub key: ScopeKey,
     pub egress: Vec<Egress>,
-    /// The services of all egress listeners, plus the services that the listeners' routes send traffic to.
+    /// All services that the workload needs Envoy clusters for, keyed by host. These are the services that the
+    /// Sidecar's egress listeners select, plus the destinations of those listeners' VirtualServices.
     pub services: Arc<BTreeMap<String, Arc<Service>>>,
-    /// Changes whenever the set of visible services changes.
+    /// A version number that changes whenever the set of services that the workload can see changes.
     pub version: ScopeVersion,
     /// ExternalName Services, keyed by the host that they point to.
     pub aliases: BTreeMap<String, Vec<Arc<Service>>>,
@@ -73,7 +78,7 @@ pub struct Scope {
     /// If set, traffic to unknown destinations goes to this egress proxy instead of being passed through.
     pub egress_proxy: Option<istio::Destination>,
     pub sidecar: Option<Arc<istio::Sidecar>>,
-    /// Resources generated for this scope, cached by category and name.
+    /// Cache of the xDS resources that all workloads in this scope share, keyed by resource category and name.
     pub(crate) generated: Mutex<BTreeMap<(CacheSlot, String), Vec<Resource>>>,
 }
 
@@ -87,7 +92,8 @@ pub(crate) enum CacheSlot {
 }
 
 impl Scope {
-    /// Returns an empty gateway scope, used to validate an object in isolation.
+    /// Returns a placeholder scope for a gateway that sees no services or rules. It is used to generate and validate
+    /// the configuration of one object on its own.
     pub(crate) fn empty() -> Scope {
         Scope {
             key: ScopeKey {
@@ -130,7 +136,8 @@ impl Scope {
             .or_else(|| self.catch_all())
     }
 
-    /// Returns cached resources, generating them once for all workloads in the scope.
+    /// Returns the xDS resources that are cached under `slot` and `name`, calling `generate` if there are none. All
+    /// workloads that see the same services and rules (this scope) share the cache.
     pub(crate) fn cached(
         &self,
         slot: CacheSlot,
@@ -165,8 +172,8 @@ impl Scope {
             || routings.uses_source_labels
             || rules.uses_workload_selector
             || view.telemetries.values().any(|it| crate::telemetry::is_workload_scoped(it))
-            // OpenTelemetry tracing depends on the labels, because spans carry a service name that is derived from
-            // them.
+            // With an OpenTelemetry provider, the generated configuration also depends on the workload's labels,
+            // because the service name in spans is derived from them.
             || view.mesh.extension_providers.iter().any(|it| it.opentelemetry.is_some())
             || filters
                 .clone()
@@ -237,8 +244,9 @@ impl Scope {
                 egress
             }
         };
-        // Always include the services of extension providers, even if they are not exported to the workload's
-        // namespace, or if that namespace defines its own services with the same hosts.
+        // Always make the services of MeshConfig extension providers visible to the workload. This applies even if a
+        // provider's service is not exported to the workload's namespace. It also applies if that namespace defines its
+        // own service with the same host.
         let providers = view.mesh.extension_providers.iter();
         for provider in providers.filter_map(|it| ProviderService::of(view, it)) {
             services.insert(provider.service.host.clone(), provider.service.clone());
@@ -314,8 +322,8 @@ impl<'a> VisibleServices<'a> {
     }
 }
 
-/// Returns the services that a gateway's routes and rate limit filters refer to. A gateway does not need the rest of
-/// the mesh.
+/// Returns the services that a gateway's routes and rate limit filters refer to. A gateway only receives configuration
+/// for these services, and not for the rest of the mesh.
 fn gateway_destinations(
     view: &View,
     routings: &RoutingIndex,
@@ -348,9 +356,9 @@ fn gateway_destinations(
     services
 }
 
-/// Returns the Sidecar resource that applies to a workload. In order of precedence, this is a Sidecar in the workload's
-/// namespace that selects the workload, a Sidecar in that namespace without a selector, or a Sidecar in the root
-/// namespace without a selector. At each level, the oldest Sidecar wins.
+/// Returns the Sidecar resource that applies to a workload. A Sidecar in the workload's namespace that selects the
+/// workload has the highest precedence. Next is a Sidecar in that namespace without a selector, and last is a Sidecar
+/// in the root namespace without a selector. At each level, the oldest Sidecar wins.
 pub fn sidecar_of<'a>(view: &'a View, workload: &Workload) -> Option<&'a Arc<istio::Sidecar>> {
     if workload.role == Role::Router {
         return None;

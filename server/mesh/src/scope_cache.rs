@@ -1,4 +1,5 @@
-//! Cache of built scopes. Also detects whether a rebuilt scope has different services from its predecessor.
+//! Caches Sidecar scopes, which are the sets of services and rules that workloads can see. When a scope is rebuilt,
+//! this module also detects whether its set of services has changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,12 +7,14 @@ use std::sync::Arc;
 use crate::scope::{Scope, ScopeKey};
 use crate::service::Service;
 
-/// The version of a scope's set of services. The version changes only when the services change.
+/// The version of the set of services that a workload can see (its scope). The version changes only when those services
+/// change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ScopeVersion(u64);
 
-/// The last set of services for each scope key. If a route change makes a new service visible, all resource types must
-/// be regenerated. Most route changes leave the set of services unchanged, and then only the routes are regenerated.
+/// Remembers which services each Sidecar scope contained when it was last built, in order to detect changes. If a route
+/// change makes a new service visible, all xDS resource types must be regenerated. Most route changes leave the set of
+/// services unchanged, and then only the routes are regenerated.
 #[derive(Debug, Default)]
 pub(crate) struct ScopeVersions {
     last: BTreeMap<ScopeKey, (ScopeVersion, Arc<BTreeMap<String, Arc<Service>>>)>,
@@ -19,7 +22,8 @@ pub(crate) struct ScopeVersions {
 }
 
 impl ScopeVersions {
-    /// Assigns a version to a rebuilt scope, reusing the previous version if its services are unchanged.
+    /// Sets `scope.version` on a newly built Sidecar scope. If the scope has the same services as when it was last
+    /// built, it keeps its previous version.
     fn assign(&mut self, scope: &mut Scope) {
         if let Some((version, services)) = self.last.get(&scope.key) {
             let mut pairs = services.iter().zip(scope.services.iter());
@@ -42,11 +46,13 @@ impl ScopeVersions {
     }
 }
 
-/// Maximum number of cached scopes. The same limit applies to remembered scope versions. It is sized for a large
-/// cluster, which has one scope per namespace, or one scope per Deployment if some configuration depends on labels.
+/// Maximum number of cached Sidecar scopes (the sets of services and rules that workloads can see). The same limit
+/// applies to the number of scopes whose last version is remembered. It is sized for a large cluster, which has one
+/// scope per namespace, or one per Deployment if some configuration depends on labels.
 const MAX_CACHED_SCOPES: usize = 1_024;
 
-/// The scopes built since their inputs last changed.
+/// Cache of Sidecar scopes (the sets of services and rules that workloads can see). It is cleared when an object that
+/// scopes are built from changes.
 #[derive(Debug, Default)]
 pub(crate) struct ScopeCache {
     built: BTreeMap<ScopeKey, Arc<Scope>>,
@@ -72,7 +78,8 @@ impl ScopeCache {
         scope
     }
 
-    /// Evicts all scopes so that they are rebuilt. Their versions are retained.
+    /// Evicts all cached Sidecar scopes, so that they are rebuilt on next use. Their versions are kept, so a rebuilt
+    /// scope with unchanged services gets the same version again.
     pub fn clear(&mut self) {
         self.built.clear();
     }

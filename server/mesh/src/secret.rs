@@ -17,15 +17,17 @@ pub const CA_SECRET_SUFFIX: &str = "-cacert";
 
 /// The authenticated client of an xDS stream.
 pub struct Requester<'a> {
-    /// True if the client's token is bound to the workload's pod. Otherwise its labels and role are self-reported.
+    /// True if the xDS client's ServiceAccount token is bound to the pod that the client claims to be. Otherwise the
+    /// client's labels and role (sidecar or gateway) are only what it reports about itself.
     pub is_pod: bool,
-    /// Returns true if RBAC allows the client to `get` a Secret.
+    /// A callback that returns true if Kubernetes RBAC allows the xDS client to `get` the given Secret.
     pub may_read: &'a dyn Fn(&ObjectKey) -> bool,
 }
 
-/// Returns the subscribed secrets that the requester is authorized to receive. The secrets come from the workload's
-/// namespace or, for an Ingress, from the Ingress's namespace. A private key is sent only to a requester that may read
-/// the Secret, or to a gateway pod that serves the corresponding certificate.
+/// Returns the SDS secrets in `names` that the xDS client (`requester`) is authorized to receive. They come from
+/// Secrets in the workload's namespace, or in the namespace of an Ingress that the workload serves. A private key is
+/// sent only to a client that RBAC allows to read the Secret, or to a gateway pod that serves the corresponding
+/// certificate.
 pub fn secrets(
     view: &View,
     scope: &Scope,
@@ -46,7 +48,8 @@ pub fn secrets(
             .collect(),
         false => Vec::new(),
     };
-    // For each referenced name, whether the requester is a gateway that serves that Secret.
+    // The Secret names that the workload's configuration refers to. The value is true if the xDS client is a gateway
+    // that serves the certificate in that Secret, and may therefore receive it without RBAC permission.
     let mut referenced: BTreeMap<&str, bool> = BTreeMap::new();
     for server in &servers {
         let key = &server.source.key;
@@ -150,7 +153,8 @@ fn client_credentials<'a>(scope: &'a Scope, workload: &Workload) -> BTreeSet<&'a
     names
 }
 
-/// Returns the source Secret and the SDS secret for a resource name.
+/// Looks up the Kubernetes Secret in `namespace` for the SDS resource `name`. `plain` is the same name without its
+/// `kubernetes://` prefix. Returns the key of the Kubernetes Secret and the Envoy SDS secret that is built from it.
 fn find(view: &View, namespace: &str, name: &str, plain: &str) -> Option<(ObjectKey, tls::Secret)> {
     use tls::secret::Type;
     let lookup = |name: &str| {

@@ -42,7 +42,7 @@ pub enum Origin {
 pub enum Visibility {
     #[default]
     Everywhere,
-    /// Not exported to any namespace (`~`).
+    /// The object is not exported to any namespace, which is written as `~` in `exportTo`.
     Nowhere,
     In(BTreeSet<String>),
 }
@@ -91,7 +91,7 @@ pub struct Port {
     pub target: TargetPort,
 }
 
-/// A service in the mesh, with a single hostname.
+/// A service as the mesh sees it, built from a Kubernetes Service or from one host of a ServiceEntry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Service {
     /// The hostname, in lowercase.
@@ -110,7 +110,8 @@ pub struct Service {
     pub resolution: Resolution,
     pub mesh_external: bool,
     pub visibility: Visibility,
-    /// True if the object sets `exportTo` itself. Otherwise the MeshConfig default applies.
+    /// True if the Service or ServiceEntry specifies `exportTo` itself. Otherwise its visibility comes from the default
+    /// in MeshConfig.
     pub has_export_to: bool,
     pub selector: BTreeMap<String, String>,
     /// The target host of an ExternalName Service.
@@ -140,7 +141,8 @@ impl Service {
 
     /// Returns true if the service's endpoints are delivered over EDS.
     pub fn has_endpoint_resources(&self) -> bool {
-        // Gateways and proxyless gRPC clients use EDS for passthrough services too.
+        // `Passthrough` services count too. Sidecars connect to their original destination address, but gateways and
+        // proxyless gRPC clients get their endpoints over EDS.
         matches!(
             self.resolution,
             Resolution::Endpoints | Resolution::Passthrough

@@ -33,7 +33,8 @@ const METRICS: [(&str, &str); 8] = [
     ("TCP_RECEIVED_BYTES", "tcp_received_bytes_total"),
 ];
 
-/// The effective telemetry settings for one class of a workload's listeners.
+/// The access log, metrics and tracing settings that result from a workload's Telemetry resources, for one class of its
+/// listeners: inbound, outbound or gateway.
 pub struct Settings {
     logs: Vec<accesslog::AccessLog>,
     metrics: Vec<stats::MetricConfig>,
@@ -45,7 +46,8 @@ pub fn is_workload_scoped(object: &Telemetry) -> bool {
     object.spec.labels().is_some() || !object.spec.targets().is_empty()
 }
 
-/// Returns the oldest Telemetry at each level, in the order mesh, namespace, workload.
+/// Returns the specs of the Telemetry resources that apply to a workload, from broadest to most specific: mesh-wide,
+/// namespace-wide, and workload-specific. If several exist at one level, only the oldest is used.
 fn levels<'a>(view: &'a View, workload: &Workload) -> Vec<&'a TelemetrySpec> {
     let all = view.targeting(&view.telemetries, workload);
     let (root, namespace) = (
@@ -70,7 +72,8 @@ fn mode_applies(mode: WorkloadMode, class: ListenerClass) -> bool {
 }
 
 impl Settings {
-    /// Returns the effective settings, or `None` if there is nothing to add to the listeners' defaults.
+    /// Computes the telemetry settings for one class of a workload's listeners. Returns `None` if no Telemetry resource
+    /// applies and MeshConfig has no default providers, in which case the listeners keep their defaults.
     pub fn of(view: &View, workload: &Workload, class: ListenerClass) -> Option<Settings> {
         let levels = levels(view, workload);
         let is_configured = !levels.is_empty() || view.mesh.default_providers != Default::default();
@@ -109,8 +112,9 @@ impl Settings {
     }
 }
 
-/// Returns the effective access logs. A level (mesh, namespace or workload) that configures logging replaces the
-/// settings of the broader levels. If it lists no providers, it inherits the providers of the broader levels.
+/// Returns the Envoy access logs that result from the Telemetry resources in `levels`, which are ordered mesh,
+/// namespace, workload. A Telemetry that configures logging replaces the settings of the broader ones. If it lists no
+/// providers, it inherits their providers.
 fn logs(
     mesh: &MeshConfig,
     levels: &[&TelemetrySpec],

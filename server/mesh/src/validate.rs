@@ -24,15 +24,16 @@ use extensions::filters::network::tcp_proxy::v3::tcp_proxy::ClusterSpecifier;
 use hcm::HttpConnectionManager as Manager;
 use hcm::http_connection_manager::RouteSpecifier;
 
-/// The result of validating one part. The error is the reason for its rejection.
+/// The result of checking one piece of generated xDS configuration, such as a route or filter. The error explains why a
+/// proxy would reject it.
 pub type ValidationResult = Result<(), String>;
 
 /// The name of the placeholder resources that wrap a piece of configuration, so that the piece can be validated on its
 /// own.
 const PLACEHOLDER_NAME: &str = "trial";
 
-/// Maximum number of cached digests, which take about 1 MB in total. This is several times the number of listeners and
-/// routes in a large mesh.
+/// Maximum number of digests in the cache of xDS resources that are known to be valid. The digests take about 1 MB in
+/// total. The limit is several times the number of listeners and routes in a large mesh.
 const MAX_CACHED_DIGESTS: usize = 65_536;
 
 /// Digests of the resources that the proxy's parser has accepted. Parsing is slow because it compiles regular
@@ -41,7 +42,8 @@ const MAX_CACHED_DIGESTS: usize = 65_536;
 pub struct ValidationCache(Mutex<BTreeSet<u64>>);
 
 impl ValidationCache {
-    /// Encodes a message as a resource, first applying `repair` if a proxy would reject it.
+    /// Encodes `message` as an xDS resource. If the proxy's parser rejects the message, `repair` is first called to
+    /// remove or replace the invalid parts.
     pub fn resource<M: prost::Message + prost::Name>(
         &self,
         name: String,
@@ -174,8 +176,9 @@ pub fn repair_routes(all: &mut route::RouteConfiguration) {
     });
 }
 
-/// Repairs a listener. A filter chain that cannot be repaired is changed to close its connections. Removing the chain
-/// instead would let those connections fall through to a broader chain.
+/// Removes or replaces the parts of a listener that a proxy would reject. If a filter chain is still invalid
+/// afterwards, it is changed to close its connections. Removing the chain instead would let those connections fall
+/// through to a broader chain.
 pub fn repair_listener(listener: &mut pb::Listener) {
     for chain in listener
         .filter_chains

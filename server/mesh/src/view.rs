@@ -91,7 +91,8 @@ pub struct View {
     pub telemetries: Typed<istio::Telemetry>,
     pub api: GatewayApi,
     pub(crate) validation_cache: crate::validate::ValidationCache,
-    /// Headless Services whose endpoints all accept mTLS.
+    /// The headless Services that have a port on which all endpoints accept mTLS. Clients only use mTLS for a headless
+    /// Service's port if all endpoints accept it.
     mtls_headless: BTreeSet<ObjectKey>,
     pub ingresses: Typed<networking::Ingress>,
     pub ingress_classes: Classes,
@@ -106,14 +107,14 @@ pub struct View {
     pub envoy_filters: Typed<istio::EnvoyFilter>,
     pub(crate) ownership: Settings,
     pub(crate) owners: Cache,
-    /// For each Service, the reference that identifies the Service as the owner of its hosts, and the namespaces with
-    /// which it shares those hosts.
+    /// Host ownership data for each Service. The value identifies the Service as the owner of its hostnames, and lists
+    /// the other namespaces that it allows to use those hostnames.
     pub(crate) service_owners: BTreeMap<ObjectKey, (Source, Vec<String>)>,
     /// The addresses and pod CIDRs of each node.
     pub(crate) node_ranges: BTreeMap<String, Vec<IpRange>>,
 }
 
-/// The kinds that the view watches.
+/// The kinds of objects that the mesh control plane watches in order to generate xDS configuration.
 const WATCHED: [&Kind; 33] = [
     kinds::CONFIG_MAP,
     kinds::NAMESPACE,
@@ -156,7 +157,8 @@ impl View {
         &WATCHED
     }
 
-    /// Applies one object change and returns what it invalidates. A malformed object leaves the view unchanged.
+    /// Applies the creation, update or deletion of one watched object to these in-memory copies. Returns the xDS
+    /// resources that the change makes stale. A malformed object changes nothing.
     pub fn update(&mut self, kind: &Kind, change: Change) -> Result<Invalidation, MeshError> {
         let (key, value) = match change {
             Change::Upsert(value) => (key_of(&value), Some(value)),
@@ -347,7 +349,8 @@ impl View {
             })
         };
         if endpoint_fields(&before) != endpoint_fields(&after) {
-            // The pod may have started or stopped matching selectors.
+            // The pod may have started or stopped matching the workload selectors of Istio objects, so recompute the
+            // status conditions of those objects.
             invalidation.conditions = true;
             let services: BTreeSet<ObjectKey> = self
                 .slices_of_pod
@@ -469,7 +472,8 @@ impl View {
         })
     }
 
-    /// Tracks whether clients use mTLS for a headless Service, and invalidates clusters if that changes.
+    /// Clients use mTLS for a headless Service only if all of its endpoints accept mTLS. Rechecks that for the Service
+    /// `key`, and marks the Envoy clusters as stale if the result has changed.
     fn update_headless_mtls(&mut self, key: &ObjectKey, invalidation: &mut Invalidation) {
         let services = self.registry.for_source(Origin::Kubernetes, key);
         let Some(service) = services.iter().find(|it| it.is_headless()) else {
@@ -522,9 +526,9 @@ impl View {
     }
 }
 
-/// Invalidates a service's endpoints. For a headless service with non-HTTP ports, also invalidates listeners, because
-/// such a service has one listener per pod. For a DNS service, also invalidates clusters, because its endpoints are
-/// embedded in its clusters.
+/// Marks a service's EDS resources as stale. For a headless service with non-HTTP ports, the listeners become stale
+/// too, because such a service has one listener per pod. For a service with DNS resolution, the Envoy clusters become
+/// stale too, because they embed its endpoints.
 fn invalidate_endpoints(service: &Service, invalidation: &mut Invalidation) {
     use crate::protocol::Treatment;
     use crate::service::Resolution;
@@ -571,7 +575,8 @@ fn read<T: typed::Typed>(
     })
 }
 
-/// Compares only the parts of an object that configuration is generated from, so that other changes are ignored.
+/// Equality that compares only the parts of an object from which xDS configuration is generated. It ignores other
+/// changes, such as status updates.
 trait ConfigEq: PartialEq + Sized {
     fn config_eq(&self, other: &Self) -> bool {
         self == other
@@ -590,7 +595,8 @@ impl<S: Default + PartialEq, T: Default + PartialEq> ConfigEq for istio::Object<
     }
 }
 
-/// Inserts, replaces or removes an object. Returns true if the change is relevant to configuration.
+/// Stores `object` under `key`, or removes the entry if `object` is `None`. Returns true if the change can affect the
+/// generated xDS configuration.
 fn store_object<T: ConfigEq>(objects: &mut Typed<T>, key: &ObjectKey, object: Option<T>) -> bool {
     match object {
         Some(object) => match objects.get_mut(key) {

@@ -1,4 +1,5 @@
-//! The workload that requests configuration, as described by its proxy's xDS node.
+//! Defines `Workload`: the sidecar, gateway or gRPC client that requests xDS configuration. It is built from the `Node`
+//! message that the client sends.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ pub const CLUSTER_ID: &str = "Kubernetes";
 pub enum Role {
     /// A sidecar proxy next to an application.
     Sidecar,
-    /// A gateway.
+    /// A standalone gateway proxy, which Istio calls a router.
     Router,
     /// A proxyless gRPC client.
     Grpc,
@@ -26,7 +27,7 @@ pub enum Role {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Workload {
     pub role: Role,
-    /// The IP address from the proxy's node ID.
+    /// The workload's IP address, taken from the xDS node ID that its proxy reports.
     pub address: String,
     pub name: String,
     pub namespace: String,
@@ -40,7 +41,8 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Returns a placeholder workload that represents any gateway with these labels.
+    /// Returns a placeholder `Workload` for a gateway proxy that has this namespace and these labels. It has no pod
+    /// name or address, so it stands for all such gateway pods.
     pub(crate) fn router(namespace: &str, labels: BTreeMap<String, String>) -> Workload {
         Workload {
             role: Role::Router,

@@ -1,5 +1,5 @@
-//! Tests for configuration analysis: findings for unresolved, conflicting and ineffective objects, and convergence of
-//! status updates.
+//! Tests of mesh configuration analysis. They check the problems that are reported for objects with unresolved
+//! references, conflicts or no effect. They also check that status updates stop once the status is up to date.
 
 mod support;
 

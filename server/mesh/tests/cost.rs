@@ -9,11 +9,12 @@ use support::{apply, slice, workload};
 use trireme_mesh::{Kind, Mesh, Subscription, Types, Workload};
 
 const ENDPOINTS: usize = 10;
-/// Number of measured changes. The median is used, to tolerate a busy machine.
+/// Number of object changes that each test times. The tests compare the median duration, so that a busy machine does
+/// not make them fail.
 const ROUNDS: usize = 201;
-/// Maximum allowed slowdown in the large mesh, relative to the small mesh. Some slowdown is expected, because a larger
-/// mesh has deeper index trees and more CPU cache misses. An implementation that scanned all services would be 50 times
-/// slower in the large mesh.
+/// How many times slower an endpoint change may be in the test's large mesh than in its small mesh. Some slowdown is
+/// expected, because a larger mesh has deeper index trees and more CPU cache misses. An implementation that scanned all
+/// services would be 50 times slower in the large mesh.
 const MAX_SLOWDOWN: f64 = 4.0;
 
 fn service(index: usize) -> Value {

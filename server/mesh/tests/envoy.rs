@@ -17,7 +17,8 @@ use trireme_xds::pb::envoy::config::route::v3::RouteConfiguration;
 use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
 use trireme_xds::{pack, unpack};
 
-/// Builds a static bootstrap, with routes inlined in their listeners and endpoints in their clusters.
+/// Builds a static Envoy bootstrap from the xDS resources that are generated for `client`. Route configurations are
+/// inlined in their listeners, and endpoints are inlined in their clusters.
 fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
     let (mut listeners, mut clusters, mut routes, mut loads) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());

@@ -1,7 +1,9 @@
-//! Golden tests: `golden/NAME.yaml` contains user objects, and `golden/NAME.txt` contains the configuration generated
-//! from them. Comments at the top of the YAML file select the workload (`# for: sidecar default app=web`) and the
-//! resources to render (`# show: routes 80`, which gives a resource type and a full or partial resource name). Set
-//! `MESH_GOLDEN=write` to regenerate the text files.
+//! Golden tests for xDS generation. `golden/NAME.yaml` contains the input objects, and `golden/NAME.txt` contains the
+//! configuration that is expected from them.
+//!
+//! Comments at the top of the YAML file control the output. `# for: sidecar default app=web` selects the workload. `#
+//! show: routes 80` selects the resources to render, by resource type and full or partial name. Set `MESH_GOLDEN=write`
+//! to regenerate the text files.
 
 mod support;
 
@@ -106,7 +108,8 @@ fn node_locality_change_invalidates_its_proxies() {
     assert!(support::apply(&mut mesh, &node).is_empty());
 }
 
-/// Gives `reviews` an IPv6 address and endpoint, and adds an IPv6-only Service.
+/// Makes the test Service `reviews` dual-stack by giving it an IPv6 cluster IP and an IPv6 endpoint. Also adds an
+/// IPv6-only Service.
 fn add_ipv6(mesh: &mut Mesh, base: &str) {
     let mut all = support::documents(base).into_iter();
     let reviews = all.find(|it| it["kind"] == "Service" && it["metadata"]["name"] == "reviews");

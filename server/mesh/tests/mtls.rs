@@ -67,7 +67,8 @@ spec: {selector: {matchLabels: {app: db}}, mtls: {mode: DISABLE}, portLevelMtls:
     }
 }
 
-/// Returns the filter chains of `virtualInbound`, and whether it has a default chain.
+/// Returns the filter chains of the `virtualInbound` listener of the `reviews` sidecar. The boolean is true if the
+/// listener also has a default filter chain.
 fn inbound(mesh: &Mesh) -> (Vec<FilterChain>, bool) {
     let all = mesh.generate(
         &workload("sidecar default app=reviews"),
@@ -218,7 +219,8 @@ addresses: [10.42.1.1]";
     );
     let mut objects = documents(services).into_iter();
     let mut pod = objects.find(|it| it["kind"] == "Pod").unwrap();
-    // A sidecar would exclude this port, but the ambient proxy ignores the annotation.
+    // Exclude port 80 from interception. A sidecar would honour this annotation, but the ambient proxy ignores it, so
+    // it must not affect the use of mTLS.
     pod["metadata"]["annotations"]["traffic.sidecar.istio.io/excludeInboundPorts"] = "80".into();
     for (status, expected) in [("True", true), ("False", false)] {
         let condition = &mut pod["status"]["conditions"][0];

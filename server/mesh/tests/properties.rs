@@ -1,4 +1,5 @@
-//! Property tests over arbitrary clusters and orders of changes.
+//! Property tests for xDS generation. They apply randomly generated Kubernetes and Istio objects to the mesh in random
+//! order.
 
 mod support;
 
@@ -198,7 +199,8 @@ fn identity(object: &Value) -> (String, String, String) {
     )
 }
 
-/// Returns the name and version of every resource of every workload.
+/// Generates the xDS configuration of all test workloads, and returns the type, name and version of every resource. The
+/// result is used to compare two meshes.
 fn state(mesh: &Mesh) -> Vec<(Kind, String, u64)> {
     let all = workloads()
         .into_iter()
@@ -225,8 +227,8 @@ fn referenced_clusters(routes: &route::RouteConfiguration) -> Vec<String> {
         .collect()
 }
 
-/// Returns true if a reference to this cluster may legitimately be unresolved, because the test's objects do not define
-/// the cluster's service, port or subset.
+/// Returns true if a route may refer to the Envoy cluster `cluster` even though that cluster is not generated. This is
+/// the case if the test's `objects` do not define the cluster's service, port or subset.
 fn may_be_unresolved(objects: &BTreeMap<(String, String, String), Value>, cluster: &str) -> bool {
     let parts: Vec<&str> = cluster.split('|').collect();
     let (port, subset, host) = (parts[1], parts[2], parts[3]);
@@ -244,8 +246,8 @@ fn may_be_unresolved(objects: &BTreeMap<(String, String, String), Value>, cluste
             .iter()
             .any(|it| it["port"].as_u64() == port.parse().ok())
     });
-    // Always allow an unresolved subset, because whether it exists depends on which DestinationRule applies. The golden
-    // tests cover subset resolution.
+    // Always allow a missing cluster for a subset, because whether the subset exists depends on which DestinationRule
+    // applies. The golden tests cover subset resolution.
     !(serves || entry) || !subset.is_empty()
 }
 

@@ -1,4 +1,5 @@
-//! Applied state of a replica: the apply progress, and a buffer of recent events for watchers.
+//! Tracks how far a Raft replica's state machine has applied the log, and buffers the most recent key-value events for
+//! watchers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +23,7 @@ pub struct Progress {
     pub index: u64,
     pub revision: Revision,
     pub compacted: Revision,
-    /// The finalized cluster version.
+    /// The finalized cluster version, which determines the commands that may appear in the Raft log.
     pub cluster_version: ClusterVersion,
 }
 
@@ -79,7 +80,8 @@ pub struct Applied {
 struct EventBuffer {
     revisions: VecDeque<Arc<RevisionEvents>>,
     bytes: usize,
-    /// All events after this revision are in the buffer.
+    /// The revision after which the event buffer is complete. Events at or before this revision must be read from the
+    /// store.
     since: Revision,
     newest: Revision,
     watchers: BTreeMap<u64, Arc<Watcher>>,
@@ -89,7 +91,8 @@ struct EventBuffer {
 
 /// Result of polling the event buffer for a watcher.
 pub enum BufferPoll {
-    /// The matching revisions. The list is complete up to revision `through`.
+    /// The buffered revisions that have events in the watcher's key range. No such event up to revision `through` is
+    /// missing from the list.
     Ready {
         revisions: Vec<Arc<RevisionEvents>>,
         through: Revision,
@@ -162,7 +165,8 @@ impl Applied {
         self.progress.send_replace(Progress::new(index, meta));
     }
 
-    /// Resets the buffer after a snapshot install. The events between the old state and the snapshot are unknown.
+    /// Clears the buffer of watch events after a Raft snapshot has been installed, because the events between the old
+    /// state and the snapshot are unknown. Also wakes all watchers.
     pub fn replace(&self, index: u64, meta: Meta) {
         {
             let mut recent = self.recent();

@@ -16,12 +16,14 @@ pub const MAX_QUEUED: usize = 4096;
 /// Minimum number of concurrent proposers for a batch to be delayed. With fewer proposers, more proposals are unlikely
 /// to arrive during the delay.
 const MIN_CONCURRENCY: usize = 4;
-/// A batch of this size is sent without further delay.
+/// Once a batch contains this many Raft proposals, it is sent without waiting for more.
 const TARGET_BATCH_SIZE: usize = 32;
-/// The delay per expected proposal, and the upper bound of the total delay.
+/// A batch of Raft proposals waits `DELAY_PER_PROPOSAL` for each proposal that it expects to collect, but at most
+/// `MAX_DELAY` in total.
 const DELAY_PER_PROPOSAL: Duration = Duration::from_micros(500);
 const MAX_DELAY: Duration = Duration::from_millis(10);
-/// The measured concurrency is considered stale after this long without proposals.
+/// The batching delay is based on how many proposals were concurrent at the previous batch. After this long without a
+/// batch, that count is ignored and the next batch is not delayed.
 const CONCURRENCY_TTL: Duration = Duration::from_millis(40);
 
 /// A queue of proposals that is drained in batches.
@@ -46,8 +48,9 @@ impl<T> Batcher<T> {
         )
     }
 
-    /// Returns the next batch, or `None` when all senders are dropped. `in_flight` counts the proposals of earlier
-    /// batches that still await a response. Not cancel-safe: dropping the future loses the proposals collected so far.
+    /// Returns the next batch of Raft proposals, or `None` when all senders have been dropped. The `in_flight` callback
+    /// returns how many proposals from earlier batches still await a response. This method is not cancel-safe: dropping
+    /// the future loses the proposals collected so far.
     pub async fn next(&mut self, in_flight: impl FnOnce() -> usize) -> Option<Vec<T>> {
         let mut batch = vec![self.queue.recv().await?];
         if self.concurrency >= MIN_CONCURRENCY && self.last_batch_at.elapsed() < CONCURRENCY_TTL {

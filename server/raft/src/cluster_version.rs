@@ -2,17 +2,20 @@
 //! appear in the Raft log.
 //!
 //! The leader polls the members for the versions that they support. When all members have supported a higher version
-//! for the whole rollback window (the period in which an upgrade can still be undone), the leader finalizes that
-//! version. The invariant is that every member can apply every entry in the log. These rules maintain it:
+//! for the whole rollback window, the leader finalizes that version by committing it to the log. The rollback window is
+//! the period in which an upgrade can still be undone.
+//!
+//! The invariant is that every member can apply every entry in the log. These rules maintain it:
 //!
 //! - A server is added only after it has reported that it supports the current cluster version.
-//! - On the leader, adding a server and finalizing a version are mutually exclusive until the outcome is in the log.
-//! - The leader compares versions only after it has applied all entries up to the first entry of its own term, and its
+//! - The leader never adds a server and finalizes a version concurrently. It holds a lock until the outcome of either
+//!   operation is in the log.
+//! - The leader compares versions only after it has applied all entries up to the first entry of its own term. Its
 //!   proposal is valid for that term only. A change made by another leader is therefore either visible to this leader
 //!   or never committed.
-//! - Before a server is added or a version is finalized, the affected members mark their stores as unreadable by
-//!   releases that do not support the version. A member that has reported support for a version therefore cannot
-//!   restart with an older release.
+//! - Before a server is added or a version is finalized, the affected members mark their stores as requiring that
+//!   version. Releases that do not support the version cannot open such a store, so the member cannot restart with an
+//!   older release.
 //!
 //! An unresponsive member blocks finalization.
 
@@ -39,13 +42,14 @@ use crate::message::{ChangeResponse, ReadIndexResponse};
 use crate::replica::Core;
 use crate::state_machine::await_callback;
 
-/// Number of times that the members are polled during the rollback window.
+/// How many times the leader polls the members for their supported cluster versions during the rollback window (the
+/// period in which an upgrade can still be undone).
 const POLLS_PER_WINDOW: u32 = 60;
-/// Lower and upper bounds of the poll interval.
+/// Lower and upper bounds of the interval at which the leader polls the members for their supported cluster versions.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Timeout for a joining server to respond. It is long enough to wait out the reconnect backoff if a connection attempt
-/// to that server has recently failed.
+/// How long the leader waits for a joining server to report its supported cluster versions. The timeout outlasts the
+/// reconnect backoff that applies if a connection attempt to that server has recently failed.
 const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_CHECK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -55,11 +59,12 @@ const JOIN_CHECK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {
-    /// Commit 12b4c14, which has no cluster versions and does not implement the `Describe` RPC.
+    /// Emulates Trireme's first release (commit 12b4c14). That release has no cluster versions, and does not implement
+    /// the `Describe` RPC that reports them.
     First,
     #[default]
     This,
-    /// A future release that supports one more command.
+    /// Emulates a hypothetical future release, which supports the next cluster version and one additional Raft command.
     Next,
 }
 
@@ -81,8 +86,9 @@ struct PendingVersion {
     since: Instant,
 }
 
-/// Updates the pending version after a poll. `common_version` is the highest version that every member supports, or
-/// `None` if a member did not respond.
+/// Returns the cluster version that is waiting to be finalized, given the result of the leader's latest poll of the
+/// members. `before` is the result of the previous call. `common_version` is the highest version that every member
+/// supports, or `None` if a member did not respond.
 fn update_pending(
     before: Option<PendingVersion>,
     current_version: ClusterVersion,
@@ -128,7 +134,8 @@ impl Core {
         await_callback(|done| self.engine.require_cluster_version(version, done)).await
     }
 
-    /// Asks a peer to prepare its store for the given cluster version, and returns the versions that the peer supports.
+    /// Sends the `Describe` RPC to a peer, and returns the cluster versions that the peer supports. The RPC also asks
+    /// the peer to mark its store as unreadable by releases that do not support `version`.
     async fn describe_peer(
         &self,
         id: u64,
@@ -151,8 +158,8 @@ impl Core {
         }
     }
 
-    /// Prepares all members for the given cluster version and returns the highest version that all of them support.
-    /// Returns `None` if a member does not respond.
+    /// Returns the highest cluster version that all members support, or `None` if a member does not respond. Each
+    /// member is also asked to mark its store as unreadable by releases that do not support `version`.
     async fn max_common_version(&self, version: ClusterVersion) -> Option<ClusterVersion> {
         if self.timing.finalize_unchecked {
             return Some(self.timing.release.max_cluster_version());
@@ -183,7 +190,8 @@ impl Core {
         self.wait_applied(index, deadline).await.then_some(term)
     }
 
-    /// Finalizes a new cluster version whenever its rollback window has passed. Runs until the replica stops.
+    /// On the leader, raises the cluster version once all members have supported a higher version for the whole
+    /// rollback window (the period in which an upgrade can still be undone). Runs until the replica stops.
     pub async fn run_version_finalizer(self: Arc<Self>) {
         let wait = Duration::from_millis(self.timing.finalize_ms);
         let pause = (wait / POLLS_PER_WINDOW).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -228,8 +236,9 @@ impl Core {
             }));
     }
 
-    /// Finalizes the highest supported cluster version in an empty cluster. The rollback window is skipped because
-    /// there is no data from an older release.
+    /// Sets a new, empty cluster to the highest cluster version that this release supports. The usual waiting period
+    /// for rollbacks is skipped, because there is no data from an older release. Returns true if that version is set or
+    /// if the cluster already contains data.
     pub async fn start_at_max_cluster_version(&self) -> bool {
         let max_version = self.timing.release.max_cluster_version();
         let is_used = || self.applied.progress().revision > Meta::default().revision;
@@ -307,7 +316,7 @@ impl Core {
                 },
                 "replication to the new member has started",
             );
-            // The wait fails only when Raft stops.
+            // Ignore the result: waiting for replication to the new member to start fails only when Raft stops.
             sent.await.ok();
         }
         added
@@ -339,7 +348,7 @@ impl Core {
         if current_version > greatest_level {
             return Err(format!(
                 "the cluster version is {current_version}, but the release on {member} supports at most cluster \
-                 version {greatest_level}: upgrade it to the release that the other servers run"
+                 version {greatest_level}: upgrade that server to the release that the other servers run"
             ));
         }
         if current_version < least_level {
@@ -374,15 +383,17 @@ mod tests {
         assert_eq!(update_pending(None, 1, Some(1), after(0)), None);
         assert_eq!(update_pending(None, 1, None, after(1)), None);
         assert_eq!(update_pending(None, 1, Some(2), after(2)), pending(2, 2));
-        // One member is unreachable, for example during a restart.
+        // If a member is unreachable (`None`), for example during a restart, the pending version and its start time are
+        // kept.
         assert_eq!(
             update_pending(pending(2, 2), 1, None, after(3)),
             pending(2, 2)
         );
-        // One member is rolled back to an older release, and then upgraded again.
+        // Rolling one member back to an older release cancels the pending version. Upgrading it again restarts the
+        // waiting period.
         assert_eq!(update_pending(pending(2, 2), 1, Some(1), after(4)), None);
         assert_eq!(update_pending(None, 1, Some(2), after(5)), pending(2, 5));
-        // All members support an even higher version. The pending lower version is finalized first.
+        // If all members support version 3 while version 2 is still pending, version 2 is finalized first.
         assert_eq!(
             update_pending(pending(2, 5), 1, Some(3), after(6)),
             pending(2, 5)

@@ -35,7 +35,7 @@ pub enum DecodeError {
     Kind(u64),
     #[error("string is not valid UTF-8")]
     Text,
-    #[error("membership lists a voter without an address")]
+    #[error("the Raft membership lists a voter that has no address")]
     Voter,
 }
 
@@ -45,7 +45,8 @@ impl From<DecodeError> for io::Error {
     }
 }
 
-/// A type with a frozen binary encoding.
+/// A type with a hand-written binary encoding for the Raft store and for messages between servers. Once released, the
+/// encoding of a type must never change.
 pub trait Codec: Sized {
     /// Returns a close upper bound on the number of bytes that [`put`](Self::put) writes.
     fn size_hint(&self) -> usize;
@@ -59,7 +60,8 @@ pub fn encode<T: Codec>(value: &T) -> Bytes {
     out.into()
 }
 
-/// Decodes the frozen part of a value, and ignores any trailing fields that a later release has added.
+/// Decodes a value from the start of `bytes`. Trailing bytes are ignored, because a later release may have appended
+/// fields to the encoding.
 pub fn decode<T: Codec>(mut bytes: &[u8]) -> Result<T, DecodeError> {
     T::take(&mut bytes)
 }
@@ -139,8 +141,8 @@ impl Codec for Bytes {
         put_slice(self, out);
     }
 
-    /// Copies the bytes, because a shared slice would keep the whole message in memory for as long as any of its values
-    /// is in use.
+    /// Decodes a byte string by copying it. A slice that shared the input buffer would keep the whole message in memory
+    /// for as long as the value is in use.
     fn take(from: &mut &[u8]) -> Result<Bytes, DecodeError> {
         take_slice(from).map(Bytes::copy_from_slice)
     }

@@ -33,7 +33,8 @@ pub fn status(status: &tonic::Status) -> String {
     text
 }
 
-/// Describes a failed call to openraft, using `api` for the errors that are specific to the call.
+/// Returns a human-readable message for an openraft error. The `api` function formats the `APIError` variant, whose
+/// type depends on which openraft method failed.
 pub fn raft<E>(error: &RaftError<Types, E>, api: fn(&E) -> String) -> String {
     match error {
         RaftError::APIError(error) => api(error),

@@ -1,11 +1,15 @@
-//! Disk space monitoring: writes are rejected while there is still enough space to stop cleanly.
+//! Disk space monitoring. A replica rejects writes while there is still enough free space to stop cleanly.
 //!
-//! A failed disk write would stop the replica, so two thresholds keep the disk from filling up. Below
-//! [`RESERVE_BYTES`], a replica reports that it is low on space. A leader that is low on space transfers leadership
-//! (`leader_transfer.rs`), and rejects proposals if the members that still have space do not form a quorum. Below
-//! [`CRITICAL_BYTES`], a replica also stops accepting log entries from the leader, and fails requests that would wait
-//! for those entries. Raft votes are small enough to be written even below that threshold. The cluster keeps serving
-//! reads throughout: if this replica has fallen behind, other servers serve the reads.
+//! A failed disk write would stop the replica, so two thresholds keep the disk from filling up.
+//!
+//! Below [`RESERVE_BYTES`], a replica reports that it is low on space. A leader that is low on space transfers
+//! leadership (`leader_transfer.rs`). The leader rejects proposals if the members that still have space do not form a
+//! quorum.
+//!
+//! Below [`CRITICAL_BYTES`], a replica also stops accepting log entries from the leader. It fails requests that would
+//! wait for those entries. Raft votes are small enough to be written even below that threshold.
+//!
+//! The cluster keeps serving reads throughout. If this replica has fallen behind, other servers serve the reads.
 
 use std::io;
 use std::sync::Arc;
@@ -21,8 +25,8 @@ pub const RESERVE_BYTES: u64 = 64 << 20;
 /// The free space threshold below which log entries are rejected. It leaves room for writing votes and the data that is
 /// already in memory.
 pub const CRITICAL_BYTES: u64 = 24 << 20;
-/// Interval between free space checks. It is short enough that a fast disk cannot use up the reserve between two
-/// checks.
+/// Interval between checks of the free disk space. It is short enough that even a fast disk cannot fill the reserved
+/// space (`RESERVE_BYTES`) between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A function that returns the free disk space in bytes.
@@ -41,7 +45,7 @@ impl DiskMonitor {
         self.low.load(Ordering::Acquire)
     }
 
-    /// Waits until free space is below the reserve.
+    /// Waits until the free disk space is below `RESERVE_BYTES`, the threshold at which proposals are rejected.
     pub async fn wait_until_low(&self) {
         self.wait_until(DiskMonitor::low).await;
     }

@@ -15,9 +15,9 @@ pub trait Encryption: Send + Sync + 'static {
     /// Returns true if the transaction writes a value that must be encrypted.
     fn applies_to(&self, txn: &Txn) -> bool;
 
-    /// Returns the transaction with its values encrypted, in the form in which it is stored in the log. Encryption may
-    /// add preconditions to the transaction. If the transaction fails because of such an added precondition, retrying
-    /// it succeeds.
+    /// Returns the transaction with its values encrypted, in the form in which it is stored in the Raft log. An
+    /// implementation may add preconditions to the transaction, for example that the encryption key has not changed. If
+    /// such a precondition fails, encrypting and proposing the transaction again succeeds.
     fn encrypt(&self, txn: Txn) -> BoxFuture<'_, Result<Txn, ProposeError>>;
 
     /// Returns the plaintext of a value, or `None` if the value is not encrypted or cannot be decrypted.

@@ -22,9 +22,9 @@ use trireme_state::{ClusterVersion, View};
 pub enum Column {
     /// Log entries, keyed by big-endian log index.
     Log,
-    /// Vote, purged log id, applied log id and membership.
+    /// Raft metadata: this server's vote, the last purged log ID, the last applied log ID and the membership.
     Meta,
-    /// The state machine's keys.
+    /// The keys and values of the replicated state machine, which result from applying the Raft log.
     State,
 }
 
@@ -69,14 +69,15 @@ pub trait Engine: Send + Sync + 'static {
     /// returns, but is only guaranteed to be durable once a later `persist` call completes.
     fn write(&self, batch: Vec<Write>) -> io::Result<()>;
 
-    /// Queues a batch after all earlier batches, and calls `done` when the batch is durable and readable. Concurrent
-    /// batches share one fsync (group commit).
+    /// Queues a batch of writes, ordered after all earlier batches. Calls `done` once the batch is durable and
+    /// readable. Concurrent batches share one fsync (group commit).
     fn persist(&self, batch: Vec<Write>, done: Done);
 
     /// Calls `read` with a consistent, immutable view of the state column.
     fn with_state(&self, read: &mut dyn FnMut(&dyn View));
 
-    /// Creates a durable point-in-time copy of the meta and state columns, and makes it the current checkpoint.
+    /// Creates a checkpoint: a durable point-in-time copy of the `Meta` and `State` column families, which serves as a
+    /// Raft snapshot. `current_checkpoint` returns it from then on.
     fn checkpoint(&self, done: Done<Arc<dyn Checkpoint>>);
 
     /// Returns the newest checkpoint, which survives restarts.
@@ -85,8 +86,9 @@ pub trait Engine: Send + Sync + 'static {
     /// Starts receiving a checkpoint from another replica.
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>>;
 
-    /// Atomically and durably replaces the state column with the state column of `checkpoint`, and applies the writes
-    /// in `with` to the other columns. `checkpoint` then becomes the current checkpoint.
+    /// Installs a Raft snapshot. Replaces the `State` column family with the one in `checkpoint`, and applies the
+    /// writes in `with` to the other column families, as one atomic and durable operation. `current_checkpoint` then
+    /// returns `checkpoint`.
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done);
 
     /// Durably and irreversibly marks the store as unreadable by releases that do not support the given cluster

@@ -8,8 +8,8 @@ pub enum ProposeError {
     /// No leader was found before the timeout. The command was not proposed.
     #[error("no leader: {0}")]
     NoLeader(String),
-    /// Free disk space is below the reserve, either on the leader or on so many members that the others do not form a
-    /// quorum. The command was not proposed.
+    /// The command was not proposed because of a lack of disk space. Either the leader's disk is almost full, or the
+    /// members that still have space do not form a quorum.
     #[error("disk full: {0}")]
     DiskFull(String),
     /// The command exceeds the maximum size of a log entry. It was not proposed.

@@ -25,17 +25,17 @@ use crate::state_machine::{APPLIED, AppliedState, StateMachine, meta, writes};
 /// Size of each write batch when a backup is restored.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Summary of the store of a cluster's last surviving server.
+/// A summary of the data that disaster recovery can recover from the Raft store of a cluster's last surviving server.
 #[derive(Clone, Debug)]
 pub struct Survivor {
     pub revision: Revision,
-    /// Number of log entries that have not been applied yet. Some of these writes may never have been acknowledged to a
-    /// client.
+    /// Number of Raft log entries that the surviving server has not applied yet. Recovery applies them, although some
+    /// may never have been acknowledged to a client.
     pub unapplied: u64,
     pub members: BTreeMap<u64, Member>,
 }
 
-/// A key and its value in the state column.
+/// A raw key and value of the replicated state machine, as read from a backup.
 pub type Pair = (Bytes, Bytes);
 
 /// Creates a store in `directory` with the given state and `member` as the only member. Fails if the directory already
@@ -143,8 +143,9 @@ fn survivor(
     })
 }
 
-/// Resets the store to a single-member cluster: bumps the revision, discards the history before the new revision,
-/// writes a single-member configuration, and empties the log. New log entries are appended after the log ID `last`.
+/// Turns the Raft store into that of a single-member cluster. The revision is increased so that clients must relist,
+/// and the history before the new revision is discarded. The membership is replaced with `member`, and the log is
+/// emptied. New log entries are appended after the log ID `last`.
 fn reset_to_single_member(
     engine: &RocksEngine,
     id: u64,
@@ -156,7 +157,9 @@ fn reset_to_single_member(
         let mut step = None;
         engine.with_state(&mut |view| step = Some(trireme_state::bump_revision(view)));
         let step = step.ok_or_else(|| {
-            io::Error::other("the storage engine did not provide a view of the state")
+            io::Error::other(
+                "failed to read the Raft state machine: the storage engine returned no view of it",
+            )
         })?;
         let (mutations, done) = step.map_err(io::Error::other)?;
         engine.write(writes(mutations))?;

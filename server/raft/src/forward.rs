@@ -17,10 +17,12 @@ use trireme_proto::raft::{Payload, Payloads};
 use crate::batch_delay::Batcher;
 use crate::link::Link;
 
-/// Maximum number of proposals per RPC. The response to each proposal may contain the object that it replaced. The
-/// limit ensures that the RPC's response fits in one message even if all of those objects have the maximum size.
+/// Maximum number of proposals that a follower forwards to the leader in one RPC. The response to each proposal may
+/// contain the object that the proposal overwrote. The limit ensures that the RPC's response fits in one message even
+/// if all of those objects have the maximum size.
 const MAX_BATCH_PROPOSALS: usize = 32;
-/// No more proposals are added to an RPC once it has reached this size.
+/// Size limit of one RPC that forwards proposals to the leader. No more proposals are added once the RPC has reached
+/// this many bytes.
 const MAX_BATCH_BYTES: usize = 256 << 10;
 
 type ForwardResult = Result<Payload, Status>;
@@ -31,12 +33,13 @@ struct PendingProposal {
     responder: oneshot::Sender<ForwardResult>,
 }
 
-/// Sending half of the forwarding queue.
+/// The sending half of the queue in which a follower collects proposals to forward to the leader.
 pub struct ForwardQueue {
     queue: mpsc::Sender<PendingProposal>,
 }
 
-/// Receiving half of the forwarding queue, owned by the task that sends the RPCs.
+/// The receiving half of the queue in which a follower collects proposals to forward to the leader. The task that sends
+/// the RPCs owns it.
 pub struct ForwardWorker {
     batches: Batcher<PendingProposal>,
 }
@@ -68,7 +71,8 @@ impl ForwardWorker {
     /// Forwards queued proposals until `stop` is cancelled. An RPC is abandoned after `limit`, by which time its
     /// callers have timed out.
     pub async fn run(mut self, limit: Duration, stop: CancellationToken) {
-        // Each task returns the number of proposals in its RPC.
+        // One task runs for each forwarding RPC in progress. It returns the number of proposals in its RPC, which is
+        // then subtracted from `in_flight`.
         let mut calls: JoinSet<usize> = JoinSet::new();
         let mut in_flight = 0;
         loop {

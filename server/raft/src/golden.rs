@@ -28,7 +28,8 @@ use crate::message::{
     SnapshotHeader, VoteMessage,
 };
 
-/// An encoded value, and a function that decodes and re-encodes bytes of its type.
+/// One test case of the golden encoding tests. It holds an encoded value, and a function that decodes bytes as that
+/// value's type and encodes them again.
 struct Sample {
     name: &'static str,
     bytes: Bytes,
@@ -313,8 +314,8 @@ fn bytes(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Returns samples for cluster version 2 and for the protobuf envelopes. The golden files contain these samples from
-/// release 5c8f601f onwards.
+/// Returns the golden test cases for the records that cluster version 2 added, and for the protobuf messages that wrap
+/// RPCs between servers. The golden files contain these cases from release 5c8f601f onwards.
 fn version_2_samples() -> Vec<Sample> {
     fn message<T: prost::Message + Default>(name: &'static str, value: T) -> Sample {
         Sample {

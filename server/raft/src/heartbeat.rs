@@ -24,14 +24,15 @@ use crate::entry::Types;
 use crate::link::Link;
 use crate::message::parse;
 
-/// A stream is replaced once it has this many unanswered heartbeats, which takes about 4 s at the default heartbeat
-/// interval.
+/// The leader replaces its heartbeat gRPC stream to a peer once this many heartbeats on it are unanswered. That takes
+/// about 4 s at the default heartbeat interval.
 const MAX_UNANSWERED: usize = 64;
 
 pub struct Heartbeats {
     link: Arc<Link>,
     interval: Duration,
-    /// Wrapped in a mutex only because the network type must be `Sync`. It is never locked.
+    /// The open heartbeat stream, if any. It is wrapped in a mutex only because openraft requires the network type that
+    /// contains this struct to be `Sync`. The mutex is never locked.
     stream: std::sync::Mutex<Option<Stream>>,
 }
 
@@ -55,7 +56,8 @@ impl Heartbeats {
         let slot = self.stream.get_mut().unwrap_or_else(|it| it.into_inner());
         let stream = slot.get_or_insert_with(|| Stream::open(&self.link));
         let result = stream.exchange(request, &self.link, self.interval).await;
-        // The peer closes the stream after it rejects a heartbeat.
+        // Discard the stream after an error or a rejected heartbeat, so that the next heartbeat opens a new one. The
+        // peer closes the stream after it rejects a heartbeat.
         if !matches!(result, Ok(Ok(_))) {
             *slot = None;
         }

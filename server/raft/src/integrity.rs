@@ -38,7 +38,8 @@ fn damaged(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Checks the integrity of a store and returns its bounds. The error describes what is missing.
+/// Checks that a Raft store has lost no data, and returns its log positions and cluster version. If data is missing,
+/// the error describes which.
 pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
     let vote: Option<Vote> = read_record(engine, VOTE)?;
     let purged: Option<LogId> = read_record(engine, PURGED)?;
@@ -64,7 +65,8 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
         return Err(damaged(format!("log entry {index} is missing")));
     }
     let last = next.checked_sub(1);
-    // Entry 0 is an exception: it holds a new cluster's initial membership, and is written before any vote.
+    // A store that has log entries must also have a persisted vote. Entry 0 is an exception: it holds a new cluster's
+    // initial membership, and is written before any vote.
     if vote.is_none() && last.max(applied) > Some(0) {
         return Err(damaged(
             "the Raft store has log entries but no persisted vote".to_owned(),
@@ -80,7 +82,9 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
     let mut meta = None;
     engine.with_state(&mut |view| meta = Some(trireme_state::meta(view)));
     let meta = meta.ok_or_else(|| {
-        io::Error::other("the storage engine did not provide a view of the state")
+        io::Error::other(
+            "failed to read the Raft state machine: the storage engine returned no view of it",
+        )
     })?;
     let cluster_version = meta
         .map_err(|error| damaged(error.to_string()))?

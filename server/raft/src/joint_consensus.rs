@@ -16,8 +16,8 @@ use crate::describe;
 use crate::entry::LogId;
 use crate::replica::Core;
 
-/// Interval between membership checks. A joint configuration that is unchanged at two consecutive checks is considered
-/// abandoned.
+/// How often the leader checks for a membership change that is stuck in Raft joint consensus. A change is considered
+/// stuck if the joint configuration is the same at two consecutive checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Core {
@@ -30,7 +30,8 @@ impl Core {
         is_joint.then(|| *config.log_id()).flatten()
     }
 
-    /// Completes abandoned joint configurations while this server is the leader. Runs until the replica stops.
+    /// While this server is the leader, completes any membership change that was interrupted and left the cluster in
+    /// Raft joint consensus. Runs until the replica stops.
     pub async fn complete_joint_consensus(self: Arc<Self>) {
         let mut leadership = self.leadership.clone();
         let mut previous = None;

@@ -9,10 +9,10 @@ use openraft::async_runtime::WatchReceiver;
 use crate::message::ChangeResponse;
 use crate::replica::Core;
 
-/// Delay before each transfer attempt, which gives every follower time to report whether its own disk is full. Replicas
-/// write the same data, so their disks tend to fill up together. If all disks are full, leadership must not be
-/// transferred: a newly elected leader would be unable to serve any request, whereas the current leader can still serve
-/// reads.
+/// How long a leader with a full disk waits before each attempt to transfer leadership. The delay gives every follower
+/// time to report whether its own disk is full, which is likely because replicas write the same data. If all disks are
+/// full, leadership must not be transferred. A newly elected leader would be unable to serve any request, whereas the
+/// current leader can still serve reads.
 const TRANSFER_DELAY: Duration = Duration::from_millis(500);
 
 impl Core {

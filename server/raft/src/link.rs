@@ -1,7 +1,9 @@
-//! The HTTP/2 connection to a peer, established on demand and reused until it fails.
+//! A link is the HTTP/2 connection from this server to one Raft peer. It is established on demand and reused until it
+//! fails.
 //!
-//! This replaces tonic's channel for three reasons: a dial must continue when its caller is cancelled, the backoff
-//! after a failed dial must apply to all callers, and requests must not wait in an additional queue.
+//! Links are used instead of tonic's `Channel` for three reasons. A connection attempt must continue when its caller is
+//! cancelled. The backoff after a failed attempt must apply to all callers. Requests must not wait in an additional
+//! queue.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -54,11 +56,12 @@ impl Error for NotSent {}
 /// not know yet. If the new server responded in place of the old server, it could contradict the old server's votes and
 /// acknowledgements.
 pub const SERVER_ID_HEADER: &str = "trireme-server-id";
-/// The request header that states which cluster version's encoding the message uses; see [`codec`](crate::codec). A
-/// missing header means version 1. This release encodes all messages as version 1.
+/// The request header that carries a cluster version number. The number identifies which version of the binary encoding
+/// the message uses; see [`codec`](crate::codec). A missing header means version 1. This release encodes all messages
+/// as version 1.
 pub const ENCODING_VERSION_HEADER: &str = "trireme-level";
-/// Status code for rejecting a request that is addressed to another server, or that uses the encoding of a later
-/// release.
+/// The gRPC status code with which a server rejects a peer's request without processing it. This happens if the request
+/// is addressed to another server ID, or if it uses the encoding of a later release.
 pub const REJECTED_CODE: tonic::Code = tonic::Code::FailedPrecondition;
 
 /// Returns true if a failed call definitely was not processed by the peer.
@@ -76,7 +79,8 @@ pub fn not_sent(status: &tonic::Status) -> bool {
     false
 }
 
-/// The links to all peers, by server ID and purpose.
+/// This server's HTTP/2 connections (links) to its Raft peers, keyed by server ID and by whether they carry log entries
+/// or snapshots.
 pub struct Links {
     dial: Arc<dyn Dial>,
     timing: Timing,
@@ -151,7 +155,7 @@ struct State {
     sender: Option<Sender>,
     dialing: Option<watch::Receiver<DialResult>>,
     failures: u32,
-    /// True if the peer has been logged as unreachable.
+    /// True if the warning that this peer is unreachable has already been logged for the current outage.
     is_reported: bool,
     not_before: Option<Instant>,
 }
@@ -170,7 +174,8 @@ impl State {
 }
 
 impl Link {
-    /// Updates the peer's address. Existing holders of the link use the new address from then on.
+    /// Updates the peer's address. If the peer's `Member` record has changed, the current connection is dropped.
+    /// Callers that already hold this `Link` connect to the new address from then on.
     fn update_member(&self, member: &Member) {
         let mut state = self.state();
         if state.member != *member {
@@ -220,7 +225,7 @@ impl Link {
                 }
             }
         };
-        let cancelled = || NotSent("the dial was cancelled".into());
+        let cancelled = || NotSent("the connection attempt to the peer was cancelled".into());
         let dialed = dialing
             .wait_for(Option::is_some)
             .await
@@ -296,7 +301,8 @@ impl Link {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| error.to_string())?;
-        // The task exits when the connection fails or the last sender is dropped.
+        // Drive the HTTP/2 connection in a background task. The task exits when the connection fails or the last
+        // request sender is dropped.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "connection to a peer closed");

@@ -22,7 +22,8 @@ use crate::log_size::LogSize;
 pub const VOTE: &[u8] = b"vote";
 pub const PURGED: &[u8] = b"purged";
 
-/// Size limit of the cached entries that are already durable. This size is enough for a few seconds of writes.
+/// Size limit of the in-memory cache of recent Raft log entries, which is enough for a few seconds of writes. Entries
+/// that are not durable yet stay cached even above this limit.
 const MAX_CACHED_BYTES: usize = 4 << 20;
 /// Limit on the number of cached entries. The byte limit alone is not enough, because it does not count the per-entry
 /// overhead, which dominates for small entries.
@@ -39,7 +40,8 @@ pub struct LogStore {
     shared: Arc<Mutex<Shared>>,
     /// Approximate size limit of the retained log.
     limit_bytes: u64,
-    /// Notified when the log has grown by a segment, a fixed fraction of its size limit.
+    /// Notified each time the Raft log has grown by a fixed fraction of `limit_bytes`, so that a background task can
+    /// check whether to snapshot and purge the log.
     log_grown: Arc<Notify>,
     /// Notified when pending entries have been written to disk.
     written: Arc<Notify>,
@@ -50,7 +52,7 @@ struct Shared {
     vote: Option<Vote>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// The newest entries, without gaps.
+    /// In-memory cache of the newest Raft log entries. Their indexes are consecutive.
     recent: VecDeque<Entry>,
     recent_bytes: usize,
     unwritten_bytes: usize,
@@ -78,7 +80,8 @@ fn locked(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
 }
 
 impl Shared {
-    /// Adds an entry to the cache. Returns true if the log has grown by another segment.
+    /// Adds an appended entry to the in-memory cache. Returns true each time the log has grown by another fixed
+    /// fraction of its size limit, in which case the limit should be checked.
     fn push(&mut self, entry: Entry) -> bool {
         let bytes = size(&entry) as u64;
         let grown = self.log_size.append(entry.log_id.index, bytes);
@@ -149,8 +152,9 @@ impl LogStore {
         })?;
         let last = engine.last(Column::Log)?;
         let last = last.map(|(_, bytes)| decode::<Entry>(&bytes)).transpose()?;
-        // After a crash, the purge marker may be on disk although the deletion of the entries was lost, or the entries
-        // may be deleted although the marker was lost.
+        // The last log ID is the greater of the last stored entry and the recorded ID of the last purged entry. After a
+        // crash, that record may be on disk although the deletion of the entries was lost. The entries may also be
+        // deleted although the record was lost.
         shared.last = last.map(|entry| entry.log_id).max(shared.purged);
         Ok(LogStore {
             engine,
@@ -161,12 +165,14 @@ impl LogStore {
         })
     }
 
-    /// Waits until the log has grown by another segment.
+    /// Waits until the Raft log has grown by another fixed fraction of its size limit, so that the caller can check
+    /// whether to snapshot and purge it.
     pub async fn log_grown(&self) {
         self.log_grown.notified().await;
     }
 
-    /// Returns the total bytes ever appended and, if the log exceeds its size limit, the index to purge up to.
+    /// Returns two values. The first is the total number of bytes ever appended to the log. The second is the index up
+    /// to which the log must be purged to fit its size limit, or `None` if it already fits.
     pub fn size_and_purge_index(&self) -> (u64, Option<u64>) {
         let shared = self.shared();
         (
@@ -204,8 +210,8 @@ impl LogStore {
                     }
                     break;
                 }
-                // Entries may be evicted from the cache after the lock is released. This is safe, because evicted
-                // entries can still be read from disk.
+                // Read from disk up to the first cached entry. More entries may be evicted from the cache after the
+                // lock is released. This is safe, because evicted entries can still be read from disk.
                 first.min(end)
             };
             let mut decode_error = None;

@@ -150,7 +150,8 @@ async fn entries_are_readable_before_they_are_written() {
         engine,
         mut log,
     } = fixture();
-    // This exceeds the cache limit for durable entries.
+    // Append 20 entries of 1 MiB each. This exceeds the log cache's size limit, but the entries must stay readable from
+    // the cache until they are written to disk.
     let durable = append(&mut log, 0..20).await;
     assert_eq!(engine.last(Column::Log).unwrap(), None);
     assert_eq!(indexes(&mut log, 20).await, (0..20).collect::<Vec<_>>());

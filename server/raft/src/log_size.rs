@@ -3,10 +3,12 @@
 
 use std::collections::VecDeque;
 
-/// Number of segments into which the size limit is divided. The tracked size is accurate to one segment.
+/// The Raft log's size is tracked in segments, each of which is the log's size limit divided by this number. The
+/// tracked size is accurate to one segment.
 const MARKS_PER_LIMIT: u64 = 32;
 
-/// The end of a segment of the log.
+/// A sample point for tracking the size of the Raft log: the index of an entry, and the total bytes appended up to that
+/// entry.
 struct Mark {
     index: u64,
     /// Total bytes ever appended, up to and including this entry.
@@ -18,11 +20,11 @@ struct Mark {
 #[derive(Default)]
 pub struct LogSize {
     marks: VecDeque<Mark>,
-    /// Bytes that have been purged.
+    /// Total number of bytes that have been purged from the start of the Raft log.
     start: u64,
-    /// Bytes that have been appended.
+    /// Total number of bytes ever appended to the Raft log, including bytes that have since been purged.
     end: u64,
-    /// Bytes between marks.
+    /// How many bytes must be appended to the log before the next `Mark` is added to `marks`.
     stride: u64,
 }
 
@@ -34,8 +36,8 @@ impl LogSize {
         }
     }
 
-    /// Records an appended entry. Returns true if it completed a segment, in which case the caller should check the
-    /// size limit.
+    /// Adds an appended log entry to the tracked size. Returns true if the log has grown by another `stride` bytes, in
+    /// which case the caller should check the size limit.
     pub fn append(&mut self, index: u64, bytes: u64) -> bool {
         self.end += bytes;
         let last = self
@@ -53,7 +55,8 @@ impl LogSize {
         passed
     }
 
-    /// Records that the entries from `index` onwards were removed. The tracked size is accurate to one segment.
+    /// Reduces the tracked size after the log entries from `index` onwards have been removed. The size is rounded to
+    /// the nearest earlier `Mark`, so it is approximate.
     pub fn truncate(&mut self, index: u64) {
         while self.marks.back().is_some_and(|mark| mark.index >= index) {
             self.marks.pop_back();
@@ -64,7 +67,8 @@ impl LogSize {
             .map_or(self.start, |mark| mark.total_bytes);
     }
 
-    /// Records that the entries up to and including `index` were removed. The tracked size is accurate to one segment.
+    /// Reduces the tracked size after the log entries up to and including `index` have been purged. The purged amount
+    /// is rounded down to a `Mark`, so the size is approximate.
     pub fn purge(&mut self, index: u64) {
         while let Some(mark) = self.marks.front()
             && mark.index <= index

@@ -73,8 +73,8 @@ pub struct ReplicaStatus {
     pub cluster_version: ClusterVersion,
     /// The highest cluster version that this replica supports.
     pub max_cluster_version: ClusterVersion,
-    /// The scheduled cluster version finalization. Set only on the leader, and only while all members support a cluster
-    /// version higher than the current version.
+    /// The higher cluster version that the leader plans to commit, and when. It is set only on the leader, and only
+    /// while all members support a version higher than the current one.
     pub finalization: Option<Finalization>,
     /// On the leader: members that have not responded recently, or not yet in this term.
     pub unresponsive: Vec<u64>,
@@ -82,8 +82,8 @@ pub struct ReplicaStatus {
     pub matched: BTreeMap<u64, u64>,
 }
 
-/// A scheduled cluster version finalization. The finalization happens only if, at the scheduled time, every member
-/// responds and still supports the version.
+/// The leader's plan to raise the cluster version to `version` at the time `at`, which ends the option to roll back an
+/// upgrade. The version is raised only if, at that time, every member responds and still supports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finalization {
     pub version: ClusterVersion,

@@ -159,8 +159,8 @@ impl Core {
             .change_membership(ChangeMembers::SetNodes(nodes), true)
             .await;
         if changed.is_ok() && id != self.id {
-            // openraft keeps using the existing links to this member. Calling `links.get` with the new `member` updates
-            // the address of each link.
+            // openraft keeps using its existing connection handles (links) for this member, so they must learn the new
+            // address. Calling `links.get` with the new `member` updates the address in each of them.
             for purpose in [Purpose::Log, Purpose::Snapshot] {
                 self.links.get(id, &member, purpose);
             }
@@ -241,7 +241,8 @@ pub fn change_response<T>(result: Result<T, ChangeError>) -> ChangeResponse {
                 leader: to.leader_id,
             }
         }
-        // The change was conditional on the term in which it was prepared, and that term has ended.
+        // The membership change was only valid in the Raft term in which this server prepared it, and that term has
+        // ended. Report `NotLeader`, so that the caller retries.
         Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {
             ChangeResponse::NotLeader { leader: None }
         }

@@ -38,7 +38,7 @@ pub enum ProposeResponse {
     DiskFull {
         reason: String,
     },
-    /// The command may have been proposed.
+    /// The outcome is unknown: the command may have been appended to the Raft log, and may still be applied.
     Unknown {
         reason: String,
     },

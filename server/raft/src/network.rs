@@ -1,4 +1,4 @@
-//! Implementation of openraft's network traits on top of the peer links.
+//! Implements openraft's network traits, using this server's HTTP/2 connections to its peers.
 
 use std::future::Future;
 use std::io;
@@ -33,7 +33,8 @@ use crate::timing::Timing;
 const CHUNK_BYTES: usize = 256 << 10;
 /// Number of snapshot chunks that are read ahead of the connection.
 const CHUNKS_AHEAD: usize = 4;
-/// Backoff between attempts to reach an unreachable peer. The link applies its own dial backoff as well.
+/// The successive delays, in milliseconds, with which openraft retries an RPC to an unreachable peer. The connection
+/// layer (`Link`) also applies its own backoff between connection attempts.
 const RETRY_BACKOFF_MS: [u64; 4] = [10, 25, 50, 100];
 
 pub struct Network {
@@ -131,10 +132,10 @@ impl PeerNetwork {
     }
 }
 
-/// Delays each commit-only request, so that the response to the proposing client is sent first. A commit-only request
-/// carries no entries and only advances the commit index. The delay is a single yield to the scheduler. If another
-/// request with the same vote and previous log ID arrives during the yield, the newer request is sent instead of the
-/// commit-only request.
+/// Wraps a stream of AppendEntries requests so that commit-only requests are briefly delayed. A commit-only request
+/// carries no entries and only advances the commit index. The delay is a single yield to the scheduler, which lets the
+/// leader respond to the proposing client first. If another request with the same vote and previous log ID arrives
+/// during the yield, it replaces the commit-only request.
 fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
@@ -263,7 +264,8 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         };
         let first = SnapshotChunk {
             header: encode(&header),
-            // Send the cluster version of the applied state, which is an upper bound on the snapshot's cluster version.
+            // Tell the receiver which cluster version it must support to install the snapshot. Use the version of this
+            // server's applied state, which is at least the snapshot's version.
             level: self.applied.progress().cluster_version,
             ..SnapshotChunk::default()
         };
@@ -273,8 +275,9 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         let mut client = self.link.client();
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let installing = async move {
-            // Neither future can hang when the other fails. If the connection breaks, the chunk channel closes, which
-            // stops `sending`. If `sending` fails, the request stream ends, which completes the RPC.
+            // Send the snapshot files and run the InstallSnapshot RPC concurrently. Neither can hang when the other
+            // fails. If the connection breaks, the chunk channel closes, which stops `sending`. If `sending` fails, the
+            // request stream ends, which completes the RPC.
             let (sent, response) = tokio::join!(sending, client.install_snapshot(stream));
             let response = response.map_err(rpc_error)?.into_inner();
             sent.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
@@ -373,7 +376,8 @@ mod tests {
         }
     }
 
-    /// Returns the previous log index, the number of entries and the commit index of each request that is sent.
+    /// Passes `requests` through `defer_commit_updates`. For each request that comes out, returns its previous log
+    /// index, its number of entries and its commit index.
     async fn sent(requests: Vec<AppendEntriesRequest<Types>>) -> Vec<(u64, usize, u64)> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         defer_commit_updates(stream::iter(requests))

@@ -28,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// so that clients do not block for long, but not zero so that they do not retry in a tight loop.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Outcome of one attempt.
+/// The outcome of one attempt to submit a proposal to the current leader.
 enum Attempt<T> {
     Done(T),
     /// The attempt had no effect and can be retried.
@@ -54,8 +54,9 @@ impl Core {
         loop {
             match self.try_propose(&encoded.0, deadline).await? {
                 Attempt::Done((index, reply)) => {
-                    // The command is already committed, so report success even if this wait times out. A timeout only
-                    // means that the write becomes visible on this replica later.
+                    // Wait until this replica has applied the command. The command is already committed, so report
+                    // success even if the wait times out. A timeout only means that the write becomes visible on this
+                    // replica later.
                     self.wait_applied(index, deadline).await;
                     return Ok(reply);
                 }
@@ -120,7 +121,8 @@ impl Core {
             () = self.stop.cancelled() => return false,
             changed = tokio::time::timeout(pause, leadership.changed()) => match changed {
                 Ok(Ok(())) => {}
-                // Do not treat a closed channel as a leadership change, or the caller would retry in a busy loop.
+                // The leadership channel is closed because Raft has stopped. Do not treat this as a leadership change,
+                // or the caller would retry in a busy loop.
                 Ok(Err(_)) => return false,
                 Err(_) if lost => return false,
                 Err(_) => {}
@@ -198,7 +200,8 @@ impl Core {
     pub async fn propose_as_leader(&self, command: Bytes) -> ProposeResponse {
         if let Some(reason) = self.disk_full_reason() {
             return match self.transfer_target() {
-                // Leadership is about to be transferred, so let the caller retry.
+                // This leader's disk is full, and it is about to transfer leadership to a server with free space.
+                // Respond with `NotLeader`, so that the caller retries there.
                 Some(_) => ProposeResponse::NotLeader { leader: None },
                 None => ProposeResponse::DiskFull { reason },
             };
@@ -225,7 +228,8 @@ impl Core {
                     reply,
                 },
                 None => ProposeResponse::Unknown {
-                    reason: "the command was applied but produced no reply".into(),
+                    reason: "the Raft command was applied, but the state machine returned no reply"
+                        .into(),
                 },
             },
             Err(ClientWriteError::ForwardToLeader(to)) => ProposeResponse::NotLeader {
@@ -272,8 +276,8 @@ impl Core {
         let core = self.clone();
         let confirm = move || {
             let core = core.clone();
-            // One leadership confirmation round serves all reads that are waiting for it. The round therefore gets its
-            // own deadline, instead of inheriting the deadline of the first read.
+            // One ReadIndex request to the leader serves all concurrent reads that are waiting for it. The request
+            // therefore gets its own deadline, instead of inheriting the deadline of the first read.
             async move { core.confirm(Instant::now() + core.timing.read()).await }
         };
         let waiting = self.read_index_batcher.wait(&self.tasks, confirm);
@@ -352,7 +356,8 @@ impl Core {
     }
 
     pub async fn read_index_as_leader(&self) -> ReadIndexResponse {
-        // If this server has lost its quorum or its leadership, the confirmation never arrives, so limit the wait.
+        // The leader confirms a ReadIndex request by contacting a quorum. If this server has lost its quorum or its
+        // leadership, that never completes, so apply a timeout.
         let limit = self.timing.election();
         let confirmed = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
         match tokio::time::timeout(limit, confirmed).await {

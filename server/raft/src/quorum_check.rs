@@ -15,7 +15,8 @@ use crate::entry::Types;
 use crate::message::ChangeResponse;
 use crate::replica::Core;
 
-/// Poll interval of the checks. It is shorter than a heartbeat interval, so polling adds no noticeable delay.
+/// How often the leader rereads the Raft metrics while it checks whether a membership change is safe. The interval is
+/// shorter than a heartbeat interval, so polling adds no noticeable delay.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns true if the peer has acknowledged a message that this leader sent after `since`.
@@ -28,7 +29,8 @@ fn responded_since(metrics: &RaftMetrics<Types>, id: u64, since: Instant) -> boo
 }
 
 impl Core {
-    /// Evaluates `check` on the current metrics; fails if this replica is not the leader.
+    /// Calls `check` with openraft's current metrics and returns its result. Returns an error instead if Raft has
+    /// stopped or this replica is not the leader.
     fn as_leader<T>(
         &self,
         check: impl FnOnce(&RaftMetrics<Types>) -> T,

@@ -1,7 +1,8 @@
-//! Cache for data that many write requests need to read but that rarely changes, such as a namespace and its quotas.
+//! A cache of store reads for data that many write requests need but that rarely changes, such as a namespace and its
+//! quotas.
 //!
 //! A cache entry is never older than the data in this replica's store. Before each write, the state machine tells the
-//! cache which keys will change, and the cache drops the results that were read earlier for those keys.
+//! cache which keys will change, and the cache drops its entries for those keys.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,13 +12,14 @@ use trireme_state::{RangeError, RangeReply, RangeRequest, Revision};
 
 use crate::rocks::locked;
 
-/// Largest reply that is cached. For a larger reply, processing its content costs more than reading it from the store,
-/// so caching gains little.
+/// Maximum size of a range read result that is cached. Processing a larger result costs more than reading it from the
+/// store, so caching it would gain little.
 const MAX_REPLY_BYTES: usize = 16 << 10;
 /// Size limit of the cache, enough for a thousand namespaces. When the limit is exceeded, the cache is cleared, and it
 /// then refills with the entries that are still in use.
 const MAX_TOTAL_BYTES: usize = 2 << 20;
-/// Estimated memory overhead of each reply and of each key in it.
+/// Estimated memory overhead that counts towards the cache's size limit, once for each cached range result and once for
+/// each key-value pair in it.
 const OVERHEAD_BYTES: usize = 128;
 
 #[derive(Default)]
@@ -25,10 +27,12 @@ pub struct ReadCache(Mutex<Entries>);
 
 #[derive(Default)]
 struct Entries {
-    /// Cached replies by key, or by a prefix that ends with a slash.
+    /// The cached results of range reads. The map key is either a single storage key, or a key prefix that ends with a
+    /// slash.
     replies: BTreeMap<Bytes, RangeReply>,
     bytes: usize,
-    /// The revision that the store has reached or is about to reach.
+    /// The revision of the latest write that has invalidated the cache. The store has reached this revision or is about
+    /// to. Results that were read at an older revision may be stale, so they are not cached.
     announced: Revision,
 }
 
@@ -41,8 +45,9 @@ fn bytes_of(key: &[u8], reply: &RangeReply) -> usize {
 }
 
 impl ReadCache {
-    /// Returns the current value of a key or prefix. `applied` is a revision that the store had reached before this
-    /// call.
+    /// Returns the current value of a key, or of all keys under a prefix, from the cache. On a cache miss, calls
+    /// `store` to read it. `applied` is a revision that the store had reached before this call, and is the minimum
+    /// revision reported for a cache hit.
     pub fn read(
         &self,
         key: &[u8],

@@ -23,7 +23,8 @@ pub struct ReadIndexBatcher {
 #[derive(Default)]
 struct State {
     running: bool,
-    /// The next confirmation round, which has not started yet.
+    /// The channel for the next ReadIndex request, which has not been sent yet. Reads that arrive while a request is in
+    /// flight wait on this channel together.
     next: Option<Round>,
 }
 

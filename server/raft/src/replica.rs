@@ -40,15 +40,15 @@ use crate::state_machine::{StateMachine, await_callback};
 use crate::timing::Timing;
 use crate::watch::Watch;
 
-/// Time allowed for a replica whose disk is full to apply the entries that it has already received. This time is
-/// sufficient unless the disk is also slow.
+/// When a replica stops accepting log entries because its disk is full, waiting requests get this long before they
+/// fail. In that time the replica can apply the entries that it has already received, unless the disk is also slow.
 const APPLY_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Where the replica keeps its data.
 pub enum Storage {
     /// RocksDB in this directory, which is created if it does not exist.
     Directory(PathBuf),
-    /// A custom engine, such as the simulator's.
+    /// A storage engine that the caller supplies, such as the simulated disk of the cluster simulator.
     Engine(Arc<dyn Engine>),
 }
 
@@ -60,7 +60,8 @@ pub struct ReplicaConfig {
     pub timing: Timing,
     /// If set, the free disk space is obtained from this function instead of from the storage engine.
     pub free_space: Option<FreeSpace>,
-    /// The cluster ID, if known. Stores and peers of another cluster are rejected.
+    /// The ID of the Raft cluster, if known. The replica refuses to open a store, or to add a server, that belongs to
+    /// another cluster.
     pub cluster: Option<String>,
     /// True if this server is already a cluster member, in which case an empty store is an error.
     pub member: bool,
@@ -101,9 +102,11 @@ pub(crate) struct Core {
     pub timing: Timing,
     pub read_index_batcher: Arc<ReadIndexBatcher>,
     pub cluster: Option<String>,
-    /// Held while a member is added or a cluster version is finalized.
+    /// A lock that the leader holds while it adds a member or raises (finalizes) the cluster version, so that the two
+    /// operations never overlap.
     pub version_lock: tokio::sync::Mutex<()>,
-    /// The scheduled cluster version finalization, if this replica is the leader.
+    /// The higher cluster version that this replica plans to commit, and when. It is set only while this replica is the
+    /// leader.
     pub finalization: watch::Sender<Option<Finalization>>,
     pub leadership: watch::Receiver<Leadership>,
     pub tasks: TaskTracker,
@@ -117,13 +120,15 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
         enable_pre_vote: Some(true),
-        // Require a restarted leader to win a new election. If it resumed its old term after losing unsynced entries,
-        // it could append a different entry at an index for which the followers have already committed an entry.
+        // Disable openraft's leader restore, so that a restarted leader must win a new election. If it resumed its old
+        // term after losing unsynced entries, it could append a different entry at an index for which the followers
+        // have already committed an entry.
         enable_leader_restore: Some(timing.restores_leader()),
         max_payload_entries: 512,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
         max_in_snapshot_log_to_keep: timing.keep_entries,
-        // A follower is sent a snapshot only when the entries that it needs have been purged.
+        // Effectively disable the lag threshold, so that a follower is sent a snapshot only when the log entries that
+        // it needs have been purged.
         replication_lag_threshold: u64::MAX / 2,
         // Purge entries in batches, because one range deletion is cheaper for the store than many individual deletions.
         purge_batch_size: (timing.snapshot_entries / 4).clamp(1, 256),
@@ -297,7 +302,8 @@ impl Replica {
     /// Reads a [range](Self::range) with the values as stored, without decrypting them.
     pub fn range_raw(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
         let mut reply = Err(RangeError::Storage(
-            "the storage engine did not provide a view of the state".into(),
+            "failed to read the Raft state machine: the storage engine returned no view of it"
+                .into(),
         ));
         self.core
             .engine
@@ -346,7 +352,8 @@ impl Replica {
         loop {
             let before = self.core.applied.progress();
             let mut digest = Err(RangeError::Storage(
-                "the storage engine did not provide a view of the state".into(),
+                "failed to read the Raft state machine: the storage engine returned no view of it"
+                    .into(),
             ));
             self.core.engine.with_state(&mut |view| {
                 digest = trireme_state::digest(view).map_err(RangeError::from);
@@ -376,8 +383,9 @@ impl Replica {
         self.core.cluster_version()
     }
 
-    /// Finalizes the highest supported cluster version in a new, empty single-server cluster. Such a cluster never
-    /// needs to roll back to an older release. Returns false if the call must be retried.
+    /// Sets a new, empty single-server cluster to the highest cluster version that this release supports, without the
+    /// usual waiting period for rollbacks. Such a cluster never needs to roll back to an older release. Returns false
+    /// if the call must be retried.
     pub fn start_at_max_cluster_version(&self) -> BoxFuture<'_, bool> {
         Box::pin(self.core.start_at_max_cluster_version())
     }
@@ -460,9 +468,9 @@ impl Replica {
     /// Waits until the replica stops working because its storage has failed, and returns the reason.
     pub fn failed(&self) -> BoxFuture<'_, String> {
         Box::pin(async move {
-            // The full metrics contain the failure reason, but they change with every heartbeat, so watching them would
-            // cause constant wakeups. Watch the server metrics instead, which rarely change and whose channel is closed
-            // when Raft stops.
+            // Wait for Raft to stop by watching openraft's `server_metrics()`, which rarely change and whose channel
+            // closes when Raft stops. The full `metrics()` contain the failure reason, but they change with every
+            // heartbeat, so watching them would cause constant wakeups.
             let mut server_metrics = self.core.raft.server_metrics();
             while server_metrics.changed().await.is_ok() {
                 server_metrics.borrow_and_update();

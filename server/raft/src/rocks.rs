@@ -43,13 +43,14 @@ type Family<'a> = Arc<rocksdb::BoundColumnFamily<'a>>;
 
 const LOG: &str = "log";
 const META: &str = "meta";
-/// Key that stores the name of the state column family. A snapshot install replaces that column family.
+/// The key in the `meta` column family whose value is the name of the column family that holds the state machine's
+/// data. The name changes because installing a Raft snapshot replaces that column family.
 const STATE_FAMILY_KEY: &[u8] = b"state_family";
 const STATE_PREFIX: &str = "state-";
-/// The name prefix of an empty column family that stops Trireme's first release from opening a store with a newer
-/// cluster version. The first release does not read [`StoreMetadata`]. However, it fails to open a column family that
-/// has an unknown comparator, and prints the comparator's name in the error. The comparator's name therefore states the
-/// store's cluster version.
+/// The name prefix of an empty marker column family. The marker stops Trireme's first release, which does not read
+/// [`StoreMetadata`], from opening a store with a newer cluster version. It has a custom comparator, and RocksDB
+/// refuses to open a column family whose comparator is unknown. RocksDB's error prints the comparator's name, so that
+/// name states the store's cluster version.
 const VERSION_FAMILY_PREFIX: &str = "level-";
 
 /// Minimum free disk space required to open a store.
@@ -65,8 +66,9 @@ pub struct RocksEngine {
 
 pub(crate) struct Inner {
     directory: PathBuf,
-    /// The sync marker, which records how much of the database has been synced. It is started only after the store has
-    /// passed its checks, so that a rejected store stays unchanged.
+    /// The writer of the `synced` file, which records how much of the database has been synced so that data loss can be
+    /// detected. It is started only after the store has passed its startup checks, so that a rejected store stays
+    /// unchanged.
     sync_marker: OnceLock<SyncMarker>,
     database: Database,
     /// The lock on the database directory. It is declared after `database`, so it is released after the database is
@@ -205,7 +207,8 @@ impl RocksEngine {
         *locked(&inner.current) = newest_checkpoint(directory, bounds.purged)?;
         inner.require_cluster_version(bounds.cluster_version)?;
         if let Some(purged) = bounds.purged {
-            // Remove log files that an earlier release or a crash left behind.
+            // Delete SST files that contain only purged Raft log entries. An earlier release or a crash may have left
+            // such files behind.
             inner.delete_purged_files(&(purged + 1).to_be_bytes())?;
         }
         Ok(engine)
@@ -257,9 +260,9 @@ impl RocksEngine {
             inner,
         };
         let bounds = check_integrity(&engine).map_err(damaged)?;
-        // The applied state can be ahead of the log only after a snapshot install. Stores from Trireme's first release
-        // are exempt from this check, because that release could apply entries before writing them to the log. Those
-        // stores have no metadata file.
+        // The applied index can be beyond the end of the log only after a snapshot has been installed. Otherwise the
+        // store is damaged. Stores without a metadata file are exempt from this check: they come from Trireme's first
+        // release, which could apply entries before writing them to the log.
         if has_metadata && never_installed && bounds.applied > bounds.last {
             return Err(damaged("the Raft log ends before the last applied entry"));
         }
@@ -293,7 +296,8 @@ fn descriptors(names: &[String], write_buffer_bytes: usize) -> Vec<ColumnFamilyD
     names.iter().map(descriptor).collect()
 }
 
-/// Returns the newest checkpoint. A damaged checkpoint is discarded, and is later rebuilt from the state.
+/// Returns the newest RocksDB checkpoint in `directory`, which is the current Raft snapshot. A damaged checkpoint is
+/// discarded, and a new one is later created from the state machine's data.
 fn newest_checkpoint(
     directory: &Path,
     purged: Option<u64>,
@@ -337,8 +341,8 @@ fn open_error(error: rocksdb::Error) -> io::Error {
     }
 }
 
-/// Returns the name of the active state column family, which is recorded in the meta column. Drops all other state
-/// column families, which are leftovers of an interrupted snapshot install.
+/// Returns the name of the column family that holds the state machine's data, as recorded in the `meta` column family.
+/// Also drops all other `state-*` column families, which are leftovers of an interrupted snapshot install.
 fn choose_state_family(
     database: &Database,
     names: &[String],
@@ -377,8 +381,8 @@ fn choose_state_family(
     Ok(chosen)
 }
 
-/// Returns the column that a column family stores. Any name other than `LOG` and `META` belongs to the current state
-/// column family or to a replaced state column family.
+/// Maps a RocksDB column family name to the logical `Column` that it stores. Any name other than `LOG` and `META` maps
+/// to `Column::State`, because that column family gets a new name with each snapshot install.
 fn column_of(family: &str) -> Column {
     match family {
         LOG => Column::Log,
@@ -480,8 +484,8 @@ impl Inner {
         to_io_error(error)
     }
 
-    /// Returns the number of the last group commit in the database, or 0 if the database has only been written by
-    /// earlier releases.
+    /// Returns the sync counter that is stored in the database, which is incremented with each batch of synced writes
+    /// (group commit). Returns 0 if the database has only been written by releases without this counter.
     fn stored_sync_counter(&self) -> io::Result<u64> {
         let stored = self
             .database
@@ -490,11 +494,11 @@ impl Inner {
             return Ok(0);
         };
         let counter = bytes.try_into().map(u64::from_be_bytes);
-        counter.map_err(|_| damaged("the sync counter is malformed"))
+        counter.map_err(|_| damaged("the store's counter of synced commits is malformed"))
     }
 
-    /// Syncs the write-ahead log, which makes group commit number `counter` durable. Then records `counter` in the sync
-    /// marker.
+    /// Syncs the write-ahead log, which makes the batch of writes numbered `counter` durable. Then records `counter` in
+    /// the `synced` file, which is used at startup to detect lost writes.
     fn sync_commit(&self, counter: u64) -> io::Result<()> {
         self.sync_now()?;
         let marker = self.sync_marker.get();
@@ -571,7 +575,8 @@ impl Inner {
             .ok_or_else(|| missing(&old))?;
         let new = format!("{STATE_PREFIX}{}", number + 1);
         if self.database.cf_handle(&new).is_some() {
-            // Leftover of a failed snapshot install.
+            // A column family with the new name already exists, so it is a leftover of a failed snapshot install. Drop
+            // it before importing the snapshot.
             self.database.drop_cf(&new).map_err(to_io_error)?;
         }
         self.database
@@ -582,7 +587,8 @@ impl Inner {
             .map_err(to_io_error)?;
         checkpoint.import(&self.directory, &self.database, &self.family_by_name(&new)?)?;
         {
-            // Hold the write lock so that nothing writes to the old column family during the switch.
+            // Switch the state machine to the imported column family. Hold the write lock on its name, so that nothing
+            // writes to the old column family during the switch.
             let mut name = self.state_family.write().unwrap_or_else(|p| p.into_inner());
             let meta = self.family_by_name(META)?;
             let log = self.family_by_name(LOG)?;
@@ -600,8 +606,7 @@ impl Inner {
                         value,
                     } => batch.put_cf(&log, key, value),
                     _ => {
-                        let message =
-                            "only metadata and log entries can be written with a snapshot";
+                        let message = "only Raft metadata and log entries can be written in the same batch as a snapshot installation";
                         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
                     }
                 }
@@ -712,7 +717,7 @@ impl Engine for RocksEngine {
             done(match rocks_checkpoint {
                 Some(rocks_checkpoint) => inner.install(rocks_checkpoint, with),
                 None => Err(io::Error::other(
-                    "cannot install a checkpoint of another storage engine",
+                    "cannot install a snapshot checkpoint that was created by a different storage engine",
                 )),
             });
         }));

@@ -36,9 +36,9 @@ impl RaftService {
 }
 
 impl RaftService {
-    /// Rejects a request that uses the encoding of a later release, or that is addressed to a different server ID, such
-    /// as a server that previously had this address. Older releases send no recipient header, and their requests are
-    /// accepted.
+    /// Checks the headers of a peer's request. The request is rejected if it uses the encoding of a later release. It
+    /// is also rejected if it is addressed to a different server ID, such as that of a server that previously had this
+    /// address. Older releases do not send the server ID header, and their requests are accepted.
     fn check_headers<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let encoding_version = request.metadata().get(ENCODING_VERSION_HEADER);
         let encoding_version = encoding_version.map(|version| {
@@ -183,11 +183,11 @@ impl Raft for RaftService {
                 .map_err(internal)?;
         }
         let snapshot = incoming.finish().and_then(snapshot).map_err(internal)?;
-        // If a checkpoint's files were truncated on the leader's disk, the checkpoint still opens, but contains an
-        // earlier state. That state must not be installed under the later log ID that the header announces.
+        // Check that the received snapshot has the last log ID that the leader announced in the header. If the
+        // snapshot's files were truncated on the leader's disk, it still opens but contains an earlier state. That
+        // state must not be installed under the later log ID.
         if snapshot.meta.last_log_id != header.meta.last_log_id {
-            let message =
-                "the received snapshot does not contain the state that the leader announced";
+            let message = "the received snapshot's last log ID differs from the one that the leader announced";
             tracing::warn!("{message}");
             return Err(Status::data_loss(message));
         }

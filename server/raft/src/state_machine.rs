@@ -38,7 +38,8 @@ pub struct StateMachine {
     log: LogStore,
     applied: Arc<Applied>,
     state: AppliedState,
-    /// The state metadata as currently stored.
+    /// A copy of the key-value store's metadata (revision, compaction progress and cluster version) as of the last
+    /// write.
     meta: Meta,
     /// The highest cluster version whose commands this release can apply.
     max_cluster_version: ClusterVersion,
@@ -57,7 +58,7 @@ pub fn meta(engine: &dyn Engine) -> io::Result<Meta> {
     found.map_err(io::Error::other)
 }
 
-/// Converts state mutations to writes to the state column.
+/// Converts the key-value state machine's `Mutation`s to storage engine writes on the `State` column family.
 pub fn writes(mutations: Vec<Mutation>) -> Vec<Write> {
     let write = |Mutation { key, value }| match value {
         Some(value) => Write::Put {
@@ -74,8 +75,8 @@ pub fn writes(mutations: Vec<Mutation>) -> Vec<Write> {
 }
 
 impl StateMachine {
-    /// Opens the state machine. The state machine applies commands up to `max_cluster_version`, and fails on commands
-    /// that need a higher cluster version.
+    /// Opens the Raft state machine. It applies only commands that require at most the cluster version
+    /// `max_cluster_version`, and returns an error for any other command.
     pub fn open(
         engine: Arc<dyn Engine>,
         log: LogStore,
@@ -125,7 +126,9 @@ impl StateMachine {
         self.engine
             .with_state(&mut |view| outcome = Some(self.transition(view, &entries)));
         let outcome = outcome.ok_or_else(|| {
-            io::Error::other("the storage engine did not provide a view of the state")
+            io::Error::other(
+                "failed to read the Raft state machine: the storage engine returned no view of it",
+            )
         })??;
 
         let mut state = self.state.clone();
@@ -233,7 +236,8 @@ pub async fn await_callback<T: Send + 'static>(start: impl FnOnce(Done<T>)) -> i
         .unwrap_or_else(|_| Err(io::Error::other("the storage engine was closed")))
 }
 
-/// Wraps a checkpoint as a Raft snapshot, using the applied state stored in the checkpoint as its metadata.
+/// Wraps a storage checkpoint as an openraft snapshot. The snapshot's last log ID and membership are read from the
+/// checkpoint itself.
 pub fn snapshot(checkpoint: Arc<dyn Checkpoint>) -> io::Result<Snapshot> {
     let (last_log_id, last_membership) = applied_state(checkpoint.meta(APPLIED)?)?;
     let meta = SnapshotMeta {

@@ -11,8 +11,8 @@ use openraft_rt_tokio::TokioRuntime;
 
 use crate::timing::HEARTBEAT_MIN_MS;
 
-/// Interval between timeout checks. It is half of the minimum heartbeat interval, so a heartbeat is due at every second
-/// tick.
+/// Interval between openraft's periodic ticks, at which it checks its timeouts. It is half of the minimum heartbeat
+/// interval, so a heartbeat is due at every second tick.
 const TICK_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
 /// A sleep shorter than this duration is not one of openraft's periodic ticks, and is not rounded up to the tick
 /// interval. For example, openraft sleeps for one microsecond to batch the notifications of completed disk writes.
@@ -20,13 +20,17 @@ const MIN_TICK_SLEEP: Duration = Duration::from_micros(10);
 
 /// Minimum timeout of openraft's RPCs.
 ///
-/// openraft uses the heartbeat interval as the timeout of a heartbeat, and has no separate setting. Without this
+/// openraft uses the heartbeat interval as the timeout of a heartbeat RPC, and has no separate setting. Without this
 /// minimum, a peer whose round-trip time exceeds the heartbeat interval could never confirm the leadership for a
-/// linearizable read. The minimum also applies to vote and leader transfer RPCs. The minimum does not delay elections,
-/// because the timeouts of those RPCs only determine how late a response can arrive and still be used.
+/// linearizable read.
+///
+/// The minimum also applies to vote and leader transfer RPCs. It does not delay elections, because a longer timeout for
+/// those RPCs only means that a later response can still be used.
 const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Tokio's runtime, except for [`sleep_until`](AsyncRuntime::sleep_until) and [`timeout`](AsyncRuntime::timeout).
+/// The async runtime that openraft uses. It behaves like Tokio's runtime, with two exceptions.
+/// [`sleep_until`](AsyncRuntime::sleep_until) lengthens short sleeps to reduce idle wakeups, and
+/// [`timeout`](AsyncRuntime::timeout) enforces a minimum timeout.
 #[derive(Debug)]
 pub struct CoarseTimerRuntime(TokioRuntime);
 
@@ -96,7 +100,8 @@ impl AsyncRuntime for CoarseTimerRuntime {
     }
 }
 
-/// Returns how long to sleep for a deadline that is `remaining` away. The result is never shorter than `remaining`. In
+/// Returns how long to sleep for a deadline that is `remaining` away. A sleep of at least `MIN_TICK_SLEEP` is
+/// lengthened to `TICK_INTERVAL` if it is shorter than that interval. The result is never shorter than `remaining`. In
 /// the simulator, the clock does not advance while a task is runnable, so a task that woke before its deadline would
 /// loop forever (proxy simulation, seed 27).
 fn sleep_duration(remaining: Duration) -> Duration {

@@ -25,7 +25,8 @@ pub struct Timing {
     pub dial_ms: u64,
     /// HTTP/2 keep-alive: a ping is sent after this long without traffic, and times out after the same duration.
     pub keep_alive_ms: u64,
-    /// Interval at which an idle watch sends a progress notification with its current revision.
+    /// Interval at which a watch without new events sends a progress notification, which tells the client the revision
+    /// that the watch has reached.
     pub progress_ms: u64,
     /// Number of entries after which a snapshot is taken and the log before it is purged.
     pub snapshot_entries: u64,
@@ -35,13 +36,15 @@ pub struct Timing {
     /// Size limit of the retained log in bytes, regardless of the number of entries. A snapshot is taken whenever the
     /// log grows by half of this limit.
     pub log_bytes: u64,
-    /// The rollback window of an upgrade. A higher [cluster version](trireme_state::cluster_version) is finalized once
-    /// all members have supported it for this long.
+    /// How long an upgrade can still be rolled back, in milliseconds. The leader commits (finalizes) a higher [cluster
+    /// version](trireme_state::cluster_version) once all members have supported it for this long.
     pub finalize_ms: u64,
-    /// The release that this replica emulates.
+    /// The Trireme release whose behaviour this replica emulates. Only tests and the simulator change it, in order to
+    /// run clusters with mixed releases.
     #[doc(hidden)]
     pub release: Release,
-    /// Injects a bug: the cluster version is finalized without checking that the members support it.
+    /// For testing only. Deliberately injects a bug: the leader raises the cluster version without checking that all
+    /// members support it.
     #[doc(hidden)]
     pub finalize_unchecked: bool,
     /// Injects a known bug: a restarted leader resumes its old term. Only the simulator sets this option. It is a
@@ -61,12 +64,13 @@ impl Default for Timing {
             dial_ms: 300,
             keep_alive_ms: 500,
             progress_ms: 1_000,
-            // These limits cover several seconds of entries at peak write throughput. A follower that was briefly slow
-            // must not be sent a snapshot, which would slow it down further.
+            // `snapshot_entries` and `keep_entries` cover several seconds of entries at peak write throughput, so a
+            // follower that was briefly slow can catch up from the log. Sending that follower a snapshot would slow it
+            // down further.
             snapshot_entries: 50_000,
             keep_entries: 50_000,
-            // This limit is roughly equivalent to the entry count limits above if objects are 1.5 KiB each. A byte
-            // limit is needed because an entry can be up to 8 MiB.
+            // 128 MiB is roughly the size of the log at the `snapshot_entries` and `keep_entries` limits, if objects
+            // are 1.5 KiB each. A byte limit is also needed because a single entry can be up to 8 MiB.
             log_bytes: 128 << 20,
             finalize_ms: 3_600_000,
             release: Release::This,

@@ -15,7 +15,8 @@ use crate::encryption_at_rest::{Encryption, decrypt_event};
 use crate::engine::Engine;
 use crate::error::WatchError;
 
-/// Maximum number of revisions fetched at a time, which bounds the memory of a watcher.
+/// Maximum number of revisions whose events a watch fetches at a time from the in-memory buffer or the store. This
+/// bounds the memory that each watch uses.
 const PAGE_REVISIONS: usize = 256;
 
 /// All events of one revision within the watched range. A batch without events is a progress notification: there are no
@@ -32,7 +33,8 @@ pub struct Watch {
     encryption: Option<Arc<dyn Encryption>>,
     id: u64,
     watcher: Arc<Watcher>,
-    /// All events up to this revision have been delivered or queued.
+    /// The watch's read position. All matching events up to this revision have been returned to the caller or are
+    /// waiting in `queue`.
     after: Revision,
     /// The latest revision that has been returned to the caller.
     reported: Revision,
@@ -95,8 +97,9 @@ impl Watch {
             }
             let woken = self.watcher.wake.notified();
             if tokio::time::timeout(self.progress, woken).await.is_err() {
-                // It is safe to report progress up to `after`, because `fill` has checked all revisions up to that
-                // point, in this loop iteration or an earlier one.
+                // No event arrived within the progress interval, so send an empty batch as a progress notification.
+                // Reporting revision `after` is safe, because `fill` has already checked all revisions up to it for
+                // events.
                 if self.after > self.reported {
                     self.reported = self.after;
                     let revision = self.after;
@@ -114,7 +117,8 @@ impl Watch {
         self.reported
     }
 
-    /// Queues the available events. Returns false if there are none yet.
+    /// Fetches the next matching events and appends them to `self.queue`. Returns false if no new events are available
+    /// yet.
     fn fill(&mut self) -> Result<bool, WatchError> {
         match self
             .applied
@@ -181,7 +185,8 @@ impl Watch {
         match found {
             Some(page) => Ok(page?),
             None => Err(WatchError::Storage(
-                "the storage engine did not provide a view of the state".into(),
+                "failed to read the Raft state machine: the storage engine returned no view of it"
+                    .into(),
             )),
         }
     }

@@ -19,9 +19,9 @@ fn stable_leader() -> Timing {
     }
 }
 
-/// The round-trip times are chosen relative to the heartbeat interval: at 44 ms, two round trips exceed the interval,
-/// and at 100 ms, one round trip exceeds it. The 700 ms pause also exceeds the heartbeat timeout, so some responses
-/// arrive after their heartbeat has timed out.
+/// Checks that reads and writes work on slow network links after all traffic was paused. With a round-trip time of 44
+/// ms, two round trips exceed the heartbeat interval. With 100 ms, one round trip exceeds it. The 700 ms pause also
+/// exceeds the heartbeat timeout, so some responses arrive after their heartbeat has timed out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_and_writes_resume_after_a_pause_on_slow_links() {
     let link = SlowLink::default();

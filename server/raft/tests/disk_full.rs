@@ -44,13 +44,14 @@ impl Drop for Tmpfs {
     }
 }
 
-/// The read timeout.
+/// The timeout for linearizable reads in these tests, in milliseconds.
 const READ_MS: u64 = 5_000;
 /// An amount of free space at which a replica rejects new entries, but can still write the entries that it has already
 /// accepted.
 const CRITICAL_FREE_BYTES: u64 = 16 << 20;
 
-/// Fills the disk until `leave` bytes are free. It can be called again if space has been freed since.
+/// Appends to a ballast file in `path` until only `leave` bytes of the disk are free. It can be called again if space
+/// has been freed in the meantime.
 fn fill(path: &Path, leave: u64) {
     let disk = rustix::fs::statvfs(path).unwrap();
     let free = disk.f_bavail * disk.f_frsize;
@@ -105,9 +106,9 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
             .await
             .unwrap();
     }
-    // The follower must fail reads quickly so that clients fail over, and must still forward writes. Fill the disk
-    // again in each iteration, because the follower's store may have freed enough space to accept the entries written
-    // so far.
+    // A follower with a full disk must fail reads quickly, so that clients fail over. It must still forward writes to
+    // the leader. The loop fills the disk again in each iteration, because the follower's store may have freed enough
+    // space to catch up with the log.
     let mut start;
     let read_error = loop {
         fill(&fleet.path(follower), CRITICAL_FREE_BYTES);
@@ -159,7 +160,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     )
     .await;
 
-    // The leader's disk is full.
+    // Fill the leader's disk. Proposals must now be rejected, whether they are sent to the leader or to a follower, but
+    // reads must still work.
     fill(&fleet.path(leader), CRITICAL_FREE_BYTES);
     wait_until(fleet.at(leader), "the leader's disk is full", |status| {
         status.disk_full
@@ -183,7 +185,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     let has_space = |status: &ReplicaStatus| !status.disk_full;
     wait_until(fleet.at(follower), "the follower has free space", has_space).await;
     let written = async {
-        // The leader has no transfer target until it learns that the follower has space.
+        // Retry while the write is rejected. The leader cannot transfer leadership until it has learned that the
+        // follower has free space again.
         while let Err(ProposeError::DiskFull(_)) = fleet.at(other).propose(put("/moved", "1")).await
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -212,8 +215,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     drop(disks);
 }
 
-/// On a full disk, RocksDB keeps writing its info log after a failed write, which trips RocksDB's own assertions and
-/// aborts the process. The engine must return an error instead.
+/// Checks that the storage engine returns an error on a completely full disk, and does not abort the process. The abort
+/// would come from RocksDB, which keeps writing its info log after a failed write and trips its own assertions.
 #[test]
 fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     let directory = tempfile::tempdir().unwrap();

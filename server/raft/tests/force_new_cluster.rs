@@ -12,7 +12,7 @@ use trireme_raft::rocks::Owner;
 use trireme_raft::{Member, Replica, ReplicaConfig, Timing};
 use trireme_state::{RangeError, Revision};
 
-/// Returns the raw state of a replica.
+/// Returns all raw keys and values in a replica's state machine, as a backup would contain them.
 fn state(replica: &Replica) -> Vec<io::Result<Pair>> {
     let mut pairs = Vec::new();
     replica.with_state(&mut |view| {
@@ -26,8 +26,8 @@ fn contents(replica: &Replica) -> BTreeMap<Bytes, Bytes> {
     found.into_iter().map(|kv| (kv.key, kv.value)).collect()
 }
 
-/// Asserts that the recovered replica serves the expected data, accepts writes, and forces clients of the old history
-/// to relist.
+/// Asserts that a replica works after disaster recovery: it serves the `expected` data and accepts writes. A watch that
+/// resumes from a revision before the recovery must fail as compacted, so that its client relists.
 async fn assert_recovered(
     replica: &Replica,
     expected: &BTreeMap<Bytes, Bytes>,
@@ -37,7 +37,8 @@ async fn assert_recovered(
     assert_eq!(&contents(replica), expected);
     assert_eq!(replica.status().voters, [replica.id()]);
     replica.propose(create("/later", "x")).await.unwrap();
-    // A client has seen revisions slightly beyond the recovered state.
+    // Simulate a client that saw revisions slightly newer than the recovered data before the failure. Its watch must
+    // fail as compacted.
     let watch = replica.watch("/".into(), "0".into(), last_revision + 10);
     let error = watch
         .err()

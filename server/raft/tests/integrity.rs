@@ -72,9 +72,9 @@ fn is_optional(path: &Path) -> bool {
     is_informational || copy || matches!(name, "IDENTITY" | "LOCK" | "synced")
 }
 
-/// Truncates every file of a store to several lengths. Each time, the store must either be rejected and left unchanged,
-/// or open with a prefix of its data. Opening with a prefix is allowed only if the tail of a WAL was truncated, because
-/// that tail may never have been synced.
+/// Truncates every file of a store to several lengths, and tries to open the store after each truncation. The store
+/// must either be rejected and left unchanged, or open with only its most recent writes missing. Missing writes are
+/// allowed only if a WAL was truncated, because the tail of a WAL may never have been synced.
 async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
     let intact = contents(store);
     let (mut rejections, mut prefixes) = (0, 0);
@@ -140,7 +140,7 @@ async fn truncation_of_a_first_release_store_is_detected() {
     truncate_every_file(&recorded.store(name), recorded.ids[name], false).await;
 }
 
-/// Starts a replica and writes enough data to produce every kind of file.
+/// Starts a replica and writes enough data that its store contains every kind of file, including a Raft snapshot.
 async fn populate(store: &Path) -> std::sync::Arc<Replica> {
     let config = ReplicaConfig {
         storage: Storage::Directory(store.to_owned()),
@@ -210,7 +210,7 @@ async fn a_store_of_another_owner_is_rejected() {
         std::fs::write(&metadata_path, &text).unwrap();
         assert!(contents(store.path()) == before, "{expected}");
     }
-    // The database is missing, or has lost its `CURRENT` file.
+    // Opening must also fail if the store's directory is empty, or if RocksDB's `CURRENT` file is missing.
     let empty = TempDir::new().unwrap();
     let error = open(empty.path(), 1).await.err().unwrap().to_string();
     assert!(error.contains("its store is empty"), "{error}");
@@ -219,8 +219,8 @@ async fn a_store_of_another_owner_is_rejected() {
     assert!(error.contains("db/CURRENT is missing"), "{error}");
 }
 
-/// The cluster version is also stored in the state, so it is enforced even if the metadata file is missing, for example
-/// after a copy.
+/// Checks that a store written by a newer release is rejected even if its `store.json` file is missing, for example
+/// after an incomplete copy. This works because the cluster version is also stored in the state machine's data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_of_a_newer_release_is_rejected_without_its_metadata() {
     let mut fleet = fleet::Fleet::new(Timing {

@@ -56,7 +56,7 @@ fn key(number: usize) -> Bytes {
 }
 
 fn persist(engine: &RocksEngine, column: Column, number: usize, bytes: usize) -> io::Result<()> {
-    // Incompressible, so that most of an SST file is data blocks.
+    // Use random values, which do not compress, so that most of an SST file consists of data blocks.
     let mut random = StdRng::seed_from_u64(number as u64);
     let value = (0..bytes).map(|_| random.random::<u8>()).collect();
     let (key, (done, result)) = (key(number), mpsc::channel());
@@ -68,12 +68,13 @@ fn persist(engine: &RocksEngine, column: Column, number: usize, bytes: usize) ->
     result.recv().unwrap()
 }
 
-/// Returns the store as a crash leaves it after `count` acknowledged writes of `bytes` each.
+/// Performs `count` synced writes of `bytes` bytes each, and then simulates a crash. Returns the store's files.
 fn crashed_after(count: usize, bytes: usize) -> Image {
     let store = TempDir::new().unwrap();
     let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
     for number in 0..count {
-        // The meta column is rarely flushed, so one early write to that column keeps the oldest WAL file in use.
+        // Send the first write to the `Meta` column family. That column family is rarely flushed, so the write keeps
+        // RocksDB from deleting the oldest WAL file.
         let column = if number == 0 {
             Column::Meta
         } else {
@@ -86,7 +87,8 @@ fn crashed_after(count: usize, bytes: usize) -> Image {
     image_of(store.path())
 }
 
-/// Opens a copy of the image and returns how many writes it contains. A rejected copy must be unchanged.
+/// Writes the files in `image` to a new directory, opens them as a store, and returns how many of the test's writes it
+/// contains. If opening fails, asserts that no file was modified and returns the error.
 fn open_as(image: &Image, owner: &Owner) -> Result<usize, String> {
     let store = restore(image);
     let engine = RocksEngine::open(store.path(), owner).map_err(|error| {
@@ -159,7 +161,8 @@ fn a_torn_unsynced_tail_is_discarded() {
     for tail in [&record[..3], half, &padded, &[0; 4096], &[0xA5; 300]] {
         assert_eq!(open_after(&image, wal, |it| it.extend(tail)), Ok(8));
     }
-    // The record was synced, but the crash happened before the marker was written.
+    // Append a complete extra record to the WAL. This simulates a crash after a write was synced but before the
+    // `synced` file recorded it. The store must open and contain that write.
     assert_eq!(open_after(&image, wal, |it| it.extend(record)), Ok(9));
 }
 
@@ -208,8 +211,8 @@ fn a_corrupt_sst_block_is_rejected_at_start() {
     let image = image_of(store.path());
     let middle = image[&sst].len() / 2;
     assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
-    // Open the intact image last. All copies of a file share their entries in the process's block cache, so cached
-    // intact blocks could hide the corruption in a damaged copy.
+    // Open the undamaged store files last. All copies of an SST file share their entries in the process's block cache,
+    // so cached intact blocks could hide the corruption in a damaged copy.
     assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
 }
 
@@ -231,15 +234,15 @@ fn corruption_found_by_a_read_stops_all_writes() {
     );
 }
 
-/// A crash can occur after RocksDB has deleted a WAL file, but before the sync marker is updated. The missing file must
-/// not be reported as data loss.
+/// A crash can occur after RocksDB has deleted an obsolete WAL file, while the `synced` file still lists that file. The
+/// missing WAL file must not be reported as data loss.
 #[test]
 fn a_wal_that_rocksdb_deleted_is_not_a_loss() {
     let store = TempDir::new().unwrap();
     let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
     let before = image_of(store.path());
     persist(&engine, Column::State, 0, 100).unwrap();
-    // A checkpoint flushes every column.
+    // Create a checkpoint, which flushes every column family and so lets RocksDB delete the first WAL file.
     let (done, result) = mpsc::channel();
     engine.checkpoint(Box::new(move |made| done.send(made.map(drop)).unwrap()));
     result.recv().unwrap().unwrap();

@@ -23,7 +23,8 @@ async fn the_store_of_every_release_opens_intact() {
         let mut cluster = Cluster::new(commit).await;
         let mut expected = expected(commit);
         if commit != FIRST {
-            // Secrets are encrypted from cluster version 2 on. `e2e_upgrade` reads them through the API.
+            // Do not expect Secrets. They are encrypted from cluster version 2 on, so this test cannot parse them. The
+            // `e2e_upgrade` test reads them through the API instead.
             expected.retain(|object| !object.starts_with("[\"Secret\""));
         }
         // Start the whole cluster, because the last writes are only in the log and are applied once a leader commits
@@ -43,7 +44,8 @@ async fn the_store_of_every_release_opens_intact() {
     }
 }
 
-/// A dialer that resolves servers by ID, because the recorded membership contains outdated addresses.
+/// A dialer that looks up a server's address by its ID. The stores in the test fixtures contain the addresses that
+/// their servers had when the fixtures were created, and those addresses are no longer valid.
 #[derive(Clone)]
 struct DialById(Arc<BTreeMap<u64, String>>);
 
@@ -191,7 +193,8 @@ async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     let rejected = cluster.start(NAMES[0], &first).await.unwrap_err();
     assert!(rejected.to_string().contains("newer release"), "{rejected}");
 
-    // Repeat the upgrade with the next release, and test the command that the next release adds.
+    // Upgrade again, this time to an emulated future release (`Release::Next`). The command that it adds
+    // (`Command::Future`) must be rejected until all servers run that release.
     let next = timing(Release::Next, 0);
     cluster.start(NAMES[0], &next).await.unwrap();
     for name in &NAMES[1..] {

@@ -43,7 +43,7 @@ async fn restart_loses_nothing() {
         let all = fleet.at(1).range(&prefix("/r")).unwrap();
         assert_eq!(all.kvs.len(), 50 * (round + 1));
     }
-    // Snapshots are taken and the log before them is purged.
+    // Keep writing until the replica has taken a snapshot and purged the log entries before it.
     let purging = async {
         while fleet.at(1).status().purged_index == 0 {
             fleet.at(1).propose(put("/more", "and more")).await.unwrap();
@@ -56,8 +56,9 @@ async fn restart_loses_nothing() {
     assert_eq!(again, Err(trireme_raft::MembershipError::Initialized));
 }
 
-/// An empty cluster skips the rollback window and starts at the highest cluster version. A cluster with data waits for
-/// the window to pass, because an older release may need to read that data.
+/// Checks that an empty cluster starts at the highest cluster version immediately. A cluster with data must keep its
+/// version until the period for rolling back an upgrade has passed, because an older release may need to read that
+/// data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_starts_at_the_highest_cluster_version() {
     for (stored, level) in [(false, trireme_state::MAX_CLUSTER_VERSION), (true, 1)] {
@@ -93,7 +94,8 @@ async fn the_log_is_bounded_by_its_bytes() {
     let purging = async {
         for n in 0.. {
             let status = fleet.at(1).status();
-            // The log retains the newest 1 MiB, about ten entries, plus the entries since the last snapshot.
+            // Stop once the log has been purged down to its byte limit. It then holds the newest 1 MiB (about ten
+            // entries), plus the entries since the last snapshot.
             if status.purged_index > 20 && status.last_log_index - status.purged_index < 20 {
                 break;
             }
@@ -141,8 +143,8 @@ async fn overwritten_values_free_their_disk_space() {
     let revision = fleet.at(1).revision();
     let compact = Command::Compact { revision };
     fleet.at(1).propose(compact).await.unwrap();
-    // Only the write buffers that are being flushed and the newest log entries remain, so the store's size does not
-    // grow with the amount written.
+    // Wait until the store uses at most half as much disk space as was written. Only the write buffers that are being
+    // flushed and the newest log entries should remain, however much was written.
     let freed = async {
         while size(&fleet.path(1)) > WRITTEN / 2 {
             let more = put("/more", large.clone());
@@ -168,7 +170,7 @@ async fn compaction_makes_old_revisions_unreadable() {
     let mut fleet = Fleet::new(Timing::default());
     start_single(&mut fleet).await;
     let replica = fleet.at(1);
-    // An empty store is at revision 1.
+    // An empty store is at revision 1, so these 99 writes create revisions 2 to 100.
     for n in 1..100 {
         replica.propose(put("/a", format!("{n}"))).await.unwrap();
     }
@@ -221,7 +223,7 @@ async fn compaction_makes_old_revisions_unreadable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_watcher_misses_nothing() {
-    const WRITES: u64 = 10_000; // More revisions than the event buffer holds.
+    const WRITES: u64 = 10_000; // `WRITES` is more revisions than the in-memory buffer of watch events holds, so a watcher that does not read in the meantime must get the older events from the store.
     let mut fleet = Fleet::new(Timing::default());
     start_single(&mut fleet).await;
     let replica = fleet.at(1).clone();
@@ -242,7 +244,8 @@ async fn a_slow_watcher_misses_nothing() {
     for writer in writers.collect::<Vec<_>>() {
         writer.await.unwrap();
     }
-    // An empty store is at revision 1.
+    // An empty store is at revision 1, so the writes have the revisions 2 to `WRITES + 1`. The slow watcher must
+    // receive each of them.
     for revision in 2..=WRITES + 1 {
         let batch = tokio::time::timeout(TIMEOUT, slow.next())
             .await

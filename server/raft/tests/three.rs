@@ -49,7 +49,7 @@ async fn the_leader_dies_and_nothing_is_lost() {
     fleet.leader().await;
     fleet.at(2).read_barrier().await.unwrap();
     assert_eq!(fleet.at(2).range(&prefix("/k")).unwrap().kvs.len(), 60);
-    // An empty store is at revision 1.
+    // An empty store is at revision 1, so the 60 writes bring it to revision 61.
     assert_eq!(fleet.at(2).revision(), 61);
     fleet.converged().await;
 }
@@ -63,7 +63,7 @@ async fn a_member_is_reachable_at_its_new_address() {
         fleet.kill(moving).await;
         fleet.leader().await;
         let old = fleet.members.remove(&moving).unwrap();
-        // Occupy the server's old address.
+        // Bind the server's old address, so that the restarted server has to listen on a different one.
         let _occupied = tokio::net::TcpListener::bind(&old.peer_address)
             .await
             .unwrap();
@@ -162,7 +162,7 @@ async fn members_are_added_and_removed() {
     fleet.at(1).propose(put("/a", "1")).await.unwrap();
     let leader = fleet.leader().await;
     let other = (1..=3).find(|id| *id != leader).unwrap();
-    // A follower forwards the request to the leader.
+    // Request the leader transfer on a follower, which must forward the request to the leader.
     fleet.at(other).transfer_leader(other).await.unwrap();
     assert_eq!(fleet.leader().await, other);
     fleet.start(4).await;
@@ -194,7 +194,8 @@ async fn members_are_added_and_removed() {
         error.to_string().contains("99 is not a cluster member"),
         "{error}"
     );
-    // Request a change while there is no leader.
+    // Stop the leader and immediately request a membership change. The request must wait for a new leader and then
+    // succeed.
     fleet.kill(now).await;
     let (left, _) = fleet
         .members
@@ -294,7 +295,7 @@ async fn a_watch_has_no_gaps_or_duplicates() {
         };
         written = reply.revision;
     }
-    // An empty store is at revision 1.
+    // An empty store is at revision 1, so the 120 writes bring it to revision 121.
     assert_eq!(written, 121);
     let seen = tokio::time::timeout(TIMEOUT, watching)
         .await
@@ -313,8 +314,9 @@ async fn a_watch_has_no_gaps_or_duplicates() {
     );
 }
 
-/// The first request waits for a leader until the proposal timeout. Once the quorum has been lost for longer than that
-/// timeout, further requests fail quickly so that clients fail over.
+/// Checks that a server without a quorum fails requests quickly. The first request still waits for a leader until the
+/// proposal timeout. Once the quorum has been lost for longer than that timeout, further requests fail quickly so that
+/// clients fail over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_quorum_fails_fast() {
     let timing = Timing {
@@ -382,8 +384,8 @@ async fn a_leader_reports_unresponsive_peers() {
     fleet.kill_all().await;
 }
 
-/// When reads overlap continuously, each leadership confirmation round must get its own deadline, so that reads do not
-/// start timing out however long the load lasts.
+/// Checks that linearizable reads on a follower do not start to time out when they overlap continuously for longer than
+/// the read timeout. This requires each ReadIndex request to the leader to get its own deadline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_serves_continuously_overlapping_reads() {
     const READERS: u64 = 8;
@@ -414,7 +416,8 @@ async fn a_follower_serves_continuously_overlapping_reads() {
     fleet.kill_all().await;
 }
 
-/// Proposals are forwarded in batches, or individually if the leader does not support batches.
+/// Checks that each proposal that a follower forwards gets its own reply. The follower forwards proposals in batches,
+/// or individually if the leader's release does not support batches, and both cases are tested.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_forwarded_proposal_gets_its_own_reply() {
     const KEYS: usize = 100;

@@ -48,7 +48,8 @@ pub fn apply(view: &dyn View, command: &Command) -> Result<Applied, StateError> 
     })
 }
 
-/// Applies several commands as one write batch. Each command sees the effects of the earlier ones.
+/// Applies several Raft commands to the key-value store, and collects their changes in one write batch. Each command
+/// sees the effects of the earlier ones.
 pub struct Transition<'v> {
     store: Overlay<'v>,
     meta: Meta,
@@ -59,8 +60,8 @@ impl<'v> Transition<'v> {
         Ok(Transition::at(view, Meta::read(view)?))
     }
 
-    /// Starts a transition with metadata that the caller already knows, for example because the caller performed the
-    /// last write. This avoids reading the metadata from the view.
+    /// Like `new`, but takes the store's current metadata from the caller instead of reading it from `view`. The caller
+    /// may already know the metadata, for example because it performed the last write.
     pub fn at(view: &'v dyn View, meta: Meta) -> Self {
         Transition {
             store: Overlay::new(view),
@@ -310,7 +311,7 @@ fn validate(txn: &Txn) -> Result<(), String> {
         }
         if key.len() > MAX_KEY_BYTES {
             return Err(format!(
-                "a key of {} bytes exceeds the limit of {MAX_KEY_BYTES}",
+                "a key of {} bytes exceeds the limit of {MAX_KEY_BYTES} bytes",
                 key.len()
             ));
         }

@@ -28,7 +28,9 @@ pub enum CodecError {
     Short,
     #[error("the command has {0} trailing bytes")]
     Long(usize),
-    #[error("the command contains tag {0}, which this release does not support")]
+    #[error(
+        "the Raft command contains the unknown type tag {0}, which this release does not support"
+    )]
     Unknown(u8),
 }
 

@@ -8,16 +8,18 @@ use crate::cluster_version::ClusterVersion;
 /// Kubernetes `resourceVersion` is the object's `mod_revision` in decimal.
 pub type Revision = u64;
 
-/// A replicated command, stored as one entry of the Raft log.
+/// A command for the replicated key-value store. Each command is stored as one entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Evaluates the comparisons, then runs one of two lists of operations atomically, at one revision.
+    /// An etcd-style transaction. It evaluates its comparisons, and then runs either its `success` or its `failure`
+    /// operations atomically, at one revision.
     Txn(Txn),
-    /// Discards each old version of a key if that version is visible only at revisions before `revision`.
+    /// Compacts the MVCC history, as in etcd. Old versions of keys that are only visible at revisions before `revision`
+    /// are discarded.
     Compact { revision: Revision },
-    /// Finalizes a [cluster version](crate::cluster_version) that all members support, after which the commands of that
-    /// version may be proposed. The reply is an empty transaction reply, in which `succeeded` is true if the command
-    /// increased the cluster version.
+    /// Raises (finalizes) the [cluster version](crate::cluster_version) to a version that all members support. Commands
+    /// that need this version may be proposed from then on. The reply is an empty transaction reply, in which
+    /// `succeeded` is true if the cluster version increased.
     FinalizeVersion { version: ClusterVersion },
     /// A no-op that stands in for a command of a future release. Used to test cluster versions.
     #[doc(hidden)]
@@ -34,9 +36,9 @@ pub struct Txn {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Compare {
-    /// The key was last modified at this revision. 0 means that the key does not exist.
+    /// Holds if the key was last modified at the revision `equals`. A value of 0 requires that the key does not exist.
     ModRevision { key: Bytes, equals: Revision },
-    /// The key exists.
+    /// Holds if the key exists, whatever its revision.
     Exists { key: Bytes },
 }
 
@@ -125,9 +127,11 @@ pub struct RangeRequest {
     pub revision: Option<Revision>,
     /// Maximum number of keys to return. 0 means no limit.
     pub limit: usize,
-    /// No more keys are returned once their values reach this many bytes. 0 means no limit.
+    /// Size limit of the reply: no more keys are added once the values returned so far total this many bytes. 0 means
+    /// no limit.
     pub limit_bytes: usize,
-    /// Skip counting the remaining keys, which requires reading all of them.
+    /// If true, `RangeReply::remaining` is not computed. Counting the keys beyond the limit requires reading all of
+    /// them.
     pub skip_count: bool,
     /// Return the keys and their revisions without values.
     pub keys_only: bool,

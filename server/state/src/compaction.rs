@@ -25,12 +25,13 @@ pub(crate) fn sweep(
         let changes_at = changes_key(revision);
         if let Some(value) = store.get(&changes_at)? {
             for change in decode_changes(&changes_at, &value)? {
-                // Delete the version that this change replaced. The replaced version is visible only at earlier
-                // revisions, which are now compacted.
+                // Delete the old version of the key that this revision overwrote or deleted. That version is visible
+                // only at earlier revisions, which are now compacted.
                 if change.replaced > 0 {
                     store.delete(history_key(&change.key, change.replaced));
                 }
-                // Delete the tombstone too. It only served to hide the previous version, which is now gone.
+                // If this revision deleted the key, remove its tombstone too. The tombstone only served to hide the
+                // key's previous version, which has just been deleted.
                 if change.kind == EventKind::Delete {
                     store.delete(history_key(&change.key, revision));
                 }

@@ -73,7 +73,8 @@ pub fn events(
         page.through = revision;
     }
     if scanned < limit {
-        // No changes remain. This also covers an empty store, whose revision 1 has no change record.
+        // The scan ended before reaching `limit`, so there are no later changes and the page extends to the latest
+        // revision. This also covers an empty store, which is at revision 1 but has no stored changes for it.
         page.through = meta.revision;
     }
     Ok(page)

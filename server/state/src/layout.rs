@@ -1,16 +1,20 @@
-//! Storage layout of the MVCC keys, revisions and events.
+//! Storage layout of the MVCC keys, revisions and events. The first byte of a store key identifies the kind of record.
 //!
 //! | store key | value | contents |
 //! |---|---|---|
 //! | `m` | [`Meta`] | the current revision and the compaction progress |
-//! | `l` key | [`Record`] | the current version of each live key, for point reads and single-scan prefix lists |
-//! | `h` escaped key, revision | [`Record`] | a superseded version; version 0 is a tombstone |
-//! | `r` revision | [`Change`]s | the changes at that revision, used by watches and by compaction |
+//! | `l`, then the key | [`Record`] | the current (live) version of each key, for point reads and single-scan prefix lists |
+//! | `h`, then the escaped key and a revision | [`Record`] | a superseded version of a key (its history); version 0 is a tombstone |
+//! | `r`, then a revision | [`Change`]s | the changes at that revision, used by watches and by compaction |
 //!
-//! A put moves the replaced version from `l` to `h`, so creating an object writes its value only once. To read a key at
-//! a revision, use its `l` record if that record was written at or before the revision. Otherwise, use the key's last
-//! `h` record at or before the revision. Revisions are big-endian. In `h`, a zero byte in the key is escaped as `00 FF`
-//! and the key ends with `00 01`, so store keys sort by key and then by revision.
+//! A put moves the replaced version from its `l` record to an `h` record, so creating an object writes its value only
+//! once.
+//!
+//! To read a key at a revision, use its `l` record if that record was written at or before the revision. Otherwise, use
+//! the key's last `h` record at or before the revision.
+//!
+//! Revisions are big-endian. In `h` records, a zero byte in the key is escaped as `00 FF` and the key ends with `00
+//! 01`. These records therefore sort by key and then by revision.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -40,15 +44,16 @@ pub struct Meta {
     pub cluster_version: ClusterVersion,
 }
 
-/// The protobuf fields that are appended to the three revisions of [`Meta`] in cluster version 2 and later. Trireme's
-/// first release rejects these trailing bytes, which keeps that release from opening a store that it cannot use.
+/// The fields that cluster version 2 adds to the encoding of [`Meta`]. They are appended in protobuf format after its
+/// three revision fields. Trireme's first release rejects these trailing bytes, which keeps that release from opening a
+/// store that it cannot use.
 #[derive(Clone, PartialEq, Message)]
 struct MetaSince2 {
     #[prost(uint32, tag = "1")]
     level: ClusterVersion,
 }
 
-/// Encoded size of the three revisions in [`Meta`].
+/// Size of the fixed part of an encoded [`Meta`]: the fields `revision`, `compacted` and `swept`, at eight bytes each.
 const META_BYTES: usize = 24;
 
 impl Default for Meta {
@@ -225,12 +230,13 @@ pub fn live_key(key: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Returns the key that a [`live_key`] store key encodes.
+/// The inverse of [`live_key`]: removes the one-byte prefix from a store key to get the client's key.
 pub fn key_of_live(store_key: &Bytes) -> Bytes {
     store_key.slice(1..)
 }
 
-/// Returns the store key of a superseded version. Revision 0 gives the start of the key's history.
+/// Returns the store key under which the superseded version of `key` that was written at `revision` is kept. With
+/// revision 0, the result sorts before all superseded versions of `key`.
 pub fn history_key(key: &[u8], revision: Revision) -> Bytes {
     let mut out = BytesMut::with_capacity(key.len() + 16);
     escape(key, &mut out);
@@ -239,8 +245,8 @@ pub fn history_key(key: &[u8], revision: Revision) -> Bytes {
     out.freeze()
 }
 
-/// Returns a scan bound that sorts before the history of `key` and of all later keys, and after the history of all
-/// earlier keys.
+/// Returns a store key to use as a bound when scanning superseded versions (history). It sorts after the history of all
+/// keys before `key`, and before the history of `key` itself.
 pub fn history_bound(key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(key.len() + 8);
     escape(key, &mut out);

@@ -4,12 +4,14 @@
 //! [`Reply`], the watch [`Event`]s, and the [`Mutation`]s to write to the store. [`range()`] and [`events()`] read a
 //! view at a revision.
 //!
-//! This crate maintains two of the project's invariants: I2 (apply is total and deterministic, and reads no clock) and
-//! the MVCC part of I3 (the state at a revision never changes once read, until it is compacted). Any error means that
-//! the store is unreadable or malformed, and the caller must stop applying the log.
+//! This crate maintains two of the project's numbered invariants. Invariant I2: applying a command always has a defined
+//! result, is deterministic, and reads no clock. The MVCC part of invariant I3: the state at a revision never changes
+//! once read, until it is compacted. Any error means that the store is unreadable or malformed, and the caller must
+//! stop applying the log.
 //!
-//! [`layout`] describes the storage layout, and why listing the latest state needs no history. [`cluster_version`]
-//! describes how servers of two releases apply one log. Out of scope: disks, threads, sockets, time and Raft.
+//! [`layout`] describes the storage layout, and why listing the latest state does not need to read old versions.
+//! [`cluster_version`] describes how servers of two releases apply the same log. This crate does not deal with disks,
+//! threads, sockets, time or Raft.
 
 #![forbid(unsafe_code)]
 

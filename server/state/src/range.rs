@@ -124,8 +124,9 @@ fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValues<'a> {
     }))
 }
 
-/// Returns the key range as it was at a past revision. The result merges two sources: the live versions that were
-/// written at or before that revision, and the superseded versions in the key histories.
+/// Returns the keys in the requested range as they were at a past revision. The result merges two sources. The first is
+/// the current versions of keys that have not changed since that revision. The second is the superseded versions of the
+/// other keys.
 fn at_revision<'a>(
     view: &'a dyn View,
     request: &RangeRequest,
@@ -146,8 +147,8 @@ fn at_revision<'a>(
             match order {
                 std::cmp::Ordering::Less => return live.next(),
                 std::cmp::Ordering::Equal => {
-                    // The key has both a history and a live version that already existed at the requested revision. The
-                    // live version is newer than every version in the history, so return the live version.
+                    // The key has superseded versions, but its current (live) version already existed at the requested
+                    // revision. The current version is newer than all superseded versions, so return it.
                     past.next();
                     return live.next();
                 }

@@ -1,5 +1,5 @@
-//! Revision bump after a restore, like etcd's `--bump-revision` with `--mark-compacted`: continues at a much later
-//! revision and discards the history before it.
+//! Increases the store's revision after a restore from a backup, like etcd's `--bump-revision` with `--mark-compacted`.
+//! The store continues at a much later revision, and all earlier history is discarded.
 
 use bytes::Bytes;
 
@@ -11,11 +11,12 @@ use crate::view::{Mutation, Overlay, StateError, View};
 /// backup was taken. This value covers about one day at 10,000 writes per second.
 const REVISION_BUMP: u64 = 1_000_000_000;
 
-/// Performs one step of the revision bump. Returns the mutations to write, and true if this was the last step.
+/// Performs one step of increasing the revision after a restore. Each step deletes a bounded amount of history, and the
+/// last step adds `REVISION_BUMP` to the revision. Returns the mutations to write, and true if this was the last step.
 ///
-/// A restored state can be older than what clients have already seen. Without the bump, the cluster would reuse
-/// revision numbers for different writes, and the clients' watches would miss events. After the bump, those revisions
-/// are reported as compacted, so all clients relist.
+/// A restored state can be older than what clients have already seen. Without the increase, the cluster would reuse
+/// revision numbers for different writes, and the clients' watches would miss events. With it, the revisions that
+/// clients have seen are reported as compacted, so all clients relist.
 pub fn bump_revision(view: &dyn View) -> Result<(Vec<Mutation>, bool), StateError> {
     let mut meta = Meta::read(view)?;
     let mut store = Overlay::new(view);

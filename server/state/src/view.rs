@@ -37,7 +37,8 @@ pub struct Mutation {
     pub value: Option<Bytes>,
 }
 
-/// A view with pending, unwritten changes on top of a base view.
+/// A `View` of the store that also includes changes that have not been written yet. Reads check those changes first,
+/// and then the `base` view.
 pub struct Overlay<'v> {
     base: &'v dyn View,
     changes: BTreeMap<Bytes, Option<Bytes>>,
@@ -105,7 +106,8 @@ impl View for Overlay<'_> {
                         std::cmp::Ordering::Less => return base.next(),
                         std::cmp::Ordering::Greater => true,
                         std::cmp::Ordering::Equal => {
-                            // The pending change shadows the base value.
+                            // The key is in both the base view and the unwritten changes. Skip the base view's value,
+                            // because the change replaces it.
                             base.next();
                             true
                         }

@@ -145,8 +145,8 @@ fn compaction_leaves_nothing_behind() {
     for _ in 0..1000 {
         remaining = run(put("c", "3")).1;
     }
-    // The remaining store keys are the metadata, the live records of `a` and `c`, 1,000 change records for `c`, and 999
-    // superseded versions of `c`.
+    // Count the keys that remain in the store. Three are the metadata and the current versions of `a` and `c`. There is
+    // also one change record for each of the 1,000 writes to `c`, and there are 999 superseded versions of `c`.
     assert_eq!(remaining, 3 + 1000 + 999);
     assert_eq!(meta(&view).unwrap().swept, 6002);
 }

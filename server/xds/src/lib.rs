@@ -1,7 +1,8 @@
 //! The xDS server: streams configuration over ADS, in both the state-of-the-world and delta variants.
 //!
-//! Input: a [`Source`] that provides a [`View`] for each node, and the discovery requests of the node's stream. Output:
-//! responses that contain only what changed, and a [`Registry`] of what each connected workload has ACKed or NACKed.
+//! The server takes its configuration from a [`Source`], which provides a [`View`] of the resources for each connected
+//! proxy. It answers the discovery requests on a proxy's stream with responses that contain only what changed. A
+//! [`Registry`] records what each proxy has ACKed or NACKed.
 //!
 //! Invariants:
 //! - A stream has at most one unacknowledged response per resource type. Changes that occur while a response is

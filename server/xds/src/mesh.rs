@@ -23,10 +23,9 @@ use trireme_xds::pb::envoy::config::core::v3::Node;
 
 use crate::source::{ChangeLog, Resource, Resources, Source, SourceError, View, Workload};
 
-/// Maximum number of invalidations that are retained for streams that have not caught up. A stream that falls further
-/// behind regenerates all of its configuration. Each invalidation covers one batch of object changes. Even under heavy
-/// churn, it takes a few seconds to produce this many batches, so a stream can lag that long without a full
-/// regeneration.
+/// Maximum number of invalidations that are kept for xDS streams that have not processed them yet. An invalidation
+/// lists the xDS resources that one batch of object changes made stale. A stream that falls further behind regenerates
+/// all of its configuration. Even under heavy churn, it takes a few seconds to produce this many batches.
 const MAX_RETAINED_INVALIDATIONS: usize = 1024;
 
 /// The parameters for issuing a workload certificate.
@@ -39,7 +38,8 @@ pub struct CertificateRequest {
     pub csr: Option<String>,
 }
 
-/// Issues a PEM certificate and private key. The key is empty if the request contains a CSR.
+/// A callback that issues a workload certificate. It returns the certificate and the private key, both in PEM format.
+/// The key is empty if the request contains a CSR.
 pub type IssueFn = Box<dyn Fn(&CertificateRequest) -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync>;
 
 /// The authenticated client of a stream.
@@ -52,7 +52,8 @@ pub struct Principal {
     pub may_read: Box<dyn Fn(&ObjectKey) -> bool + Send + Sync>,
 }
 
-/// Extracts the principal from the extensions of a stream's request.
+/// A callback that returns the authenticated client (`Principal`) of an xDS stream, given the extensions of the
+/// stream's gRPC request.
 pub type IdentifyFn = Box<dyn Fn(&Extensions) -> Option<Principal> + Send + Sync>;
 
 /// An xDS source backed by a [`Mesh`], shared by all streams of a server.
@@ -66,20 +67,23 @@ struct Shared {
     state: RwLock<State>,
     issue: OnceLock<IssueFn>,
     identify: OnceLock<IdentifyFn>,
-    /// Broadcasts the latest generation.
+    /// Wakes the xDS streams when the mesh configuration changes. The value is the generation, a counter that increases
+    /// with each batch of changes.
     changes: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct State {
     mesh: Mesh,
-    /// True once every kind has been listed. Until then, an object that is missing from the mesh may exist but not have
-    /// been loaded yet.
+    /// True once the initial list of every watched kind has been loaded. Until then, an object that is missing from
+    /// `mesh` may exist in the cluster but not have been loaded yet.
     complete: bool,
     generation: u64,
-    /// Recent invalidations with their generations, newest last.
+    /// For each recent batch of object changes, its generation number and the xDS resources that it made stale. The
+    /// newest batch is last.
     invalidations: VecDeque<(u64, Invalidation)>,
-    /// The newest generation whose invalidation has been discarded.
+    /// The generation number of the newest entry that has been dropped from `invalidations`. A stream that has not
+    /// processed that entry must regenerate all of its configuration.
     discarded: u64,
 }
 
@@ -90,17 +94,21 @@ impl MeshSource {
 
     /// Sets the function that issues workload certificates.
     pub fn set_issuer(&self, issue: IssueFn) {
-        // Set once, during server startup.
+        // Ignore the result. `set` only fails if the issuer is already set, and this method is called only once, during
+        // server startup.
         let _ = self.shared.issue.set(issue);
     }
 
-    /// Sets the function that identifies clients. A client without a principal gets no Secrets.
+    /// Sets the callback that determines the authenticated client of each xDS stream. If the callback returns `None`
+    /// for a client, that client gets no Secrets.
     pub fn set_identifier(&self, identify: IdentifyFn) {
-        // Set once, during server startup.
+        // Ignore the result. `set` only fails if the callback is already set, and this method is called only once,
+        // during server startup.
         let _ = self.shared.identify.set(identify);
     }
 
-    /// Makes every stream reauthorize its Secrets. Call this after an RBAC change.
+    /// Makes every xDS stream check again whether its client may read the Secrets that it subscribes to. Call this
+    /// after an RBAC change.
     pub fn reauthorize(&self) {
         let state = self.shared.state.write();
         let invalidation = Invalidation {
@@ -110,8 +118,8 @@ impl MeshSource {
         self.notify_streams(state.unwrap_or_else(PoisonError::into_inner), invalidation);
     }
 
-    /// Applies a batch of changes atomically, wakes the streams, and returns the combined invalidation. Malformed
-    /// objects are logged and ignored.
+    /// Applies a batch of Kubernetes and Istio object changes atomically, and wakes the xDS streams. Returns the xDS
+    /// resources that the batch made stale. Malformed objects are logged and ignored.
     pub fn apply(
         &self,
         batch: impl IntoIterator<Item = (&'static ObjectKind, Change)>,
@@ -149,7 +157,8 @@ impl MeshSource {
         self.shared.changes.send_replace(generation);
     }
 
-    /// Marks the initial list as complete, so that workloads are served.
+    /// Records that the initial list of all watched objects has been loaded. xDS streams only receive configuration
+    /// after this call.
     pub fn complete(&self) {
         let mut state = self
             .shared
@@ -207,12 +216,12 @@ impl Source for MeshSource {
     }
 }
 
-/// Returns true if the principal is authenticated as this workload.
+/// Returns true if the authenticated xDS client (`principal`) may receive the configuration of `workload`.
 ///
 /// If a pod with the workload's name exists, the workload's labels are taken from the Pod object and not from the
-/// client. The principal must then be an administrator or have that pod's service account. This check also covers a
-/// client that connects under a pod name before the pod exists. If the pod is later created with another service
-/// account, the client does not receive the pod's configuration.
+/// client. The client must then be an administrator or have that pod's service account. This check also covers a client
+/// that connects under a pod name before the pod exists. If the pod is later created with another service account, the
+/// client does not receive the pod's configuration.
 fn is_authenticated_as(
     mesh: &Mesh,
     workload: &MeshWorkload,
@@ -243,7 +252,7 @@ impl MeshSource {
         let workload = workload.map_err(|error| SourceError::Node(error.to_string()))?;
         if !is_authenticated_as(&state.mesh, &workload, principal.as_ref()) {
             return Err(SourceError::NotReady(format!(
-                "the server has not yet observed pod {} with the client's service account; retry later",
+                "the server has not yet observed pod {} running with the client's service account; retry later",
                 workload.key()
             )));
         }
@@ -268,7 +277,8 @@ impl MeshSource {
     }
 }
 
-/// One workload connected to the source.
+/// The server-side state of one proxy that has an open xDS stream: its reported identity, its authenticated client, and
+/// the configuration generated for it.
 struct ConnectedWorkload {
     shared: Arc<Shared>,
     node: Node,
@@ -280,14 +290,16 @@ struct ConnectedWorkload {
 struct Generated {
     workload: MeshWorkload,
     scope_version: ScopeVersion,
-    /// The generation up to which invalidations have been applied.
+    /// The generation number of the last batch of mesh changes that this workload's configuration takes into account.
     applied: u64,
     /// The generated clusters, or `None` if they must be regenerated.
     clusters: Option<Arc<Resources>>,
     listeners: Option<Arc<Resources>>,
-    /// Change logs for the resource types that are looked up by name.
+    /// For each xDS resource type that clients request by name, such as endpoints and routes, a log of which resources
+    /// have changed.
     logs: BTreeMap<Kind, ChangeLog>,
-    /// The previously generated clusters, whose unchanged resources are reused.
+    /// The Envoy clusters that were last generated for this workload. When the clusters are regenerated, those that
+    /// have not changed are reused from here.
     previous_clusters: Arc<Resources>,
     previous_listeners: Arc<Resources>,
     /// The CSR for the workload's most recent key.
@@ -327,7 +339,8 @@ impl Workload for ConnectedWorkload {
     fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View)) {
         let state = self.shared.read();
         if !state.complete {
-            // A relist is in progress, so missing objects must not be treated as deleted.
+            // The watched objects are being listed again, so the mesh is incomplete. Send nothing, because objects that
+            // have not been loaded yet would look as if they had been deleted.
             return;
         }
         let mut generated = self.generated();
@@ -401,14 +414,15 @@ impl Generated {
     }
 }
 
-/// A workload's view of the mesh, valid while the read lock is held.
+/// Gives one xDS stream access to its workload's resources, generating them on demand. It exists only while the read
+/// lock on the mesh state is held.
 struct WorkloadView<'a> {
     mesh: &'a Mesh,
     issue: Option<&'a IssueFn>,
     principal: Option<&'a Principal>,
     generated: &'a mut Generated,
-    /// The workload's scope. It is cached here because a new stream requests the endpoints of every cluster, and each
-    /// of those lookups needs the scope.
+    /// The services and rules that are visible to the workload (its scope). The scope is cached here because a new
+    /// stream requests the endpoints of every cluster, and each of those lookups needs it.
     scope: Option<Arc<Scope>>,
 }
 

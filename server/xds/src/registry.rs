@@ -38,12 +38,13 @@ impl KindState {
 pub struct KindStatus {
     pub kind: Kind,
     pub state: KindState,
-    /// The active version, which is the last one ACKed. Empty until the first ACK.
+    /// The version of the configuration that the proxy is using, which is the last version that it ACKed. Empty until
+    /// the first ACK.
     pub version: String,
     pub sent_version: String,
     /// The error message of the NACK, if any.
     pub error: String,
-    /// The number of resources that the workload has.
+    /// The number of xDS resources of this type that the workload's proxy holds.
     pub resources: usize,
 }
 

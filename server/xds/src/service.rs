@@ -1,5 +1,5 @@
-//! The gRPC aggregated discovery service (ADS). Each stream owns its state and advances only when the transport polls
-//! it.
+//! The gRPC aggregated discovery service (ADS). Each xDS stream keeps its own state. A stream only processes requests
+//! and generates responses when the gRPC transport polls it for the next response.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,8 +33,9 @@ const MAX_REQUEST_BYTES: usize = 8 * 1024 * 1024;
 const MAX_STREAM_AGE: Duration = Duration::from_secs(3600);
 const MAX_STREAM_AGE_JITTER_SECS: u64 = 600;
 
-/// Checks that the caller, identified by the request extensions, may act as this node. Called when a stream starts and
-/// before each response that contains secrets.
+/// A callback that checks whether the caller may use the proxy identity (xDS `Node`) that it claims. The caller is
+/// identified by the extensions of its gRPC request. The callback runs when a stream starts, and before each response
+/// that contains secrets.
 pub type Admit = Arc<dyn Fn(&Extensions, &Node) -> Result<(), Status> + Send + Sync>;
 
 /// The aggregated discovery service (ADS).
@@ -45,7 +46,7 @@ pub struct Ads {
     pub source: Arc<dyn Source>,
     pub admit: Admit,
     pub registry: Arc<Registry>,
-    /// Closes all streams when cancelled.
+    /// A token that the server cancels in order to close all xDS streams.
     pub closing: CancellationToken,
     streams: Arc<Semaphore>,
 }
@@ -174,7 +175,7 @@ impl Wire for Delta {
     }
 }
 
-/// The state of a stream after its first request has identified the node.
+/// The state that an xDS stream has once its first request has identified the proxy (the xDS `Node`).
 struct Connected {
     node: Node,
     workload: Arc<dyn Workload>,
@@ -235,7 +236,7 @@ impl<W: Wire> OpenStream<W> {
                     Ok(Some(request)) => self.handle_request(&request).err(),
                     Ok(None) | Err(_) => return None,
                 },
-                is_open = changed => (!is_open).then(|| Status::unavailable("the configuration source has shut down")),
+                is_open = changed => (!is_open).then(|| Status::unavailable("the xDS configuration source has shut down")),
                 () = tokio::time::sleep_until(self.expires.min(deadline)) => Some(Status::unavailable(
                     "the stream has reached its maximum age; reconnect to authenticate again",
                 )),
@@ -285,7 +286,9 @@ impl<W: Wire> OpenStream<W> {
 
     fn connect(&mut self, node: Option<&Node>) -> Result<(), Status> {
         let node = node.ok_or_else(|| {
-            Status::invalid_argument("the first request on a stream must include the node")
+            Status::invalid_argument(
+                "the first request on an xDS stream must include the node field",
+            )
         })?;
         (self.ads.admit)(&self.extensions, node)?;
         let workload = self

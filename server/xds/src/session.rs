@@ -61,11 +61,12 @@ pub struct Session {
     routes: Subscription,
     secrets: Subscription,
     last_nonce: u64,
-    /// Listeners and routes are held back until the client has acknowledged the cluster responses up to this nonce. A
-    /// later cluster response delays listeners and routes only if that response adds new clusters. Without this rule,
-    /// constantly changing clusters could delay listeners and routes forever.
+    /// The nonce of the cluster (CDS) response that the client must acknowledge before listeners and routes are sent. A
+    /// CDS response with a later nonce delays them only if it adds new clusters. Without this cutoff, constantly
+    /// changing clusters could delay listeners and routes forever.
     barrier: Option<u64>,
-    /// True if the client reported clusters that it has from an earlier stream.
+    /// True if the client has reconnected and reported, in `initial_resource_versions`, that it still has clusters from
+    /// an earlier stream.
     resumed: bool,
 }
 
@@ -84,8 +85,8 @@ impl Session {
         }
     }
 
-    /// Handles a state-of-the-world request. Requests for unsupported types are ignored, and the client continues
-    /// without them.
+    /// Handles a discovery request of the state-of-the-world xDS protocol. A request for an unsupported resource type
+    /// is ignored, and the client continues without resources of that type.
     pub fn on_request(
         &mut self,
         request: &discovery::DiscoveryRequest,
@@ -141,8 +142,8 @@ impl Session {
         subscription.check()
     }
 
-    /// Returns the next response that brings the client's configuration closer to `view`. Returns `None` if the client
-    /// is up to date, or if the client must acknowledge an earlier response first.
+    /// Returns the next xDS response to send, by comparing what the client has with its desired configuration in
+    /// `view`. Returns `None` if the client is up to date, or if it must acknowledge an earlier response first.
     pub fn next(&mut self, view: &mut dyn View) -> Option<Response> {
         let mut held_back = false;
         for kind in Kind::ALL {
@@ -219,10 +220,10 @@ impl Session {
         })
     }
 
-    /// Returns true if listeners and routes must be held back. They are held back while they might refer to a cluster
-    /// that the client has not acknowledged, or to a cluster whose requested endpoints have not been sent. A client
-    /// subscribes to a cluster's endpoints before it acknowledges the cluster, so the server knows the requested
-    /// endpoints by the time the cluster is acknowledged.
+    /// Returns true if listeners and routes must not be sent yet. They must wait while they might refer to a cluster
+    /// that the client has not acknowledged. They must also wait while endpoints that the client has requested have not
+    /// been sent. A client subscribes to a cluster's endpoints before it acknowledges the cluster, so by then the
+    /// server knows which endpoints are requested.
     fn must_wait(&mut self, view: &mut dyn View) -> bool {
         if !self.clusters.wildcard {
             // A client that subscribes to clusters by name learns those names from its routes, so its routes must not
@@ -234,8 +235,8 @@ impl Session {
             if sent.nonce <= barrier || sent.adds {
                 return true;
             }
-            // Clusters that were added after the in-flight response cannot be sent yet, but routes may already point to
-            // them.
+            // Also make listeners and routes wait if new clusters have appeared since the unacknowledged cluster
+            // response was sent. Those clusters cannot be sent yet, but routes may already point to them.
             let next = self.clusters.change(view, false);
             if self.clusters.adds(&next) {
                 return true;

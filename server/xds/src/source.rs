@@ -59,24 +59,26 @@ fn discovered_endpoints(name: &Arc<str>, body: &Any) -> Option<Arc<str>> {
 /// Resources of one type, keyed by name.
 pub type Resources = BTreeMap<Arc<str>, Arc<Resource>>;
 
-/// A snapshot of one workload's desired configuration.
+/// A consistent snapshot of the xDS resources that one workload's proxy should have.
 ///
 /// Clusters and listeners are available as complete sets. Routes, endpoints and secrets are looked up by the names that
 /// the client subscribes to.
 pub trait View {
-    /// Returns the complete set of clusters or listeners, or `None` for other types. If nothing changed, returns the
-    /// same `Arc` as before, so that a stream can skip the comparison.
+    /// Returns all clusters or all listeners, depending on `kind`. Returns `None` for other resource types. If nothing
+    /// has changed since the previous call, returns the same `Arc`, so that the xDS stream can skip comparing the
+    /// resources with those that its client has.
     fn all(&mut self, kind: Kind) -> Option<Arc<Resources>>;
     fn get(&mut self, kind: Kind, name: &str) -> Option<Arc<Resource>>;
-    /// For a type that is looked up by name, returns a counter that increases with every change.
+    /// Returns a counter that increases whenever a resource of type `kind` changes. It is only meaningful for routes,
+    /// endpoints and secrets, which are looked up by name.
     fn generation(&self, kind: Kind) -> u64;
-    /// For a resource type that is looked up by name, returns the names that may have changed since `generation`.
-    /// Returns `None` if the changes are no longer known, in which case the caller must compare all subscribed
-    /// resources.
+    /// Returns the names of the routes, endpoints or secrets (`kind`) that may have changed since the `generation`
+    /// method returned this value. Returns `None` if those changes are no longer known, in which case the caller must
+    /// check every subscribed resource.
     fn changed_since(&self, kind: Kind, generation: u64) -> Option<Vec<Arc<str>>>;
 }
 
-/// The reason why a source cannot serve a node.
+/// The reason why a configuration `Source` cannot provide xDS resources for a connecting proxy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
     /// The node's ID or metadata is invalid.
@@ -87,11 +89,13 @@ pub enum SourceError {
     NotReady(String),
 }
 
-/// Provides the configuration for each node that connects.
+/// The interface through which the xDS server obtains the configuration for each proxy (xDS `Node`) that connects.
 pub trait Source: Send + Sync + 'static {
-    /// Returns the workload for a client whose identity is unknown.
+    /// Returns the handle that provides xDS configuration for the proxy `node`, without any information about the
+    /// authenticated client.
     fn workload(&self, node: &Node) -> Result<Arc<dyn Workload>, SourceError>;
-    /// Returns the workload for a client that the transport has authenticated and described in `extensions`.
+    /// Returns the handle that provides xDS configuration for the proxy `node`. `extensions` are those of the gRPC
+    /// request, and identify the authenticated client.
     fn workload_for(
         &self,
         node: &Node,
@@ -101,7 +105,7 @@ pub trait Source: Send + Sync + 'static {
     }
 }
 
-/// The configuration of one connected node. Dropped when its stream ends.
+/// A handle that provides the xDS configuration of one connected proxy. It is dropped when the proxy's stream ends.
 pub trait Workload: Send + Sync + 'static {
     /// Returns a receiver that is notified whenever the view from [`Workload::with_view`] may have changed.
     fn changes(&self) -> watch::Receiver<u64>;
@@ -116,18 +120,20 @@ pub trait Workload: Send + Sync + 'static {
     fn renew(&self, _request: &str) {}
 }
 
-/// Maximum number of changed names retained per resource type. A stream that falls behind by more changes than this
-/// compares all of its subscribed resources instead of only the changed ones. The pointers to 4,096 names take 64 KB.
-/// Under heavy churn, 4,096 changes occur in about one second.
+/// Maximum number of changed resource names that a `ChangeLog` keeps for one xDS resource type. A stream that falls
+/// further behind must check all of its subscribed resources instead of only the changed ones. The pointers to 4,096
+/// names take 64 KB. Under heavy churn, 4,096 changes occur in about one second.
 const MAX_RETAINED_CHANGES: usize = 4096;
 
 /// A bounded log of recently changed resource names.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeLog {
     generation: u64,
-    /// The generation and resource name of each change, newest last.
+    /// The retained changes, newest last. Each holds the value of the `generation` counter after the change, and the
+    /// name of the xDS resource that changed.
     changes: VecDeque<(u64, Arc<str>)>,
-    /// The newest generation whose changed names are not retained.
+    /// The `generation` counter value of the newest change that has been dropped from `changes`. The log cannot answer
+    /// which names changed since an earlier value.
     discarded: u64,
 }
 
@@ -179,7 +185,8 @@ struct StaticShared {
 struct Tables {
     clusters: Arc<Resources>,
     listeners: Arc<Resources>,
-    /// Resources and change logs of the types that are looked up by name.
+    /// The route configurations, endpoints and secrets, which clients request by name. Each type has a table of its
+    /// resources and a log of which ones have changed.
     by_name: BTreeMap<Kind, (Resources, ChangeLog)>,
 }
 

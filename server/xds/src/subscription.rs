@@ -23,24 +23,27 @@ pub(crate) struct InFlight {
     pub adds: bool,
 }
 
-/// The client's state for one resource name.
+/// What the server knows about the xDS client's copy of one resource: either the version that the client has, or that
+/// it was told that the resource does not exist.
 #[derive(Clone, Debug)]
 enum ClientResource {
-    /// The client has this version of the resource. The second field holds the resource itself, but only for a cluster
-    /// that was sent on this stream.
+    /// The client has the resource, and the first field is its version. The second field holds the resource itself, but
+    /// only if it is an Envoy cluster that was sent on this stream.
     Present(u64, Option<Arc<Resource>>),
     /// The client has been notified that the resource does not exist.
     Absent,
 }
 
-/// The pending changes for one resource type.
+/// The differences between the resources of one xDS type that the client has and those that it should have. The next
+/// response is built from them.
 #[derive(Debug, Default)]
 pub(crate) struct Change {
     /// New or modified resources, sorted by name.
     pub changed: Vec<Arc<Resource>>,
     /// Resources that were deleted, or that were requested but do not exist.
     pub removed: Vec<Arc<str>>,
-    /// Deleted clusters, whose removal is deferred until nothing refers to them.
+    /// Names of Envoy clusters that no longer exist, but that are not removed from the client yet because its listeners
+    /// or routes may still refer to them.
     pub withdrawn: Vec<Arc<str>>,
 }
 
@@ -50,7 +53,8 @@ impl Change {
     }
 }
 
-/// The state of the view at the last comparison, used to skip unchanged resources.
+/// Identifies the desired configuration as it was when it was last compared with the client's resources. The next
+/// comparison uses it to skip resources that have not changed since.
 #[derive(Clone)]
 enum LastCompared {
     All(Arc<Resources>),
@@ -67,8 +71,8 @@ pub(crate) struct Subscription {
     has_named_resources: bool,
     names: BTreeSet<Arc<str>>,
     client_resources: BTreeMap<Arc<str>, ClientResource>,
-    /// The names of the resources to send even if the client already has them. A name is added when the client requests
-    /// the resource. The name of an endpoint resource is also added when the corresponding cluster changes.
+    /// The names of the resources that must be sent even if the client already has them. A name is added when the
+    /// client requests the resource. The name of a cluster's EDS resource is also added when that cluster changes.
     due: BTreeSet<Arc<str>>,
     /// True if a response must be sent even if it is empty.
     pub response_due: bool,
@@ -81,12 +85,14 @@ pub(crate) struct Subscription {
     /// Names of resources that were in NACKed responses and have not been accepted since. The client still uses its
     /// previous version of each of these resources.
     rejected: BTreeSet<Arc<str>>,
-    /// The message of the latest NACK, while any resource remains rejected.
+    /// The error message of the client's latest NACK. It is cleared once `rejected` is empty.
     nack: Option<String>,
     last_compared: Option<LastCompared>,
-    /// True if the subscription changed, so that all resources must be compared again.
+    /// True if the client has changed its subscription, so that the next response must check all subscribed resources
+    /// and not only those that have changed.
     stale: bool,
-    /// True if cluster removals have been deferred.
+    /// True if some deleted Envoy clusters have not been removed from the client yet, because its listeners or routes
+    /// may still refer to them.
     has_deferred_removals: bool,
     /// The number of resources that the client has.
     count: usize,
@@ -173,7 +179,8 @@ impl Subscription {
             self.names.remove(name.as_str());
             let tracked = self.untrack(name);
             if self.wildcard && tracked {
-                // The wildcard still covers this name, so the client must be sent the resource or its removal.
+                // The client unsubscribed from this name but still has a wildcard subscription, which covers the name.
+                // It must therefore be sent either the resource again or its removal.
                 self.due.insert(name.as_str().into());
             } else {
                 self.due.remove(name.as_str());
@@ -224,7 +231,8 @@ impl Subscription {
                 self.rejected.extend(self.sent_names.drain(..));
             }
             None => {
-                // Other names that were NACKed earlier remain rejected.
+                // An ACK clears the rejected state only for the resources in this response. Other resources that the
+                // client NACKed earlier remain rejected.
                 for name in self.sent_names.drain(..) {
                     self.rejected.remove(&name);
                 }
@@ -237,7 +245,9 @@ impl Subscription {
         true
     }
 
-    /// Computes the changes to send. Deleted clusters are included in `removed` only if `withdraw` is true.
+    /// Compares the client's resources with the desired ones in `view`, and returns the differences to send. Deleted
+    /// Envoy clusters are listed in `Change::removed` if `withdraw` is true. Otherwise they are listed in
+    /// `Change::withdrawn`, and stay on the client for now.
     pub fn change(&self, view: &mut dyn View, withdraw: bool) -> Change {
         let mut change = Change::default();
         if !self.requested {
@@ -310,7 +320,8 @@ impl Subscription {
             (Some(LastCompared::All(previous)), Some(current))
                 if Arc::ptr_eq(previous, &current) =>
             {
-                // Nothing changed, but deferred removals must be checked again.
+                // The desired resources are the same as at the last comparison. Compare them again only if some deleted
+                // clusters are still waiting to be removed from the client.
                 if self.has_deferred_removals {
                     Candidates::All
                 } else {
@@ -330,8 +341,9 @@ impl Subscription {
         }
     }
 
-    /// Returns the content of a state-of-the-world response for clusters or listeners: all subscribed resources, plus
-    /// clusters whose removal is deferred.
+    /// Returns the resources for a state-of-the-world response for clusters or listeners, which must list every
+    /// subscribed resource. It also includes deleted clusters that the client must keep for now, because its routes may
+    /// still refer to them.
     pub fn full_state(&self, view: &mut dyn View, change: &Change) -> Vec<Arc<Resource>> {
         let mut resources: BTreeMap<Arc<str>, Arc<Resource>> = BTreeMap::new();
         for name in &change.withdrawn {
@@ -363,12 +375,13 @@ impl Subscription {
         changed.any(|one| !matches!(tracked(one), Some(ClientResource::Present(..))))
     }
 
-    /// Records that `change`, computed from `view`, is being sent with `nonce`.
+    /// Updates the record of what the client has, because a response with this `nonce` is about to send it `change`.
+    /// `view` is the desired configuration from which `change` was computed.
     pub fn mark_sent(&mut self, nonce: u64, view: &mut dyn View, change: &Change) {
         let adds = self.adds(change);
         for resource in &change.changed {
-            // Keep the resource itself only for clusters, because a deleted cluster may have to be resent while its
-            // removal is deferred.
+            // Keep a copy of the sent resource only for clusters. A deleted cluster stays on the client until no route
+            // refers to it, and state-of-the-world responses must keep including it until then.
             let cluster = (self.kind == Kind::Cluster).then(|| resource.clone());
             self.track(
                 resource.name.clone(),
@@ -397,7 +410,8 @@ impl Subscription {
         });
     }
 
-    /// Records that all of `view` has been compared.
+    /// Records that the client's resources have been compared with the desired configuration in `view`, so that the
+    /// next comparison only needs to check what has changed since.
     pub fn mark_compared(&mut self, view: &mut dyn View, change: &Change) {
         if !self.requested {
             return;
@@ -481,7 +495,8 @@ impl Subscription {
 
     fn track(&mut self, name: Arc<str>, tracked: ClientResource) {
         match tracked {
-            // A rejected resource that is resent remains rejected until the client ACKs it.
+            // Add the resource to the digest and the count. If the client NACKed it earlier, it stays marked as
+            // rejected until the client ACKs the new version.
             ClientResource::Present(version, _) => {
                 self.digest = self.digest.wrapping_add(digest(&name, version));
                 self.count += 1;
@@ -500,7 +515,8 @@ impl Subscription {
         before.inspect(|it| self.uncount(name, it)).is_some()
     }
 
-    /// Clears a name's rejection because the resource has been removed.
+    /// Forgets that the client NACKed the resource `name`, because that resource has been removed. The NACK message is
+    /// cleared too if no rejected resources remain.
     fn clear_rejection(&mut self, name: &str) {
         if self.rejected.remove(name) && self.rejected.is_empty() {
             self.nack = None;
@@ -515,15 +531,15 @@ impl Subscription {
     }
 }
 
-/// The names of the resources that may differ from what the client has. The names in `Subscription::due` are considered
-/// in addition to these.
+/// Which xDS resources must be compared with the client's copies to build the next response: only the named ones, or
+/// all. The resources in `Subscription::due`, which must be sent in any case, are compared as well.
 enum Candidates {
     Names(BTreeSet<Arc<str>>),
     All,
 }
 
-/// Returns a resource's contribution to the version of the whole set. Contributions are summed, so the version does not
-/// depend on the order of sending.
+/// Hashes the name and version of one xDS resource. The version of a client's whole set of resources is the sum of
+/// these hashes, so it does not depend on the order in which they were sent.
 fn digest(name: &str, version: u64) -> u64 {
     XxHash64::oneshot(version, name.as_bytes())
 }

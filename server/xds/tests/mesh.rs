@@ -99,7 +99,8 @@ fn destination_rule(of: u8, connections: u8) -> Value {
     })
 }
 
-/// The cluster's objects, and a source that receives each change to them.
+/// A test fixture that holds the Kubernetes and Istio objects of a simulated cluster, and passes each change to them to
+/// a `MeshSource`.
 struct Objects {
     objects: BTreeMap<(String, ObjectKey), Value>,
     source: MeshSource,
@@ -132,7 +133,8 @@ impl Objects {
         }
     }
 
-    /// Returns the versions that a freshly built mesh generates for the client's subscriptions.
+    /// Builds a new `Mesh` from the current objects, and returns the names and versions of the resources that it
+    /// generates for the client's subscriptions. This is the expected result for a mesh that was updated incrementally.
     fn fresh_versions(&self, kind_of: Kind, client: &Client) -> BTreeMap<String, u64> {
         let mut mesh = Mesh::new();
         for ((name, _), object) in &self.objects {
@@ -149,7 +151,8 @@ impl Objects {
     }
 }
 
-/// Returns the names that a cluster or listener refers to, using the proxy's parser.
+/// Parses an xDS resource with the proxy's parser, and returns the names that it refers to: the EDS resource of a
+/// cluster, or the route configurations of a listener.
 fn references(resource: &Resource) -> Vec<String> {
     match parse::resource(&resource.body).expect("the proxy should accept the generated resource") {
         parse::Parsed::Cluster(cluster) if cluster.kind == ClusterKind::Eds => {

@@ -1,5 +1,5 @@
-//! Measures the cost of a change with many services and workloads. Prints timings, but asserts only ratios within one
-//! run, which do not depend on the machine.
+//! Measures how long the xDS server takes to process an object change in a mesh with many services and workloads. The
+//! tests print the timings, but assert only on ratios within one run, which do not depend on the machine.
 
 #[allow(dead_code)]
 mod client;

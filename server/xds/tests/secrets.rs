@@ -92,7 +92,8 @@ impl Fixture {
         self.put(kinds::POD, key, pod);
     }
 
-    /// Opens a stream that claims the gateway's labels.
+    /// Connects to the xDS source as the pod `key` (`namespace/name`), with the proxy role `role`. The client reports
+    /// the label `app=gate`, which the test's Gateway selects. `is_bound` is whether its token is bound to the pod.
     fn connect(
         &self,
         role: &str,

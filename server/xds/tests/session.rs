@@ -17,7 +17,8 @@ fn names(response: &Response) -> Vec<&str> {
     response.resources.iter().map(|one| &*one.name).collect()
 }
 
-/// Builds a world with one route configuration for each of these clusters.
+/// Builds a simulated configuration source (`World`) that has these clusters, and one route configuration that points
+/// to each of them.
 fn world(clusters: &[&str]) -> World {
     let mut world = World::default();
     for (index, cluster) in clusters.iter().enumerate() {
@@ -67,7 +68,8 @@ fn only_what_changed_is_sent() {
     world.set_route("r1", "c");
     let sent = client.drain(&mut world);
     let kinds: Vec<(Kind, Vec<&str>)> = sent.iter().map(|one| (one.kind, names(one))).collect();
-    // Nothing refers to `b` any more. The route is updated first, and then the cluster is removed.
+    // No route refers to cluster `b` any more. The server must send the updated route first, and only then remove the
+    // cluster.
     assert_eq!(kinds, [(Kind::Route, vec!["r1"]), (Kind::Cluster, vec![])]);
     assert_eq!(sent[1].removed, ["b".into()]);
 }
@@ -220,7 +222,8 @@ fn slow_client_has_one_response_in_flight_per_type() {
             world.set_endpoints("a", version);
             sent.extend(client.next(&mut world));
         }
-        // One cluster response and one endpoint response, regardless of the number of changes.
+        // While the client does not ACK, the server sends only one cluster response and one endpoint response, however
+        // many changes there are.
         assert_eq!(sent.len(), 2, "{protocol:?}");
         for response in sent {
             client.receive(&response, None);
@@ -285,7 +288,8 @@ fn nack_persists_while_other_routes_are_acked() {
         client.drain(&mut world);
         world.set_route_text("r0", "b", "bad");
         client.exchange(&mut world, |kind| (kind == Kind::Route).then_some("no"));
-        // The client still has the old `r0`, which points to `a`.
+        // Change another route, `r1`. The client rejected the update of route `r0`, so it still has the old `r0`, which
+        // points to cluster `a`. The NACK and that cluster must remain.
         world.set_route_text("r1", "b", "another text");
         client.drain(&mut world);
         assert_eq!(client.status(Kind::Route).state, KindState::Nacked);
@@ -390,7 +394,7 @@ fn supports_explicit_and_legacy_wildcards() {
         },
         ..DiscoveryRequest::default()
     };
-    // An empty list is the legacy wildcard.
+    // In xDS, an initial cluster request with an empty list of names subscribes to all clusters (the legacy wildcard).
     let mut session = Session::new(Protocol::StateOfTheWorld);
     session
         .on_request(&request(&[], 0))
@@ -399,7 +403,8 @@ fn supports_explicit_and_legacy_wildcards() {
         .next(&mut session)
         .expect("expected a response with all clusters");
     assert_eq!(names(&sent), ["a", "b"]);
-    // Subscribing to a resource by name ends the legacy wildcard, so a later empty list subscribes to nothing.
+    // Once the client has subscribed to a cluster by name, an empty list of names no longer means all clusters. It then
+    // subscribes to nothing.
     session
         .on_request(&request(&["b"], sent.nonce))
         .expect("the request should be valid");
@@ -511,7 +516,7 @@ fn unsupported_types_are_ignored() {
     assert!(world.next(&mut session).is_none());
 }
 
-/// One step in a randomly generated history.
+/// One step in a randomly generated test sequence: either a configuration change or an action of the xDS client.
 #[derive(Clone, Debug)]
 enum Event {
     Route {
@@ -527,7 +532,7 @@ enum Event {
         cluster: u8,
         version: u8,
     },
-    /// Generates and ACKs this many responses.
+    /// The server sends up to this many responses, and the client ACKs each of them.
     Exchange(u8),
     /// NACKs the next response if it contains routes.
     Nack,
@@ -588,8 +593,9 @@ fn run_events(protocol: Protocol, events: &[Event]) -> (Client, World) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Regardless of missed updates, NACKs and reconnects, both protocols converge to the state of a new client. In
-    /// addition, the client checks after every response that no route points to a cluster that the client lacks.
+    /// Checks that after any sequence of missed updates, NACKs and reconnects, the client ends up with the same
+    /// resources as a new client, in both xDS protocol variants. The simulated client also asserts after every response
+    /// that no route points to a cluster that it lacks.
     #[test]
     fn every_history_converges(events in prop::collection::vec(event(), 0..40)) {
         let (delta, world) = run_events(Protocol::Delta, &events);

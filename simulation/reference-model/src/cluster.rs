@@ -1,6 +1,6 @@
-//! A model cluster around the real scheduler and controllers. It has an API server with Kubernetes' precondition,
-//! deletion and generation rules, lagging watches, an executor that applies plans, and node agents that start and stop
-//! pods. One seed determines every random choice.
+//! A simulated cluster for testing the real scheduler and controllers. Its API server implements Kubernetes' rules for
+//! preconditions, deletion and `metadata.generation`. Its watches can lag. An executor applies the writes that the
+//! controllers plan, and simulated node agents start and stop pods. One seed determines every random choice.
 
 mod admission;
 mod agents;
@@ -49,16 +49,18 @@ pub struct World {
     random: u64,
     controllers: Vec<Box<dyn Controller>>,
     pub view: View,
-    /// Watch events that have not been delivered to the view yet, in order for each kind.
+    /// Watch events that have not been delivered to the controllers' cache (`view`) yet. Each kind has its own queue,
+    /// and each event is paired with its revision.
     pending: BTreeMap<Kind, VecDeque<(u64, Change)>>,
     queue: BTreeSet<(usize, ObjectKey)>,
-    /// Work items that are blocked until the view has reached a revision.
+    /// Objects whose next reconcile must wait until the controllers' cache has caught up with the controller's own
+    /// writes. The key is the controller's index and the object. The value is the revision that the cache must reach.
     blocked_until: BTreeMap<(usize, ObjectKey), u64>,
     timers: BTreeMap<(usize, ObjectKey), Timestamp>,
     schedule_due: bool,
     schedule_at: Option<Timestamp>,
-    /// The scheduler is blocked until the view has reached this revision, so that the scheduler sees its own writes.
-    /// The scheduler does not wait for its pod bindings, because each binding is recorded in the view immediately as an
+    /// The revision that the cache (`view`) must reach before the scheduler runs again, so that the scheduler sees its
+    /// own writes. Pod bindings are not waited for, because each binding is recorded in the cache immediately as an
     /// assumed pod.
     schedule_after: u64,
     pub events: Vec<(String, String)>,
@@ -68,38 +70,47 @@ pub struct World {
     /// The nodes whose agents are running and connected.
     pub alive: BTreeSet<String>,
     pub pods_get_ready: bool,
-    /// Per-mille rates of watch faults. When a watch is lost, its pending events are dropped and the kind is relisted.
-    /// When an event is repeated, it is delivered twice.
+    /// How often watch faults are injected, per 1,000 delivered events. `lost_per_mille` is the rate of broken watches,
+    /// which drop their pending events and relist the kind. `repeated_per_mille` is the rate of events that are
+    /// delivered twice.
     pub lost_per_mille: u64,
     pub repeated_per_mille: u64,
     /// Per-mille rate at which several changes to an object are coalesced into one event.
     pub merged_per_mille: u64,
-    /// The executor crashes after this many more writes, and a new leader takes over.
+    /// If set, the simulated leader crashes after the controllers have made this many more writes, and a new leader
+    /// takes over.
     pub crash_after: Option<u64>,
-    /// If true, the executor crashes with writes in flight, which arrive after the new leader has taken over.
+    /// If true, a simulated leader crash leaves some writes in flight. They reach the API server after the new leader
+    /// has taken over.
     pub late_writes: bool,
     in_flight_writes: Vec<Intent>,
     crash_pending: bool,
     pub crashes: u64,
-    /// Number of plans computed by the controllers and the scheduler.
+    /// How many times the controllers and the scheduler have run, that is, computed a list of writes (a plan).
     pub decisions: u64,
-    /// Disables randomness: watch events are delivered first, and work items run in order.
+    /// If true, the simulation makes no random choices. It always delivers pending watch events first, and then
+    /// reconciles the queued objects in order.
     pub deterministic: bool,
-    /// If true, writes pass through the real schema checks, defaulting, strategy and validation.
+    /// If true, each write passes through the real API server code for schema checks, defaulting, per-kind create and
+    /// update rules (strategies), and validation.
     pub validates: bool,
     /// If true, writes also pass through the admission plugins that depend on other objects; see `admission`.
     pub admission_plugins: bool,
-    /// The actual state of the nodes, for tests that distinguish it from the state in the API.
+    /// If set, a model of which containers actually run on each node. Tests use it when that may differ from the pod
+    /// statuses in the API, for example during a network partition.
     pub machines: Option<Machines>,
-    /// The controllers' writes, formatted as in scenario files.
+    /// A log of the controllers' writes. Each entry holds the controller's name and a one-line description of the
+    /// write, as it appears in the expected output of scenario tests.
     pub log: Vec<(&'static str, String)>,
     /// Number of writes by each controller.
     pub writes_by_controller: BTreeMap<&'static str, u64>,
-    /// The rejection message, if the API rejected a write of the last plan as forbidden.
+    /// The error message, if the simulated API server rejected one of the writes from the most recent reconcile as
+    /// forbidden.
     forbidden: Option<String>,
     /// The simulated time of the last node heartbeat.
     last_heartbeat: Timestamp,
-    /// The objects that the view currently contains.
+    /// The objects that are currently in the controllers' cache (`view`), according to the watch events that have been
+    /// delivered to it.
     delivered: BTreeSet<Id>,
     /// Resource usage of each container, in milli-units, by the pod's `app` label and then by resource.
     pub usage: BTreeMap<String, BTreeMap<String, i64>>,
@@ -169,9 +180,11 @@ impl World {
         (z ^ (z >> 31)) % upper_bound.max(1)
     }
 
-    // Watch delivery and plan execution.
+    // The following methods deliver watch events to the controllers' cache, and execute the writes that the controllers
+    // plan.
 
-    /// Delivers the next pending watch event of a kind to the view, if there is one.
+    /// Delivers the next pending watch event of `kind` to the controllers' cache, if there is one. Watch faults are
+    /// injected here at the configured rates.
     fn deliver(&mut self, kind: &Kind) {
         if self.lost_per_mille > 0 && self.random(1000) < self.lost_per_mille {
             self.relist(kind);
@@ -268,7 +281,7 @@ impl World {
         }
     }
 
-    /// Returns the latest revision up to which the view has received all events.
+    /// Returns the latest revision up to which the controllers' cache has received all watch events.
     fn view_revision(&self) -> u64 {
         let oldest = self.pending.values().filter_map(|changes| changes.front());
         oldest
@@ -277,8 +290,9 @@ impl World {
             .unwrap_or(self.revision)
     }
 
-    /// Executes the first `limit` intents (planned writes) of a plan. A limit below the plan's length simulates a
-    /// crash. Returns the revision that the view must reach before the plan's object may be reconciled again.
+    /// Executes the first `limit` of the writes that a controller has planned. A limit below the number of writes
+    /// simulates a crash. Returns the revision that the controllers' cache must reach before the controller may
+    /// reconcile the same object again.
     fn execute_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
         let mut failed_wave = None;
         let mut intents: Vec<&Intent> = plan.intents.iter().collect();
@@ -327,7 +341,8 @@ impl World {
         self.revision
     }
 
-    /// Returns the current state of the object that an intent patches or deletes.
+    /// Returns the stored object that a controller's planned write (intent) would patch or delete. Returns `None` for
+    /// other kinds of writes.
     fn subject(&self, intent: &Intent) -> Option<&Value> {
         match &intent.action {
             Action::Patch {
@@ -346,9 +361,10 @@ impl World {
         }
     }
 
-    /// Returns true if there is a legitimate reason why an intent's write had no effect. There are two such reasons:
+    /// Returns true if there is a legitimate reason why a controller's planned write (intent) changed nothing. There
+    /// are two such reasons:
     ///
-    /// - The view was stale: another client has already deleted the object or written the same status.
+    /// - The controller's cache was stale: another client has already deleted the object or written the same status.
     /// - The API server has recalculated a quota's usage.
     fn is_superseded(&self, intent: &Intent) -> bool {
         match &intent.action {
@@ -391,7 +407,8 @@ impl World {
         let seed = self.random(u64::MAX);
         let plan = self.controllers[index].reconcile(&self.view, &key, seed);
         self.decisions += 1;
-        // Reconcile twice to check determinism. Empty plans are skipped because they are very common.
+        // Reconcile a second time with the same input, and check that the controller plans the same writes. Skip this
+        // check if it planned no writes, because that case is very common.
         if !plan.is_empty() {
             let again = self.controllers[index].reconcile(&self.view, &key, seed);
             assert_eq!(
@@ -465,7 +482,8 @@ impl World {
             if let Some(key) = bound {
                 self.rejected += 1;
                 self.view.forget_assumed(&key);
-                // Run the scheduler again. Its next plan determines when the pod is retried.
+                // The pod's binding was rejected, so run the scheduler again. That run determines when the pod is
+                // retried.
                 self.schedule_due = true;
             }
         }
@@ -511,7 +529,7 @@ impl World {
         self.measure();
     }
 
-    // Running the model cluster.
+    // The following methods run the simulated cluster, one step at a time or until it has converged.
 
     /// Performs one randomly chosen pending step. Returns false if there is nothing to do at the current time.
     pub fn step(&mut self) -> bool {
@@ -581,7 +599,8 @@ impl World {
         self.deliver_late_write()
     }
 
-    /// Simulates a crash in the middle of a plan: only its first intents are executed, and then a new leader starts.
+    /// Simulates a leader crash in the middle of a reconcile. Only the first few of the controller's planned writes are
+    /// executed, and then a new leader starts.
     pub fn crash(&mut self) {
         let ready: Vec<(usize, ObjectKey)> = self
             .queue

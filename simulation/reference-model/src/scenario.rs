@@ -68,8 +68,9 @@ pub fn run(text: &str) -> Result<String, ScenarioError> {
     Ok(blocks.join("\n\n") + "\n")
 }
 
-/// Runs a scenario once for each write that it performs, each time with a leader change after that write. Checks that
-/// every run ends in the same state as a run without a leader change. Returns the number of writes.
+/// Tests that a scenario tolerates leader changes. The scenario is run once for each write that the controllers make in
+/// it, with a leader change after that write. Every run must end in the same state as a run without a leader change.
+/// Returns the number of writes.
 pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
     let end = |crash_after: Option<u64>| {
         let mut scenario = Scenario::default();
@@ -97,7 +98,7 @@ pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
 
 struct Scenario {
     world: World,
-    /// The controller whose writes appear in the output.
+    /// The name of the controller under test. Only its writes appear in the scenario's output.
     controller: String,
 }
 
@@ -116,7 +117,8 @@ impl Default for Scenario {
 }
 
 impl Scenario {
-    /// Runs one step and returns its output, or `None` for a setup step.
+    /// Runs one step of a scenario file, and returns the text that lists the controller's resulting writes. Returns
+    /// `None` for a step that only sets up the test, such as `node a`.
     fn run_step(&mut self, step: &str) -> Result<Option<String>, String> {
         let mut lines = step.lines().filter(|line| !line.starts_with('#'));
         let mut outcome = None;
@@ -213,7 +215,7 @@ impl Scenario {
             }
             self.world.settle();
             outcome = Some(self.drain_writes());
-            // This command consumed the remaining lines of the step as its body.
+            // Stop parsing the step. The command on this line has used all remaining lines as its YAML body.
             break;
         }
         Ok(outcome)
@@ -271,7 +273,8 @@ fn stable_name(object: &Value) -> String {
     }
 }
 
-/// Formats a write for the scenario output. `current` is the object before the write.
+/// Formats a controller's planned write (intent) as a line of a scenario's expected output. `current` is the target
+/// object before the write.
 pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<String> {
     let qualified_name = |namespace: &str, name: &str| match namespace {
         "" => name.to_owned(),
@@ -354,8 +357,8 @@ fn summary(world: &World) -> String {
     let mut counts_by_object: BTreeMap<String, usize> = BTreeMap::new();
     for ((kind, _), object) in &world.objects {
         let mut object = object.clone();
-        // Strip the claim's UID from volume names. UIDs depend on the total number of writes, so they differ between
-        // runs.
+        // Cut the name off at `uid-`, because the name of a provisioned volume contains the UID of its
+        // PersistentVolumeClaim. Simulated UIDs depend on the total number of writes, so they differ between runs.
         let name = stable_name(&object);
         let name = name.split("uid-").next().unwrap_or_default();
         let line = format!("{} {name}", kind.kind());

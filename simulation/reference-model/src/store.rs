@@ -20,7 +20,8 @@ pub struct NaiveStore {
 impl Default for NaiveStore {
     fn default() -> Self {
         NaiveStore {
-            // An empty store is at revision 1.
+            // `revisions` is indexed by revision. An empty store is at revision 1, so start with an empty state for
+            // both revision 0 and revision 1.
             revisions: vec![State::new(), State::new()],
             compacted: 0,
         }
@@ -79,8 +80,8 @@ impl NaiveStore {
         }
     }
 
-    /// Compares every kind of read on a store with this model, for the keys from `start` to `end`. The error describes
-    /// the difference.
+    /// Reads the keys from `start` to `end` from the real store (`view`) in every supported way, and checks that the
+    /// results equal those of this reference model. The error describes the difference.
     pub fn compare(&self, view: &MemoryView, start: &[u8], end: &[u8]) -> Result<(), Mismatch> {
         self.compare_revisions(view, start, end).map_err(Mismatch)
     }

@@ -1,4 +1,5 @@
-//! Simulated checkpoints: a point-in-time copy of the meta and state columns, sent as several files.
+//! Raft snapshots on the simulated disk. A checkpoint is a point-in-time copy of the Raft metadata and the state
+//! machine's data. It is sent to other servers as several files.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -110,7 +111,8 @@ impl CheckpointReceiver {
 impl Drop for CheckpointReceiver {
     fn drop(&mut self) {
         let mut inner = self.disk.inner();
-        // Saturate, because a crash may already have reset the counter to zero.
+        // One fewer snapshot is being received. Use a saturating subtraction, because a simulated crash may already
+        // have reset the counter to zero.
         inner.receiving = inner.receiving.saturating_sub(1);
     }
 }

@@ -6,7 +6,8 @@ use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::meta;
 use trireme_reference_model::cluster::{Rejection, World};
 
-/// One step of a workload. An object is named as `NAMESPACE/NAME`, or as `NAME` in the namespace `default`.
+/// One step of a controller test scenario (workload): an action of a user, or a node fault. Objects are named as
+/// `NAMESPACE/NAME`, or as `NAME` for the namespace `default`.
 #[derive(Clone, Debug)]
 pub enum UserAction {
     Create(Value),
@@ -38,7 +39,7 @@ pub fn add_node(world: &mut World, name: &str, cores: &str) {
         .get(kinds::NODE, "", name)
         .cloned()
         .unwrap_or_default();
-    // The node's IP address is derived from its number.
+    // Derive the node's IP address from the number in its name, so that `n1` gets `192.0.2.1`.
     let number = name.trim_start_matches(|it: char| !it.is_ascii_digit());
     let address = format!("192.0.2.{number}");
     node["status"]["addresses"] = json!([{"type": "InternalIP", "address": address}]);

@@ -81,7 +81,8 @@ fn bounds(random: &mut ChaCha8Rng) -> Bounds {
     }
 }
 
-/// Returns a workload that changes the template again before the previous rollout has finished.
+/// Returns a test scenario that changes a DaemonSet's pod template up to three times, without waiting for the previous
+/// rollout to finish.
 pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
     let bounds = bounds(random);
     let mut workload = workload("DaemonSet rolling update", bounds);
@@ -93,7 +94,8 @@ pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
         workload.actions.push((change(newest), Pause::steps(steps)));
     }
     workload.invariant = invariant(move |world| {
-        // The bounds do not apply while the DaemonSet is being deleted.
+        // Skip the `maxSurge` and `maxUnavailable` check once the DaemonSet has been deleted, because all of its pods
+        // are then deleted too.
         if world.get(kinds::DAEMON_SET, "default", SET).is_none() {
             return Ok(());
         }

@@ -1,5 +1,5 @@
-//! Deployment workloads that interact with other features: eviction and PodDisruptionBudgets, preemption, ResourceQuota
-//! and the HorizontalPodAutoscaler.
+//! Test scenarios in which Deployments interact with other features. These are eviction under a PodDisruptionBudget,
+//! preemption, ResourceQuota and the HorizontalPodAutoscaler.
 
 use std::collections::BTreeMap;
 
@@ -178,7 +178,8 @@ pub fn resource_quota(random: &mut ChaCha8Rng) -> Workload {
             UserAction::Create(deployment("web", 5, "100m")),
             Pause::steps(random.random_range(0..=80)),
         ),
-        // Each evicted pod frees quota for exactly one replacement.
+        // Drain a node while the ResourceQuota is exhausted. Each evicted pod frees quota for exactly one replacement
+        // pod.
         (UserAction::Drain("n1"), Pause::seconds(50)),
         (
             UserAction::Patch(kinds::NODE, "n1", json!({"spec": {"unschedulable": null}})),
@@ -214,7 +215,8 @@ pub fn resource_quota(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Returns a workload whose CPU usage is first twice the autoscaler's target, and then almost zero.
+/// Returns a HorizontalPodAutoscaler test scenario. The pods' CPU usage is first twice the autoscaler's target, and
+/// then almost zero.
 pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
     let (min_replicas, max_replicas) = (2, random.random_range(5..=8));
     let autoscaler = json!({
@@ -236,7 +238,7 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
         // Wait for twice the scale-down stabilization window, because the window starts again when a new leader takes
         // over after a crash.
         (UserAction::SetCpuUsage("web", 10), Pause::seconds(640)),
-        // Usage equals the target.
+        // Finally, set the CPU usage to the autoscaler's target, so that the replica count stays stable.
         (UserAction::SetCpuUsage("web", 50), Pause::seconds(0)),
     ];
     let (mut before, mut highest) = (min_replicas, min_replicas);

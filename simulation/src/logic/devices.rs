@@ -1,5 +1,6 @@
-//! Dynamic Resource Allocation (DRA) workload with more pods than devices. Each claim requests an exclusive `card`
-//! device and a share of a `link` device. Two pods share one claim, and one node's `link` becomes tainted.
+//! A test scenario for Dynamic Resource Allocation (DRA), with more pods than devices. Each ResourceClaim requests
+//! exclusive use of one device of class `card`, and a share of a `link` device. Two pods share one ResourceClaim.
+//! During the run, the `link` device of one node becomes tainted.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -13,8 +14,8 @@ use super::drive::{Pause, Workload, invariant};
 use super::observe;
 
 const APP: &str = "train";
-/// Capacity of a node's `link` device, which is shared by the claims on that node. The capacity is lower than the
-/// number of `card` devices on the node.
+/// The capacity of the shareable test device `link`, which all ResourceClaims on a node draw from. It is lower than the
+/// number of exclusive `card` devices on the node.
 const LANES: u64 = 2;
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {

@@ -66,7 +66,8 @@ pub fn volume_attachment(random: &mut ChaCha8Rng) -> Workload {
             (UserAction::Delete(kinds::POD, "second"), steps(random)),
         ],
         convergence_s: 60,
-        // A late write from a crashed leader could request a second attachment, which a real driver would reject.
+        // Do not deliver a crashed leader's writes after the new leader has taken over. Such a write could request a
+        // second attachment of the volume, which a real CSI driver would reject.
         late_writes: false,
         invariant: invariant(|world| {
             let users = world.running().filter(|it| !it.disks.is_empty());

@@ -1,6 +1,7 @@
-//! Runs a workload under fault injection. The workload is run several times, each time with a leader crash after a
-//! different write. The other injected faults are late writes and watches that lag, drop, coalesce and repeat events.
-//! Every run must reach the same final state, and the controllers must then stop writing.
+//! Runs a controller test scenario (workload) under fault injection. The scenario is run several times, each time with
+//! a leader crash after a different write. In addition, a crashed leader's writes may arrive late, and watches may lag
+//! and may drop, coalesce or repeat events. Every run must reach the same final state, and the controllers must then
+//! stop writing.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -12,8 +13,8 @@ use trireme_reference_model::cluster::{Machines, Task, World};
 use super::Results;
 use super::action::{UserAction, add_node};
 
-/// Number of runs with a leader crash per workload. This number determines how long a seed takes. Each seed chooses
-/// different crash points, so many seeds together cover all crash points.
+/// Number of times that each test scenario is rerun with a leader crash, each time after a different write. This number
+/// determines how long a seed takes. Each seed chooses different writes, so many seeds together cover all of them.
 const CRASHES: u64 = 10;
 /// Interval at which rejected user actions are retried.
 const RETRY_S: i64 = 10;
@@ -26,7 +27,8 @@ const CLEANUP_S: i64 = 60;
 /// The namespaces for the objects of users, nodes and the cluster itself.
 const NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
-/// A stateful invariant check. It is called after every change, and returns a description of any violation.
+/// A check of a test scenario's invariant, which may keep state between calls. It is called after every change to the
+/// simulated cluster, and returns a description of any violation.
 pub type Invariant = Box<dyn FnMut(&World) -> Result<(), String>>;
 
 /// Returns a factory that gives each run a fresh copy of the invariant check and its state.
@@ -41,7 +43,7 @@ pub fn invariant(
 pub struct Pause {
     /// Number of simulation steps. A step is one action of a controller, a watch or a node.
     pub steps: u64,
-    /// Simulated seconds. The cluster settles before time advances.
+    /// Number of simulated seconds to wait. The controllers finish all pending work before the clock advances.
     pub seconds: i64,
 }
 
@@ -58,11 +60,13 @@ impl Pause {
 
 pub struct Workload {
     pub name: &'static str,
-    /// The controllers that must write something in every run of this workload.
+    /// The names of the controllers that this test scenario exercises. Each of them must make at least one write in
+    /// every run.
     pub controllers: &'static [&'static str],
     pub nodes: u64,
     pub cores: &'static str,
-    /// For each application whose pods run to completion, the task that its pods run.
+    /// For each `app` label whose pods run to completion, such as those of a Job: how long the pods run and how often
+    /// they fail.
     pub tasks: Vec<(&'static str, Task)>,
     /// The objects that are created before any crash is injected.
     pub objects: Vec<Value>,
@@ -75,12 +79,14 @@ pub struct Workload {
     pub invariant: Box<dyn Fn() -> Invariant>,
     /// Returns a description of the final state, or an error if it is not the expected one.
     pub final_state: Box<dyn Fn(&World) -> Result<String, String>>,
-    /// Cleanup actions, and the kinds of which no object may remain afterwards.
+    /// `cleanup` holds the user actions that delete the scenario's objects at the end of a run. Afterwards, no object
+    /// of the kinds in `cleaned_kinds` may remain.
     pub cleanup: Vec<UserAction>,
     pub cleaned_kinds: Vec<&'static Kind>,
 }
 
-/// The watch fault rates and the seed that all runs of a workload share.
+/// The random seed and the rates of injected watch faults (lost, repeated and merged events). All runs of one test
+/// scenario use the same values.
 #[derive(Debug)]
 struct WatchFaults {
     seed: u64,

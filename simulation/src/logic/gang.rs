@@ -60,7 +60,8 @@ pub fn gang_scheduling(random: &mut ChaCha8Rng) -> Workload {
         UserAction::Create(pod(name, "1", extra_spec))
     });
     let deleted = PODS.map(|name| UserAction::Delete(kinds::POD, name));
-    // Until this pod is deleted, there is capacity for only two pods of the group.
+    // The unrelated pod `large` occupies one of the two nodes. Until it is deleted, only two of the PodGroup's three
+    // pods fit, so none of them may be bound.
     let freed = UserAction::Delete(kinds::POD, "large");
     let actions = created.into_iter().chain([freed]);
     Workload {
@@ -76,7 +77,8 @@ pub fn gang_scheduling(random: &mut ChaCha8Rng) -> Workload {
         convergence_s: 60,
         late_writes: false,
         invariant: invariant(|world| {
-            // A leader that crashes midway may have bound only some of the pods. The next leader binds the rest.
+            // Check the all-or-nothing binding of the PodGroup only in runs without a leader crash. A leader that
+            // crashes midway may have bound only some of the pods, and the next leader binds the rest.
             let no_crash = world.crashes == 0 && world.crash_after != Some(0);
             let group_exists = world.get(kinds::POD_GROUP, "default", GROUP).is_some();
             match no_crash && group_exists {

@@ -1,6 +1,6 @@
-//! Ingress status workload: the leader publishes the gateway's addresses in the status of each Ingress. The leader may
-//! act on a stale view, or crash partway through its writes. Eventually every status must be correct, and the writes
-//! must stop.
+//! A test scenario for Ingress statuses, in which the leader publishes the ingress gateway's addresses in the status of
+//! each Ingress. The leader may act on a stale cache, or crash partway through its writes. Eventually every status must
+//! be correct, and the writes must stop.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -33,7 +33,7 @@ fn ingress(name: &str, class: Option<&str>) -> UserAction {
     UserAction::Create(ingress)
 }
 
-/// Builds a server's view of the mesh from the current objects.
+/// Builds the mesh control plane's state (`Mesh`) from the objects that are currently in the simulated cluster.
 fn mesh(world: &World) -> Result<Mesh, String> {
     let mut mesh = Mesh::new();
     for kind in Mesh::watched() {
@@ -95,7 +95,7 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
         UserAction::Create(foreign),
         ingress("shop", None),
         ingress("foreign", Some("foreign")),
-        // The partitioned node's address is withdrawn.
+        // Partition node `n1`. Its address must then be removed from the statuses of the Ingresses.
         UserAction::Partition("n1"),
         ingress("blog", None),
         UserAction::Delete(kinds::INGRESS, "shop"),
@@ -108,7 +108,8 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
         }
         let before = mesh(world)?;
         world.run_for(random.random_range(0..=15), |_| {});
-        // A leader that crashes writes only part of its plan.
+        // Simulate a leader that works from outdated objects and then crashes: execute at most two of the writes that
+        // it has planned.
         let written = random.random_range(0..=2);
         world.execute_external_plan(&plan(&before, world.now), written);
     }

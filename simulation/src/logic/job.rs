@@ -48,7 +48,8 @@ fn workload(name: &'static str, job: Value, task: Task) -> Workload {
         late_writes: true,
         invariant: invariant(|_| Ok(())),
         final_state: Box::new(|_| Ok(String::new())),
-        // Deleting the Job also deletes its pods.
+        // Clean up by setting a short TTL on the finished Job. The TTL controller then deletes the Job, which also
+        // deletes its pods.
         cleanup: vec![UserAction::Patch(
             kinds::JOB,
             JOB,
@@ -82,8 +83,8 @@ fn outcome(world: &World) -> Result<String, String> {
     }
     Ok(match verdict {
         Some(Verdict::Complete) => format!("complete, {succeeded} succeeded, {failed} failed"),
-        // The description omits the pod counts, because the number of pods that are running when the last failure
-        // occurs depends on timing.
+        // For a failed Job, leave the pod counts out of the outcome text, which is compared between runs. The number of
+        // pods that are running when the last failure occurs depends on timing.
         _ => "failed".to_owned(),
     })
 }
@@ -130,7 +131,8 @@ pub fn completions_and_backoff(random: &mut ChaCha8Rng) -> Workload {
         before = progress.verdict;
         found.map_err(|it| it.to_string())
     });
-    // In an Indexed Job, each index fails separately.
+    // Compute the expected total number of failed pods. In an Indexed Job, each completion index fails `failures`
+    // times.
     let all = i64::from(failures) * if is_indexed { completions } else { 1 };
     workload.final_state = expect_outcome(match all > back_off {
         true => "failed".to_owned(),
@@ -244,7 +246,8 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
     });
     let suspend = json!({"spec": {"suspend": true}});
     let mut seen_jobs = BTreeMap::new();
-    // When each Job is replaced by the next, only the last one finishes.
+    // With the `Replace` policy, a Job that runs for longer than a minute is replaced by the next one before it
+    // finishes. Only the last Job finishes, so expect one Job in the history.
     let history_limit = if policy == "Replace" && seconds > 60 {
         1
     } else {

@@ -1,5 +1,6 @@
-//! Workloads for the remaining controllers: Services and endpoints, ServiceAccounts and tokens, ClusterRole
-//! aggregation, ephemeral volumes, namespace deletion, CRD name conflicts, and the expiry of old objects.
+//! Test scenarios for the controllers that no other scenario covers. They exercise Services and their endpoints,
+//! ServiceAccounts and their tokens, ClusterRole aggregation, ephemeral volumes, namespace deletion, CRD name
+//! conflicts, and the expiry of old objects.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -306,7 +307,8 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
         cores: CORES,
         tasks: Vec::new(),
         objects: vec![event, token, signed, request],
-        // The updated Event must exist until 01:30.
+        // The second action records another occurrence of the Event, which postpones its expiry. The Event must then
+        // exist until 01:30 in simulated time (`EVENT_EXPIRY_S`).
         actions: vec![
             (UserAction::Approve("eve"), Pause::steps(until.steps)),
             (UserAction::Patch(kinds::EVENT, "old", again), until),

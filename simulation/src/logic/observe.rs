@@ -1,4 +1,5 @@
-//! Extracts the state of the model cluster in the form that the checkers take as input.
+//! Reads the state of the simulated cluster, and converts it to the input types of the invariant checks in
+//! `tests/checkers`.
 
 use std::collections::BTreeMap;
 

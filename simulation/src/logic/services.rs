@@ -1,5 +1,6 @@
-//! Service workload: LoadBalancer Services compete for a pool with too few IPs, and one Service has no backends until
-//! its pod is created. A cluster IP is reused by another Service, and its ServiceCIDR is deleted.
+//! A test scenario for Services. LoadBalancer Services compete for an address pool that has too few IPs. One Service
+//! has no backends until its pod is created. One Service's cluster IP is reused by another Service, and the ServiceCIDR
+//! that contains that IP is deleted.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;

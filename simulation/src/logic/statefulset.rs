@@ -79,9 +79,9 @@ fn workload(name: &'static str, set: Value) -> Workload {
     }
 }
 
-/// Returns a workload whose template and replica count change faster than the controller converges. Pods must still be
-/// created and deleted one at a time. The workload scales down only after the controller has converged, because the
-/// controller may delete a surplus pod while another pod is unavailable.
+/// Returns a test scenario in which a StatefulSet's template and replica count change faster than the controller
+/// converges. Pods must still be created and deleted one at a time. The scenario scales down only after the controller
+/// has converged, because the controller may delete a surplus pod while another pod is unavailable.
 pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
     let mut replicas = random.random_range(2..=4);
     let mut workload = workload("ordered StatefulSet", set(replicas, json!({})));
@@ -106,7 +106,8 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
     }
     workload.invariant = invariant(|world| {
         let mut found = at_most_one(&observe::running(world, "db-"));
-        // Once the StatefulSet is deleted, all of its pods are deleted at once.
+        // Check the pod ordering only while the StatefulSet exists. Once it is deleted, all of its pods are deleted at
+        // once.
         if world.get(kinds::STATEFUL_SET, "default", SET).is_some() {
             found = found.and_then(|()| in_order(0, &observe::members(world, SET)));
         }
@@ -118,7 +119,8 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Returns a workload in which only the pods at or above the partition are updated, for any start ordinal.
+/// Returns a test scenario for a StatefulSet rolling update with a `partition`. Only the pods at or above the partition
+/// may be updated. The partition is counted from `spec.ordinals.start`, which the scenario also varies.
 pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
     let (replicas, start) = (3, 3 * random.random_range(0..=1));
     let first = set(replicas, json!({"ordinals": {"start": start}}));
@@ -171,7 +173,8 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=100));
     let is_removed = random.random_bool(0.5);
     let taint = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
-    // The node must be powered off before it is removed or tainted as out of service.
+    // Choose how to decommission node `n2`: either delete its Node object, or taint it as out of service. Both are only
+    // safe after the node has been powered off.
     let decommission = match is_removed {
         true => UserAction::RemoveNode("n2"),
         false => UserAction::Patch(kinds::NODE, "n2", json!({"spec": {"taints": taint}})),

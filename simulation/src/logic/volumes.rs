@@ -121,7 +121,7 @@ pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
             (UserAction::Delete(pods, "a"), steps(random)),
             (UserAction::Create(claim("a")), steps(random)),
             (UserAction::Create(pod("a")), Pause::seconds(20)),
-            // Only at this point does the first claim's volume become available to other claims.
+            // The volume of the first claim becomes available to other claims only after this action recycles it.
             (UserAction::RecycleVolumes, steps(random)),
         ],
         convergence_s: 30,

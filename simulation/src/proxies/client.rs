@@ -40,7 +40,7 @@ pub struct Client {
     pub phase: watch::Receiver<Phase>,
 }
 
-/// The phase of the client workload.
+/// Tells the simulated clients whether to wait, send requests or stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Wait,
@@ -70,7 +70,8 @@ impl RequestSpec {
     }
 }
 
-/// The outcome of a request, and the route version that the response reports.
+/// The outcome of a request, and the version of the route configuration that handled it, as reported in a response
+/// header.
 type RequestResult = (RequestOutcome, Option<u64>);
 
 pub async fn run(mut client: Client) -> Exit {

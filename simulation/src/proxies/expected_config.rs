@@ -57,7 +57,8 @@ pub fn find_lost_write(
     Ok(durability::check_newest(written, &revisions).err())
 }
 
-/// Builds a new mesh from only the objects that the replica currently stores.
+/// Builds a new `Mesh` (the state from which xDS configuration is generated) using only the objects that the Raft
+/// replica currently stores.
 pub fn mesh(replica: &Replica) -> anyhow::Result<Mesh> {
     let mut mesh = Mesh::new();
     for kind in Mesh::watched() {

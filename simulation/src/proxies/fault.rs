@@ -22,17 +22,17 @@ use super::writer;
 use crate::machine::{self, Machines};
 use crate::sim::Sim;
 
-/// Number of configuration versions in one burst.
+/// Number of configuration versions that the burst fault writes in quick succession.
 const BURST_VERSIONS: u64 = 20;
 /// Maximum downtime of a proxy. While the proxy is down, the connection attempts of its clients remain pending.
 const MAX_DOWN_MS: u64 = 1_500;
 /// Probability per message that a lossy link starts dropping messages.
 const LOSS_RATE: f64 = 0.05;
 
-/// A link between a proxy and an upstream.
+/// A simulated network link, identified by the proxy number and the index of the upstream host.
 type Link = (u64, usize);
 
-/// A follow-up action of a fault that is scheduled for later.
+/// An action that runs some time after a fault is injected, usually to undo the fault.
 enum Scheduled {
     HealUpstream { upstream: usize },
     ReleaseLink(Link),
@@ -55,7 +55,7 @@ pub struct Faults {
     pub machines: Machines,
     pub running: Running,
     pub record: Record,
-    /// The host that runs the xDS observers.
+    /// Name of the simulated host that runs the observers (xDS clients that only store the resources they receive).
     pub observers: &'static str,
     next_ms: u64,
     scheduled: BTreeMap<(u64, u64), Scheduled>,
@@ -229,7 +229,7 @@ impl Faults {
         }
     }
 
-    /// Picks a target server: the leader with probability 0.5, and otherwise any server.
+    /// Picks the server to inject a fault into: the Raft leader with probability 0.5, and otherwise a random server.
     fn server(&mut self) -> u64 {
         let target_leader = self.random.random_bool(0.5);
         let any = self.random.random_range(1..=SERVERS);
@@ -289,7 +289,8 @@ impl Faults {
         }
     }
 
-    /// Partitions a server from a proxy, the observers or the writer, in one or both directions.
+    /// Partitions a server from one of its clients, in one or both directions. The client is a proxy, the host of the
+    /// xDS observers, or the host that writes API objects.
     fn partition_client(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
         let server = self.server();
         let host = match self.random.random_range(0..=self.plan.proxies() + 1) {

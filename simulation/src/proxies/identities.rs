@@ -29,7 +29,7 @@ use crate::runner::Outcome;
 use crate::sim::{self, Sim};
 use crate::verdict;
 
-/// The planted bugs that only this simulation can find.
+/// The deliberately injected (planted) proxy bugs that only the mTLS identity simulation can detect.
 pub const BUGS: [Bug; 3] = [
     Bug::AnyServerIdentity,
     Bug::NoRenewal,
@@ -43,7 +43,7 @@ const SLOTS: usize = 4;
 const CERTIFICATE_TTL_MS: u64 = 60_000;
 /// Number of faults per run. With this many faults, the fault phase lasts until after the first certificate renewals.
 const FAULTS: u32 = 6;
-/// Maximum duration of each of the three stages of a fault.
+/// Maximum duration of one stage of an injected fault. Each fault runs in three stages.
 const STAGE_MS: u64 = 4_000;
 
 struct World<'a> {
@@ -257,7 +257,8 @@ impl World<'_> {
         self.run_random_time()
     }
 
-    /// Replaces a pod while a server is down, or while a server or a pod is partitioned from the servers.
+    /// Injects one fault and replaces a pod while the fault lasts. The fault either crashes a server, or partitions a
+    /// server or a pod from the control plane servers.
     fn fault(&mut self) -> Result<()> {
         let server = self.random.random_range(1..=SERVERS);
         let victim = match self.random.random_range(0..3) {

@@ -21,7 +21,8 @@ use crate::sim::{TcpListener, TcpStream};
 pub struct Ports {
     open: RefCell<BTreeMap<SocketAddr, Weak<Port>>>,
     random: RefCell<ChaCha8Rng>,
-    /// The original destination of redirected connections.
+    /// The address that is reported as the original destination (`SO_ORIGINAL_DST`) of connections redirected to the
+    /// proxy.
     original: SocketAddr,
 }
 
@@ -49,7 +50,7 @@ impl Port {
     }
 }
 
-/// The network of one worker.
+/// The simulated network as seen by one proxy worker.
 pub struct SimulatedNet {
     pub ports: Rc<Ports>,
     pub worker: usize,

@@ -23,15 +23,15 @@ pub const MAIN: &str = "main";
 pub const SWITCH: &str = "switch";
 pub const BLUE: &str = "blue";
 pub const GREEN: &str = "green";
-/// Short names of the Envoy clusters that are sampled.
+/// Short names of the Envoy clusters whose state the simulation samples from the proxies.
 pub const CLUSTERS: [&str; 3] = [MAIN, BLUE, GREEN];
-/// The port of both Services and of the gateway.
+/// The port of the simulation's two Services (`main` and `switch`). The gateway listens on the same port.
 pub const PORT: u16 = 80;
 /// The original destination that a sidecar's clients connect to.
 pub const SERVICE_ADDRESS: [u8; 4] = [10, 43, 0, 10];
 /// Header that records which route version handled a request.
 pub const VERSION_HEADER: &str = "x-configuration";
-/// Endpoint churn always leaves at least this many hosts ready.
+/// Minimum number of upstream hosts that stay ready while the simulation drains and removes endpoints.
 const MIN_READY_HOSTS: usize = 4;
 
 pub fn host(service: &str) -> String {
@@ -61,7 +61,7 @@ const UNKNOWN_FORMAT: &str = "%NOBODY_KNOWS%";
 /// entries.
 const OVERSIZED_RING: u64 = 9_000_000;
 
-/// The ways in which an object can be invalid.
+/// The kinds of invalid Istio configuration that the simulation writes as a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invalid {
     /// The first route of a VirtualService is invalid, and proxies would NACK it. The servers must omit that route from
@@ -78,7 +78,7 @@ pub struct Objects {
     endpoint_states: Vec<EndpointState>,
     color: &'static str,
     invalid: Option<Invalid>,
-    /// The latest version number of any route.
+    /// The version number of the most recently written route. All routes share this counter.
     version: u64,
 }
 
@@ -135,7 +135,8 @@ fn milliseconds(count: u64) -> String {
 }
 
 impl Objects {
-    /// Creates the initial objects. `proxies` contains the IP addresses of the plan's proxies.
+    /// Creates the Kubernetes and Istio objects with which the simulation starts. `proxies` contains the IP address of
+    /// each simulated proxy.
     pub fn new(
         plan: Plan,
         writes: WriteQueue,
@@ -300,7 +301,7 @@ impl Objects {
         )
     }
 
-    /// Returns a write with a new version of a Service's route.
+    /// Returns a pending API write that updates the route of `service` and gives the route a new version number.
     fn route(&mut self, service: &str) -> PendingWrite {
         self.version += 1;
         let number = self.version;
@@ -356,8 +357,8 @@ impl Objects {
         }
     }
 
-    /// Switches the route to the other color, make-before-break: adds the new subset, updates the route, then removes
-    /// the old subset.
+    /// Switches the route of the `switch` Service between the blue and green subsets, and returns the new color. The
+    /// order is make-before-break: add the new subset, update the route, then remove the old subset.
     pub fn switch(&mut self) -> &'static str {
         let before = self.color;
         self.color = if before == BLUE { GREEN } else { BLUE };
@@ -368,7 +369,7 @@ impl Objects {
         self.color
     }
 
-    /// Writes a new version of both routes and their DestinationRules.
+    /// Writes a new version of the route and the DestinationRule of the `main` and `switch` Services.
     pub fn touch(&mut self) {
         for service in [MAIN, SWITCH] {
             let route = self.route(service);
@@ -413,7 +414,8 @@ impl Objects {
         }
     }
 
-    /// Writes an invalid configuration. Returns false if an invalid configuration is already in place.
+    /// Writes the kind of invalid Istio configuration that `invalid` selects. Returns false, and writes nothing, if the
+    /// configuration is already invalid.
     pub fn make_invalid(&mut self, invalid: Invalid) -> bool {
         if self.invalid.is_some() {
             return false;

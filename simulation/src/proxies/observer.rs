@@ -37,7 +37,8 @@ pub enum Protocol {
     StateOfTheWorld,
 }
 
-/// An observer's resources, shared with the simulation driver, which checks them.
+/// The xDS resources that a test client (observer) has received. They are shared with the simulation driver, which
+/// compares them with the expected configuration.
 #[derive(Clone, Default)]
 pub struct Resources(Arc<Mutex<Client>>);
 
@@ -63,7 +64,8 @@ impl Observer {
     }
 }
 
-/// An observer's subscriptions, nonces and parsed resources.
+/// The protocol state of an xDS test client (observer): its subscriptions, its latest nonces and the resources it has
+/// parsed.
 #[derive(Default)]
 struct Subscriptions {
     store: ResourceStore,
@@ -256,7 +258,8 @@ fn name_in(kind: Kind, any: &Any) -> Option<String> {
 }
 
 impl Subscriptions {
-    /// Returns a resource's name and digest, and records its references if it can be parsed.
+    /// Returns the name and digest of an xDS resource, or `None` if the client is no longer subscribed to it. If the
+    /// resource can be parsed, also records which other resources it references.
     fn read(&mut self, kind: Kind, name: &str, any: &Any) -> Option<(String, u64)> {
         if !kind.is_complete()
             && !self
@@ -273,7 +276,8 @@ impl Subscriptions {
         Some((name.to_owned(), XxHash64::oneshot(0, &any.value)))
     }
 
-    /// Updates the subscriptions to match the current references, and returns the resource types that changed.
+    /// Updates the xDS subscriptions to the names that the received resources currently reference. Returns the resource
+    /// types whose subscriptions changed.
     fn update_subscriptions(&mut self, observer: &Observer) -> Vec<Kind> {
         self.store.prune();
         let mut changed = Vec::new();

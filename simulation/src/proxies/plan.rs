@@ -1,4 +1,4 @@
-//! The parameters that a seed determines for a proxy simulation.
+//! The parameters of a proxy simulation. They are derived from the random seed at the start of the run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub const PER_TRY_TIMEOUT_MS: u64 = 300;
 pub const CONNECT_TIMEOUT_MS: u64 = 200;
 /// Number of control plane servers.
 pub const SERVERS: u64 = 3;
-/// Maximum time for which messages between a proxy and an upstream are delayed.
+/// Maximum duration of the injected fault that delays messages between a proxy and an upstream.
 pub const MAX_HOLD_MS: u64 = 1_000;
 /// Maximum delay of an outlier detection sweep. A sweep can be late because it does not run until the proxy checks the
 /// clock and finds that the sweep is due.
@@ -59,23 +59,24 @@ pub struct Outlier {
     pub max_percent: u32,
 }
 
-/// All parameters that the seed determines at the start.
+/// All parameters of a proxy simulation that are derived from the random seed at the start of the run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The node type of each proxy.
+    /// The xDS node type of each simulated proxy: a sidecar or a gateway (router).
     pub roles: Vec<NodeType>,
     /// Number of workers per proxy.
     pub workers: usize,
     pub disk: DiskProfile,
     pub timing: Timing,
-    /// History retention of the servers.
+    /// How long overwritten revisions remain readable on the control plane servers.
     pub history: Duration,
     pub upstreams: usize,
     /// Number of clients per proxy.
     pub clients: u64,
     /// Number of clients per proxy that use HTTP/2.
     pub clients_http2: u64,
-    /// Whether the upstreams of `main` and of `switch` use HTTP/2.
+    /// Whether the proxies use HTTP/2 to reach the upstreams. The first element is for the Service named `main`, and
+    /// the second is for the Service named `switch`.
     pub upstream_http2: [bool; 2],
     pub think_ms: u64,
     pub latency_ms: u64,
@@ -167,8 +168,9 @@ impl Plan {
         self.latency_ms + 2
     }
 
-    /// Returns how long a host may stay ejected after healing. The n-th consecutive ejection lasts n times the base
-    /// ejection time, and the duration of the fault phase limits how large n can get.
+    /// Returns how long outlier detection may keep a host ejected after all injected faults have ended. The n-th
+    /// consecutive ejection lasts n times the base ejection time. The duration of the fault phase limits how large n
+    /// can get.
     pub fn max_ejection_ms(&self) -> u64 {
         let Outlier {
             base_ms,

@@ -60,7 +60,7 @@ pub fn node_of(pod: &str, account: &str, role: NodeType, address: std::net::IpAd
 #[derive(Clone)]
 pub struct Instance {
     pub number: u64,
-    /// Simulated time at which the process started, which is the origin of its clock.
+    /// Simulated time at which the proxy process started. The process's own clock counts from this time.
     pub began_ms: u64,
     pub workers: u32,
     pub shared: Arc<Shared>,

@@ -13,21 +13,22 @@ use crate::sim::RETRANSMIT_TIMEOUT;
 use super::proxy;
 use super::upstream;
 
-/// Handle to the record, shared by all hosts of a simulation.
+/// A shared handle to the trace and traffic history of a proxy simulation. All simulated hosts write through it.
 #[derive(Clone, Default)]
 pub struct Record(Arc<Mutex<Recorded>>);
 
 #[derive(Default)]
 pub struct Recorded {
-    /// The servers' record, which also holds the trace and the violations of all hosts.
+    /// The record of the control plane servers' activity. It also stores the trace lines and property violations of all
+    /// other simulated hosts.
     pub servers: crate::record::Record,
     pub traffic: Traffic,
-    /// All versions of all routes.
+    /// Every route configuration version that has been written during the simulation.
     pub versions: Vec<Version>,
     /// Maximum transit time of a message without faults.
     pub transit_ms: u64,
-    /// Start and end of the latest delay fault on each proxy-upstream link. The end is `u64::MAX` while the fault
-    /// lasts.
+    /// Start and end time of the latest injected message delay, by proxy and upstream. The end time is `u64::MAX` while
+    /// the delay is active.
     holds: BTreeMap<(u64, usize), (u64, u64)>,
     pub faults: u64,
     /// Number of requests that their clients cancelled.
@@ -114,7 +115,8 @@ impl Record {
         }
     }
 
-    /// Returns the maximum time that a message arriving now may have been in transit.
+    /// Returns the maximum time that a message may have spent on the link between `proxy` and `upstream` if it arrives
+    /// now. This includes any injected delay.
     pub fn transit_ms(&self, proxy: u64, upstream: usize) -> u64 {
         let recorded = self.lock();
         let usual_ms = recorded.transit_ms;

@@ -36,7 +36,8 @@ impl Names {
 #[derive(Default)]
 pub struct Sampler {
     last: BTreeMap<(u64, &'static str), Sample>,
-    /// The latest state of each cluster in the current process of each proxy.
+    /// The latest runtime state of each Envoy cluster, by proxy and cluster name. The number in the value identifies
+    /// the proxy process that owns the state.
     states: BTreeMap<(u64, &'static str), (u64, Arc<ClusterState>)>,
     /// The `ClusterState`s of clusters that were removed, and that may have been recreated since. A request that
     /// started with an old `ClusterState` keeps using it.
@@ -66,9 +67,9 @@ impl Sampler {
                 end_outage(*id, record);
             }
             let (live, received) = (instance.shared.live(), instance.shared.snapshot());
-            // A proxy normally keeps the last valid version of a cluster whose configuration is invalid. A proxy that
-            // started while the configuration was invalid has no such version, so a route may refer to a missing
-            // cluster.
+            // When an update makes an Envoy cluster invalid, a proxy normally keeps the cluster's last valid version. A
+            // proxy that started while the cluster was invalid has no such version. Its routes may therefore refer to a
+            // missing cluster.
             let has_nacked = || instance.shared.control_plane().rejected > 0;
             let dangling = dangling(&live).filter(|name| *name != cluster(MAIN) || !has_nacked());
             for name in CLUSTERS {
@@ -162,7 +163,8 @@ impl Sampler {
         self.last.values()
     }
 
-    /// Describes the circuit breaker counts that removed clusters still hold, apart from idle connections.
+    /// Returns a message for each removed Envoy cluster whose circuit breaker counters are not zero. The connection
+    /// counter is ignored, because idle connections may remain open.
     pub fn leaked_counts(&self) -> impl Iterator<Item = String> {
         self.removed_states.iter().flat_map(|((proxy, name), removed)| {
             let usages = removed.iter().map(|state| BreakerCounts {
@@ -188,7 +190,8 @@ fn end_outage(proxy: u64, record: &Record) {
     }
 }
 
-/// Returns the name of an inactive cluster that an active route refers to, if there is such a cluster.
+/// Returns the name of an Envoy cluster that a route refers to but that is missing from the proxy's active
+/// configuration, if there is one.
 fn dangling(live: &LiveConfig) -> Option<String> {
     let snapshot = live.snapshot();
     let exists = |name: &str| snapshot.clusters.contains_key(name);

@@ -44,8 +44,9 @@ async fn serve(server: &Server, accounts: Accounts) -> anyhow::Result<Arc<Replic
     Ok(replica)
 }
 
-/// Returns the identity that a certificate or token would prove: an administrator for the writer, and otherwise the
-/// service account of the workload at that IP.
+/// Returns the identity of the client at IP address `peer`, in place of certificate or token authentication. The host
+/// that writes the simulation's API objects is an administrator. Any other client has the service account of the
+/// workload at that address.
 fn identity(peer: IpAddr, accounts: &Accounts) -> Identity {
     if peer == sim::lookup(writer::HOST) {
         return Identity::new("simulation", [MASTERS]);

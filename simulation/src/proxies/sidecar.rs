@@ -32,16 +32,16 @@ use crate::machine;
 use crate::server::API_PORT;
 use crate::sim::{Exit, TcpStream};
 
-/// The service accounts, each with a Service of the same name. They are in the same namespace, so a client can tell
-/// them apart only by the service account in an endpoint's identity.
+/// The names of the simulation's service accounts. Each has a Service of the same name. Both accounts are in one
+/// namespace, so their SPIFFE identities differ only in the service account name.
 pub const ACCOUNTS: [&str; 2] = ["web", "bank"];
 pub const APPLICATION_PORT: u16 = 8_080;
 const INBOUND_PORT: u16 = 15_006;
-/// Maximum think time between two calls of a pod.
+/// Maximum pause between two requests that a pod's application sends to other pods.
 const THINK_MS: u64 = 800;
-/// Timeout of a call.
+/// Timeout for one request to a pod's application.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between certificate checks, and between attempts of a plaintext client.
+/// Interval between checks of a sidecar's certificate. A plaintext client also waits this long between its requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum remaining lifetime of a one-minute certificate when there are no faults. A proxy should renew its
 /// certificate after half of the lifetime. As a fallback, a server triggers a renewal by closing the xDS stream after
@@ -50,11 +50,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(25);
 const PIPE_BYTES: usize = 16 << 10;
 
-/// Checker state that all pods of a simulation share.
+/// The state that is used to check the mTLS properties. All pods of a simulation share it.
 #[derive(Default)]
 pub struct Monitor {
     pub record: Record,
-    /// True while there are no faults, so that every call must succeed.
+    /// True while no faults are injected. During that time, every request between pods must succeed.
     pub fault_free: Cell<bool>,
     /// True while plaintext requests are still allowed.
     pub permissive: Cell<bool>,
@@ -279,8 +279,8 @@ impl Net for Intercepted {
         }
         Box::pin(async move {
             let (local, other) = tokio::io::duplex(PIPE_BYTES);
-            // A source address identifies a connection from the proxy to its own application, because the proxy sets a
-            // source address on no other connection.
+            // The proxy sets a source address only when it connects to the application in its own pod, so a source
+            // address identifies such a connection.
             if options.source.is_some() {
                 spawn_local(self.pod.clone().serve_application(other));
             } else {
@@ -296,7 +296,8 @@ impl Net for Intercepted {
     }
 }
 
-/// A listener that yields the application's outbound calls as its proxy receives them.
+/// A simulated listener for a sidecar's outbound port. Each accepted connection carries a request from the pod's
+/// application, as if the connection had been intercepted.
 struct Calls {
     pod: Pod,
     random: RefCell<ChaCha8Rng>,

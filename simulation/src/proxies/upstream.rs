@@ -59,7 +59,7 @@ pub struct Upstream {
     pub record: Record,
 }
 
-/// What happens after the body, or part of it, has been sent.
+/// What a simulated upstream does after it has sent all or part of a response body: finish normally, abort or stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BodyEnd {
     Complete,
@@ -229,7 +229,8 @@ impl Body for ChunkedBody {
             (Some(chunk), _) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
             (None, BodyEnd::Complete) => Poll::Ready(None),
             (None, BodyEnd::Abort) => Poll::Ready(Some(Err(ResponseError::Truncated))),
-            // No waker is needed, because the proxy eventually resets the stream.
+            // The body stalls forever, so no waker is registered. The proxy eventually resets the stream, which ends
+            // the response.
             (None, BodyEnd::Stall) => Poll::Pending,
         }
     }

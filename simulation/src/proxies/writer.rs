@@ -28,15 +28,15 @@ pub const HOST: &str = "writer";
 /// Request timeout, after which the writer fails over to another server.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
 const RETRY_BACKOFF_MS: u64 = 20;
-/// Annotation that distinguishes successive writes of one object.
+/// Annotation that holds a sequence number, so that successive writes of the same object have different content.
 const SEQUENCE_ANNOTATION: &str = "simulation/write";
 
 /// A queued write: the desired state of an object.
 #[derive(Clone)]
 pub struct PendingWrite {
     pub object: Value,
-    /// The route version that this write introduces. The start time of the version is the time at which the write is
-    /// first sent.
+    /// The route configuration version that this write introduces, if any. The time at which the write is first sent is
+    /// recorded as the version's start time.
     pub version: Option<Version>,
     /// If true, only the status subresource is written.
     pub status: bool,

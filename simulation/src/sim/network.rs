@@ -43,14 +43,14 @@ pub fn with<R>(act: impl FnOnce(&mut Network) -> R) -> R {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Event {
     pub connection: u64,
-    /// The sender: 0 for the client and 1 for the server.
+    /// The end of the connection that sent the packet: 0 for the client and 1 for the server.
     pub side: usize,
     pub packet: Packet,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Packet {
-    /// The oldest data segment that has not arrived yet.
+    /// The arrival of the connection's oldest in-flight data segment. The data itself is stored in the connection.
     Segment,
     /// A window update, which unblocks a waiting writer.
     WindowUpdate,
@@ -87,7 +87,8 @@ pub struct Network {
     pub connections_opened: u64,
     random: Option<ChaCha8Rng>,
     latency_ns: u64,
-    /// The links that have or have had a fault. All others use the defaults.
+    /// Settings of the links that have had a fault injected, by source and destination host. All other links use the
+    /// default latency and lose no packets.
     links: BTreeMap<(usize, usize), Link>,
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     number: u64,
@@ -199,7 +200,7 @@ impl Network {
         }
     }
 
-    /// Reschedules the packets that were held back.
+    /// Schedules another delivery attempt for the packets that were held back by a partition or a powered-off host.
     pub fn resume(&mut self) {
         for event in std::mem::take(&mut self.waiting) {
             self.schedule(determinism::elapsed_ns(), event);

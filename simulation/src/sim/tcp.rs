@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::network::{Event, Network, Packet, address, machine_at, with};
 use crate::determinism;
 
-/// Maximum number of bytes that are sent but not yet read.
+/// TCP window size: the maximum number of bytes in one direction of a connection that have been sent but not yet read.
 const WINDOW_BYTES: usize = 256 << 10;
 /// The ephemeral port range.
 const FIRST_PORT: u64 = 32_768;
@@ -59,12 +59,12 @@ enum ConnectionState {
 }
 
 pub struct Connection {
-    /// The client host and the server host.
+    /// Indexes of the two simulated hosts of this connection: first the client, then the server.
     pub machines: [usize; 2],
     port: u16,
     state: ConnectionState,
     connect_waker: Option<Waker>,
-    /// The outgoing data of the client and of the server.
+    /// The two directions of the connection: first client to server, then server to client.
     pipes: [Pipe; 2],
 }
 
@@ -76,8 +76,8 @@ pub struct Port {
 }
 
 impl Network {
-    /// Delays this direction of a connection until at least `until_ns`, and returns the resulting earliest arrival
-    /// time.
+    /// Delays all packets that travel in the same direction of the same connection as `event` until at least
+    /// `until_ns`. Returns the earliest time at which they can now arrive.
     pub fn delay(&mut self, event: &Event, until_ns: u64) -> u64 {
         let Some(connection) = self.connections.get_mut(&event.connection) else {
             return 0;

@@ -25,8 +25,8 @@ pub struct Options {
     /// Duration of each create measurement, in seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Number of rounds per measurement. The median of the rounds is reported, except that CPU time is reported as the
-    /// mean.
+    /// Number of rounds per measurement. CPU time is reported as the mean of the rounds, and all other values as the
+    /// median.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Number of objects in the list measurements.
@@ -54,7 +54,8 @@ pub struct Options {
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 /// Page size of `kubectl get`.
 const PAGE: usize = 500;
-/// Discovery and OpenAPI documents that clients fetch on startup: label, path and `Accept` header.
+/// The discovery and OpenAPI documents that clients fetch on startup. Each entry has a label for the report, the URL
+/// path and the `Accept` header.
 const DOCUMENTS: [(&str, &str, &str); 4] = [
     (
         "discovery, all groups at once",
@@ -79,7 +80,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 }
 
 async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
-    // The servers inherit the raised open file limit.
+    // Raise the open file limit before starting the servers, so that they inherit it.
     watchers::allow_connections(options.watchers)?;
     let data = tempfile::Builder::new()
         .prefix("bench-api-")

@@ -18,11 +18,13 @@ use crate::process::Process;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The servers are considered idle once their CPU usage is stable across windows of this length.
+/// Length of the time window over which the servers' CPU usage is sampled. The servers count as idle once consecutive
+/// windows show about the same usage.
 const WINDOW: Duration = Duration::from_secs(2);
-/// Largest relative change from the previous window that counts as stable.
+/// The servers' CPU usage counts as stable if it differs from the previous sample by at most this fraction.
 const STABLE_TOLERANCE: f64 = 0.2;
-/// CPU usage that always counts as idle: 2 % of a core.
+/// The servers count as idle when they use at most this fraction of a core (2 %), even if their CPU usage is not
+/// stable.
 const IDLE_THRESHOLD: f64 = 0.02;
 
 /// Ports on which a server listens, on all addresses.

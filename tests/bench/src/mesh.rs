@@ -44,11 +44,11 @@ pub struct Options {
     /// Number of endpoint changes to measure at each Service count.
     #[arg(long, default_value_t = 200)]
     endpoint_changes: u32,
-    /// Numbers of Services at which to take measurements, in ascending order. Proxy memory and route changes are
-    /// measured only at the second number in the list.
+    /// Comma-separated Service counts to measure at, in ascending order. Proxy memory and route changes are measured
+    /// only at the second count.
     #[arg(long, value_delimiter = ',', default_value = "100,1000,5000")]
     services: Vec<usize>,
-    /// Number of workloads whose certificates are renewed. Renewals are measured with the second value of --services.
+    /// Number of workloads in the certificate renewal measurement. It uses the second Service count of --services.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=4000))]
     workloads: u16,
     /// Measure only certificate renewals.
@@ -59,12 +59,12 @@ pub struct Options {
     json: bool,
 }
 
-/// Ports of the first server. Each further server uses the next higher port numbers.
+/// API and Raft peer ports of the first server. Both port numbers increase by one for each additional server.
 const FIRST_PORTS: Ports = Ports {
     api: 6443,
     peer: 7443,
 };
-/// Address at which pods reach the servers and the upstream.
+/// IP address at which pods reach the control plane servers and the benchmark's upstream HTTP server.
 const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 /// CIDR of the Service endpoints. All of its addresses are routed locally.
 const ENDPOINTS: &str = "10.96.0.0/11";
@@ -211,7 +211,8 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Measures proxy memory and route propagation latency at the reference Service count.
+/// Measures proxy memory and route propagation latency. It runs when the number of Services equals the second value of
+/// `--services`.
 async fn measure_at_scale(
     options: &Options,
     plane: &ControlPlane,

@@ -1,6 +1,10 @@
-//! Node benchmark on an unmodified `trireme up` cluster. Measures pod startup latency, agent and shim memory, request
-//! failures during a rolling update, and endpoint propagation latency with many Services. Also compares container
-//! startup with other runtimes.
+//! Node benchmark on an unmodified `trireme up` cluster. It measures:
+//!
+//! - pod startup latency
+//! - memory usage of the node agent and the container shims
+//! - request failures during a rolling update
+//! - endpoint propagation latency with many Services
+//! - container startup time, compared with other runtimes
 //!
 //! The servers, the node, the pods and the benchmark share the host's cores.
 
@@ -39,7 +43,7 @@ pub struct Options {
     /// Requests per second during the rolling update, each on a new connection.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rate: u32,
-    /// Number of Services that exist while an endpoint changes.
+    /// Number of Services in the cluster while endpoint changes are timed.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     services: u32,
     /// Number of endpoint changes to time.

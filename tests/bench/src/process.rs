@@ -44,7 +44,8 @@ impl Process {
         pids
     }
 
-    /// Returns the cumulative CPU time in nanoseconds, including that of exited threads.
+    /// Returns the CPU time that the process and its children have used so far, in nanoseconds. The time of threads
+    /// that have exited is included.
     pub fn cpu_nanos(&self) -> anyhow::Result<u64> {
         self.process_tree()
             .into_iter()

@@ -39,7 +39,7 @@ pub struct Options {
     /// Path of the proxy binary. Defaults to `trireme-proxy` next to this executable.
     #[arg(long)]
     proxy: Option<PathBuf>,
-    /// Comma-separated systems to measure.
+    /// Comma-separated list of the proxies to measure.
     #[arg(
         long,
         value_delimiter = ',',
@@ -80,12 +80,12 @@ fn default_envoy() -> PathBuf {
 /// Results for one system.
 pub struct Row {
     system: System,
-    /// Measurements per protocol and round.
+    /// The measurements for each protocol, with one measurement per benchmark round.
     rounds: Vec<(Protocol, Vec<Measurement>)>,
     idle_bytes: u64,
     with_connections_bytes: u64,
-    /// Added latency in each round: the median latency through the proxy at [`LATENCY_RATE`], minus the latency of
-    /// direct requests to the upstream.
+    /// The latency that the proxy added in each round, in microseconds. It is the median latency through the proxy at
+    /// [`LATENCY_RATE`] requests per second, minus the latency of direct requests to the upstream.
     added_us: Vec<f64>,
 }
 

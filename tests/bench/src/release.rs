@@ -28,7 +28,7 @@ pub struct Options {
     /// Path of the current binary.
     #[arg(long)]
     new: PathBuf,
-    /// Number of alternating rounds.
+    /// Number of rounds. The two binaries are measured alternately.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Comma-separated client counts. Each client has one request in flight.

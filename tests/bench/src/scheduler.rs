@@ -92,7 +92,7 @@ pub struct BindResult {
     pub per_second: f64,
     /// CPU time of all servers per pod.
     pub cpu_micros: f64,
-    /// Number of pods that were scheduled by preemption during the measurement.
+    /// Number of high-priority pods that were scheduled by preempting other pods during the measurement.
     pub preemptors: usize,
 }
 

@@ -28,8 +28,8 @@ pub struct Options {
     /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Number of rounds for each system and client count. The systems take turns. Two results are reported: the median
-    /// for each system, and the median ratio between back-to-back measurements of the two systems.
+    /// Number of rounds per client count. Trireme and etcd alternate. The report shows each system's median and the
+    /// median of the per-round ratios.
     #[arg(long, default_value_t = 7)]
     rounds: usize,
     /// Connect clients to all members instead of only the leader.

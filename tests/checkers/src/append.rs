@@ -1,6 +1,9 @@
-//! Checker for the list-append workload. Every read must return a prefix of one common list. An appended value must be
-//! in that list from the moment the append is acknowledged, and values must appear in the real-time order of their
-//! appends.
+//! Checker for a workload in which concurrent clients append values to one list and read the list. It checks three
+//! conditions:
+//!
+//! - Every read returns a prefix of the same sequence of values.
+//! - A value is in that sequence from the moment its append is acknowledged.
+//! - Values appear in the real-time order of their appends.
 //!
 //! For a single list, these conditions are equivalent to linearizability. They can be checked in one pass over the
 //! history, whereas checking linearizability in general requires a search.
@@ -11,11 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::Outcome;
 
-/// A client operation on the list. Its invocation and completion times are expressed as positions in the history.
+/// A client's append to, or read of, the shared list. `invoked` and `returned` are positions in the recorded sequence
+/// of events (the history), and serve as timestamps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub invoked: usize,
-    /// Position of the completion, or `usize::MAX` if there was no response.
+    /// Position of the operation's response in the recorded sequence of events, or `usize::MAX` if there was no
+    /// response.
     pub returned: usize,
     pub step: Step,
 }
@@ -76,9 +81,9 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
         .map(|(_, list)| list.as_slice())
         .max_by_key(|list| list.len())
         .unwrap_or_default();
-    // The index of each element in the common list.
+    // Maps each value to its index in the longest list that any read returned.
     let mut indexes = BTreeMap::new();
-    // Among the elements checked so far, the one whose append was invoked last.
+    // The latest invocation time among the appends of the values checked so far, and the value that this append added.
     let mut latest: Option<(usize, u64)> = None;
     for (place, value) in longest.iter().enumerate() {
         let value = *value;
@@ -123,8 +128,8 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     check_read_lengths(&reads, &acknowledged, &indexes)
 }
 
-/// Checks that every read contains all values that were acknowledged, or returned by another read, before the read was
-/// invoked.
+/// Checks that no read misses a value. A read must contain every value whose append was acknowledged before the read
+/// started. It must also contain every value that an already completed read had returned.
 fn check_read_lengths(
     reads: &[(&Operation, &Vec<u64>)],
     acknowledged: &[(usize, u64)],
@@ -142,8 +147,8 @@ fn check_read_lengths(
     started.sort_unstable();
     let (mut ended, mut acknowledged) = (ended.iter().peekable(), acknowledged.iter().peekable());
     let mut before = 0;
-    // Tracks the element that has the highest index in the common list among all elements that the read must contain.
-    // An element that appears in no read has no index, and is treated as having the highest index.
+    // `required` is the list index and value of the last element that the current read must contain. An acknowledged
+    // value that no read returned has no index, so it is treated as the last element.
     let mut required: Option<(usize, u64)> = None;
     for (invoked, found) in started {
         while let Some((_, length)) = ended.next_if(|(returned, _)| *returned < invoked) {
@@ -193,7 +198,8 @@ mod tests {
             append(4, 6, 7, Outcome::Failed),
             read(&[2, 1, 3], 10, 11),
         ];
-        // Appends 1 and 2 were concurrent, but 1 was acknowledged before the first read.
+        // The appends of the values 1 and 2 were concurrent, so either order is allowed. However, the append of 1 was
+        // acknowledged before the first read started, so that read must contain 1.
         assert_eq!(check(&history), Err(Violation::Lost { value: 1 }));
         let mut valid = history.to_vec();
         valid[2] = read(&[2, 1], 4, 9);

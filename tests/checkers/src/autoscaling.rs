@@ -9,10 +9,12 @@ pub enum Violation {
     TooFast { before: i64, now: i64 },
 }
 
-/// One scale-up step adds at most this many pods or doubles the count, whichever is more.
+/// The default HorizontalPodAutoscaler policy allows one scale-up step to add this many pods or to double the replica
+/// count, whichever adds more.
 const MAX_ADDED_PODS: i64 = 4;
 
-/// Checks one scaling step from `before` to `now` replicas.
+/// Checks one autoscaler step from `before` to `now` replicas. The new count must be between `least` and `most`, and
+/// must not grow faster than the default scale-up policy allows.
 pub fn step(before: i64, now: i64, least: i64, most: i64) -> Result<(), Violation> {
     if now < least || now > most {
         return Err(Violation::OutOfBounds {

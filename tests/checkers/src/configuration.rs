@@ -1,17 +1,19 @@
-//! Checkers for xDS configuration: its delivery from servers to proxies, and its effect on requests.
+//! Checkers for xDS configuration. They verify that the configuration reaches the proxies, and that the proxies apply
+//! it correctly to requests.
 //!
-//! Convergence: after any faults, a delta client has the same resources as a state-of-the-world client, and both match
-//! the configuration generated from scratch from the objects. [`Client`] tracks resources by the rules of either
-//! protocol, and [`check_convergence`] compares them.
+//! Convergence: after any faults, a delta xDS client must have the same resources as a state-of-the-world xDS client.
+//! These resources must match a configuration that is generated from scratch from the API objects. [`Client`] tracks
+//! the resources of a client of either protocol, and [`check_convergence`] compares them with the expected resources.
 //!
-//! Requests: each request is served by exactly one existing version of its route, never by a mix of two
-//! ([`check_route_versions`]). All requests are served during an outage of only the control plane ([`check_outage`]).
+//! Requests: each request must be served by exactly one existing version of its route, never by a mix of two versions
+//! ([`check_route_versions`]). Requests must still be served while the control plane is down and nothing else has
+//! failed ([`check_outage`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::traffic::{Arrival, Request, RequestOutcome};
 
-/// Digests of resources, by type and name.
+/// The content digest of each xDS resource, keyed by resource type and then by resource name.
 pub type ResourceVersions = BTreeMap<String, BTreeMap<String, u64>>;
 
 /// The resources that an xDS client currently has.
@@ -54,7 +56,8 @@ impl Client {
         held.extend(resources);
     }
 
-    /// Drops the resources that are not in `referenced`, because no other resource refers to them.
+    /// Drops the client's xDS resources of type `kind` whose names are not in `referenced`. That set contains the names
+    /// that other resources still refer to.
     pub fn retain(&mut self, kind: &str, referenced: &BTreeSet<String>) {
         if let Some(held) = self.resources.get_mut(kind) {
             held.retain(|name, _| referenced.contains(name));
@@ -74,7 +77,8 @@ pub struct Version {
     pub number: u64,
     pub route: String,
     pub began_ms: u64,
-    /// The hosts that the route targets, including those that are temporarily removed.
+    /// The upstream hosts to which this route version may send requests. The set includes hosts that are temporarily
+    /// removed from the endpoints.
     pub hosts: BTreeSet<String>,
     /// True if proxies must NACK this version.
     pub invalid: bool,

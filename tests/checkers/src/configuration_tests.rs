@@ -18,7 +18,8 @@ fn delta_and_state_of_the_world_converge() {
     delta.apply_delta("cds", resources(&[("c", 3)]), ["a"]);
     sotw.apply_state_of_the_world("cds", true, resources(&[("b", 1), ("c", 3)]));
     assert_eq!(delta.resources(), sotw.resources());
-    // For a type that is subscribed to by name, omitting a resource does not remove it.
+    // EDS resources are subscribed to by name. For such a type, a state-of-the-world response that omits a resource
+    // does not remove it.
     sotw.apply_state_of_the_world("eds", false, resources(&[("b", 1)]));
     sotw.apply_state_of_the_world("eds", false, resources(&[("c", 1)]));
     delta.apply_delta("eds", resources(&[("b", 1), ("c", 1), ("gone", 1)]), []);

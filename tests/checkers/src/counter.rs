@@ -4,8 +4,8 @@
 
 use crate::history::Outcome;
 
-/// A client operation on the counter. `invoked` and `returned` are positions in the history, which are used as
-/// timestamps. `returned` is `usize::MAX` if there was no response.
+/// A client's increment or read of the counter. `invoked` and `returned` are positions in the recorded sequence of
+/// events, and serve as timestamps. `returned` is `usize::MAX` if there was no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub invoked: usize,
@@ -35,7 +35,8 @@ pub enum Violation {
     NonMonotonicRead { found: u64, before: u64 },
 }
 
-/// Prefix sums of amounts by history position.
+/// Running totals of the counter's increments. Each entry is a position in the recorded sequence of events and the sum
+/// of all increments up to that position.
 struct Sums(Vec<(usize, u64)>);
 
 impl Sums {

@@ -49,8 +49,8 @@ pub fn one_pod_per_node(by_node: &BTreeMap<String, NodePods>, surge: i64) -> Res
     }
 }
 
-/// Checks that a rolling update stays within its bounds. The bounds are guaranteed only while the nodes and their pods
-/// are healthy.
+/// Checks that a DaemonSet rolling update stays within `maxSurge` and `maxUnavailable`. These bounds are guaranteed
+/// only while the nodes and their pods are healthy.
 pub fn within_rollout_bounds(
     by_node: &BTreeMap<String, NodePods>,
     bounds: Bounds,

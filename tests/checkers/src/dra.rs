@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-/// The allocation of a device, or of a share of it, to a claim.
+/// The allocation of a whole device, or of part of a shared device's capacity, to a ResourceClaim.
 #[derive(Clone, Debug)]
 pub struct Allocation {
     pub claim: String,

@@ -73,7 +73,8 @@ pub fn check_newest(
     Ok(())
 }
 
-/// Checks that the state equals the result of applying the writes in revision order.
+/// Checks that the store's key-value contents (`state`) equal the result of applying the writes in `stored` in revision
+/// order.
 pub fn check_state(stored: &[Write], state: &BTreeMap<String, u64>) -> Result<(), Violation> {
     let mut ordered: Vec<&Write> = stored.iter().collect();
     ordered.sort_by_key(|write| write.revision);

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A period in which a client believed that it held the lease, measured on a common clock.
+/// A period during which a client considered itself the lease holder. The times of all clients are measured on the same
+/// clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
     pub holder: String,
@@ -15,7 +16,7 @@ pub struct Tenure {
     pub until_ms: u64,
 }
 
-/// A write that the guarded resource accepted.
+/// A write that was accepted by the resource that the lease protects, with the fencing token that the writer presented.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guarded {
     pub revision: u64,

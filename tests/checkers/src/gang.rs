@@ -1,4 +1,5 @@
-//! Checker for gang scheduling: no pod of a group is bound until the group's minimum number of pods fit in the cluster.
+//! Checker for gang scheduling. No pod of a pod group may be bound to a node until the cluster has capacity for the
+//! group's minimum number of pods.
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("only {placed} pods of a group are bound, but its minimum is {least}")]

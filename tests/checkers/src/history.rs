@@ -14,7 +14,7 @@ pub enum Action {
     Read,
     /// Sets the value. `null` deletes the key.
     Write(Value),
-    /// Sets `new` if the value is `expected`.
+    /// Sets the key's value to `new` if its current value equals `expected`.
     CompareAndSwap {
         expected: Value,
         new: Value,
@@ -31,14 +31,15 @@ pub enum Outcome {
     Read(Value),
     /// The compare-and-swap did not find the expected value.
     Mismatch,
-    /// The operation definitely had no effect, because it was rejected or never sent. This reveals nothing about the
-    /// value.
+    /// The operation definitely had no effect, because it was rejected or never sent. This outcome gives a checker no
+    /// information about the key's value.
     Failed,
     /// There was no response (Jepsen's `:info`). The operation may take effect at any later time, or never.
     Unknown,
 }
 
-/// One event of a history. The event's position in the history is used as its timestamp.
+/// The invocation or completion of one client operation. The event's position in the recorded sequence of events (the
+/// history) is used as its timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub client: u64,
@@ -120,8 +121,8 @@ impl History {
         });
     }
 
-    /// Pairs invocations with completions, and returns them by key in invocation order. An operation that is still
-    /// pending at the end has an unknown outcome.
+    /// Pairs each invocation with its completion. Returns the resulting operations grouped by key, in invocation order.
+    /// An operation that is still pending at the end of the history has an unknown outcome.
     pub fn operations(&self) -> Result<BTreeMap<String, Vec<Operation>>, HistoryError> {
         let mut operations: BTreeMap<String, Vec<Operation>> = BTreeMap::new();
         // The key and index of each client's pending operation.

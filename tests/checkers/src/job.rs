@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-/// The final outcome that a Job has reached or is about to reach.
+/// The terminal condition, Complete or Failed, that a Job has reached or is about to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Complete,
@@ -15,7 +15,8 @@ pub enum Verdict {
 /// The state of a Job at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The counts in the Job's status, including `uncountedTerminatedPods`.
+    /// The numbers of succeeded and failed pods according to the Job's status, including the pods listed in
+    /// `uncountedTerminatedPods`.
     pub succeeded: i64,
     pub failed: i64,
     /// Number of active pods.

@@ -16,11 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Action, History, HistoryError, Operation, Outcome, Value};
 
-/// Maximum number of configurations that are memoized for one key. At about 200 bytes per configuration, the limit
-/// corresponds to 200 MB. The histories of Trireme's workloads need only thousands of configurations.
+/// Maximum number of search states (configurations) that the linearizability search memoizes for one key. At about 200
+/// bytes per state, the limit corresponds to 200 MB. The histories of Trireme's workloads need only thousands of
+/// states.
 pub const MAX_CONFIGURATIONS: usize = 1_000_000;
 
-/// Maximum number of configuration comparisons for one key. Reaching it takes a few seconds.
+/// Maximum number of comparisons between search states (configurations) while one key is checked for linearizability.
+/// Reaching this limit takes a few seconds.
 pub const MAX_COMPARISONS: usize = 10_000_000;
 
 /// The reason why a history is not accepted.
@@ -28,7 +30,8 @@ pub const MAX_COMPARISONS: usize = 10_000_000;
 pub enum Violation {
     #[error("the history is malformed: {0}")]
     Malformed(#[from] HistoryError),
-    /// No order of the operations explains more than `explained` of the `total` responses.
+    /// The key's history is not linearizable. Of its `total` completed operations, at most `explained` can be put in an
+    /// order that is consistent with their responses.
     #[error(
         "key {key:?} is not linearizable: {explained} of {total} operations can be ordered, then the value is one of {values:?} and none of these can be next: {stuck:?}"
     )]
@@ -36,9 +39,11 @@ pub enum Violation {
         key: String,
         explained: usize,
         total: usize,
-        /// The values that the key can have after the longest valid prefixes.
+        /// The values that the key can have at the furthest point that the search reached, that is, after `explained`
+        /// operations.
         values: BTreeSet<Value>,
-        /// The operations that could come next in the order, none of which can be explained.
+        /// The operations that could come next at the furthest point that the search reached. None of their responses
+        /// is consistent with the key's value at that point.
         stuck: Vec<Operation>,
     },
     #[error(
@@ -79,7 +84,8 @@ enum Verdict {
     Exhausted,
 }
 
-/// The operations with an unknown outcome that have taken effect, as (class index, count) pairs with nonzero counts.
+/// Counts the operations with an unknown outcome that the search assumes have taken effect. Such operations are grouped
+/// by action into a `Class`. Each entry is the index of a class and a nonzero count.
 type Used = Vec<(u32, u32)>;
 
 /// A search state: which operations have taken effect, and the resulting value.
@@ -91,9 +97,11 @@ struct Configuration {
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Frontier {
-    /// All completed operations before this index have taken effect.
+    /// An index into the list of completed operations. The search has already linearized every operation before this
+    /// index.
     first: u32,
-    /// Sorted indexes of the completed operations after `first` that have also taken effect.
+    /// Sorted indexes of the completed operations that the search has linearized out of invocation order, that is,
+    /// those after index `first`.
     beyond: Vec<u32>,
     value: Value,
 }
@@ -115,11 +123,14 @@ struct Search {
     /// The operations that took effect with a known outcome, in invocation order.
     completed: Vec<Operation>,
     classes: Vec<Class>,
-    /// The classes, indexed by the value that they write.
+    /// For each register value, the indexes of the entries in `classes` that write that value. Each entry is a group of
+    /// identical operations with an unknown outcome.
     setters: BTreeMap<Value, Vec<u32>>,
-    /// Memoized configurations from which the search failed. If the search failed at a frontier, it would also fail at
-    /// the same frontier with more operations of unknown outcome already used, because fewer choices would remain. Only
-    /// the minimal `Used` sets are therefore kept for each frontier.
+    /// The states from which the search has already failed. The key is the set of linearized operations and the
+    /// register value (`Frontier`). Each `Used` value lists the operations of unknown outcome that had been applied.
+    ///
+    /// If the search failed from a state, it would also fail with more of these operations already applied, because
+    /// fewer choices would remain. Only the minimal `Used` sets are therefore kept for each key.
     failed: BTreeMap<Frontier, Vec<Used>>,
     memoized: usize,
     comparisons_left: usize,
@@ -143,7 +154,7 @@ fn incremented(used: &Used, class: u32) -> Used {
     used
 }
 
-/// Returns true if `less` is a sub-multiset of `more`.
+/// Returns true if every operation count in `less` is at most the corresponding count in `more`.
 fn is_subset(less: &Used, more: &Used) -> bool {
     less.iter().all(|(class, n)| count(more, *class) >= *n)
 }
@@ -197,7 +208,8 @@ impl Search {
             },
             used: Used::new(),
         };
-        // The remaining alternatives at each depth.
+        // The stack of the depth-first search. Each level holds the search states that remain to be tried at that
+        // depth.
         let mut stack = vec![vec![start]];
         while let Some(alternatives) = stack.last_mut() {
             let Some(configuration) = alternatives.pop() else {
@@ -214,8 +226,8 @@ impl Search {
                 return Verdict::Exhausted;
             }
             let mut next = self.successors(&configuration);
-            // Every step increases the depth, so this configuration can be reached again only after all its successors
-            // have been tried. It can therefore be memoized as failed now.
+            // Record this search state as failed before its successors are tried. This is safe because every step
+            // increases the depth, so the search can reach this state again only after all its successors have failed.
             self.memoize(configuration);
             // Try the operation that completed earliest first, because operations most often take effect in the order
             // in which they complete.
@@ -245,11 +257,11 @@ impl Search {
         self.memoized += 1;
     }
 
-    /// Returns the configurations that result from linearizing one more completed operation.
+    /// Returns the search states that can be reached from `from` by linearizing one more completed operation.
     fn successors(&mut self, from: &Configuration) -> Vec<Configuration> {
         let frontier = &from.frontier;
-        // The next operation must take effect before any of the remaining operations completes. Only operations that
-        // were invoked by then are candidates.
+        // Collect the operations that can be linearized next. The next operation must take effect before any of the
+        // remaining operations completes, so it must have been invoked before the earliest remaining completion.
         let mut candidates = Vec::new();
         let mut earliest_return = usize::MAX;
         for (index, operation) in (frontier.first..).zip(&self.completed[frontier.first as usize..])
@@ -295,8 +307,8 @@ impl Search {
         for index in candidates {
             self.linearize(from, index, earliest_return, &mut next);
         }
-        // Try the successors that use fewer unknown operations first. If a successor fails, other successors that use a
-        // superset of its unknown operations need not be tried.
+        // Try first the successor states that have applied the fewest operations of unknown outcome. If such a state
+        // fails, the search can skip equivalent states that have applied a superset of those operations.
         next.sort_by_key(|configuration| {
             let used = configuration.used.iter();
             used.map(|(_, count)| *count).sum::<u32>()
@@ -360,8 +372,9 @@ impl Search {
         }
     }
 
-    /// Returns each sequence of unknown operations, invoked before position `before`, that can change the value from
-    /// `from` to `target`. Each sequence is returned as the resulting `Used` set.
+    /// Finds every sequence of operations of unknown outcome that can change the register's value from `from` to
+    /// `target`. Only operations invoked before history position `before` are considered. For each sequence, returns
+    /// `used` with the sequence's operations added.
     fn paths_to(&self, target: Value, from: Value, used: &Used, before: usize) -> Vec<Used> {
         if target == from {
             return vec![used.clone()];

@@ -1,5 +1,5 @@
-//! Tests of the linearizability search: against brute force, on generated executions, and at the size of real
-//! workloads.
+//! Tests of the linearizability checker. They compare it with a brute-force search, and run it on randomly generated
+//! histories, including histories as large as those of real workloads.
 
 use super::*;
 use crate::history::Step;
@@ -106,7 +106,8 @@ fn operations(history: &History) -> Vec<Operation> {
         .unwrap_or_default()
 }
 
-/// Tries every order of the operations with every subset of the unknown ones. Slow, but obviously correct.
+/// Checks linearizability by trying every order of the operations, with every subset of the operations whose outcome is
+/// unknown. This reference implementation is slow, but obviously correct.
 fn brute_force(operations: &[Operation], done: u64, value: Value) -> bool {
     let open = |index: usize| done & (1 << index) == 0;
     let is_unknown = |o: &Operation| o.outcome == Outcome::Unknown;
@@ -215,8 +216,8 @@ fn a_thousand_operations_by_ten_clients_need_few_configurations() {
 
 #[test]
 fn one_wrong_response_among_a_thousand_operations_is_found() {
-    // Omit the combination of few distinct values and lost responses, because almost any such history is linearizable,
-    // even with a corrupted read. The test of valid executions above covers that combination.
+    // Do not test histories that have both few distinct values and lost responses. Almost any such history is
+    // linearizable, even with a corrupted read. The test that uses uncorrupted histories covers that combination.
     for seed in 0..10 {
         for (values, lost_percent) in [(0, 0), (0, 5), (0, 20), (5, 0)] {
             let mut history = execution(seed, 10, 1000, values, lost_percent);

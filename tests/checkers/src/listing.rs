@@ -16,13 +16,13 @@ pub struct Page {
     pub items: Vec<(String, u64)>,
     /// True if the page has a continue token.
     pub more: bool,
-    /// True if the previous continue token had expired, and this page uses the replacement token from the 410 Gone
-    /// response, at a newer revision.
+    /// True if this page was requested after the previous continue token had expired. The request then used the
+    /// replacement token from the 410 Gone response, so the page is at a newer revision.
     #[serde(default)]
     pub after_expiry: bool,
 }
 
-/// One list of a key prefix, starting with its first page.
+/// The pages that a client received for one paginated list of the keys under `prefix`, starting with the first page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     pub name: String,
@@ -71,7 +71,8 @@ pub enum Violation {
     },
 }
 
-/// Returns the keys with a prefix and their values at a revision.
+/// Replays `writes` up to `revision`, and returns the keys under `prefix` that exist at that revision, with their
+/// values.
 pub(crate) fn state_at<'a>(
     writes: &'a [Write],
     prefix: &str,
@@ -247,7 +248,8 @@ mod tests {
     #[test]
     fn every_invalid_page_is_found() {
         let one = |page| verdict(0, vec![page], 0).unwrap_err();
-        // A missing key, a stale value, and a deleted key.
+        // The checker must detect three invalid pages: one that misses a key, one with a stale value, and one that
+        // contains a deleted key.
         assert!(matches!(
             one(page(4, &[("a/x", 1), ("a/z", 4)], false)),
             Violation::Differs { key, found: None, .. } if key == "a/y"

@@ -1,18 +1,24 @@
-//! Checker for a mesh with STRICT mTLS. Under any rollout, CA rotation or partition: no traffic is plaintext, a request
-//! reaches only its intended workload, the server receives the caller's true identity, and no certificate expires while
-//! the servers have a quorum. In PERMISSIVE mode, plaintext clients are admitted without an identity.
+//! Checker for a mesh with STRICT mTLS. The following properties must hold during any rollout, CA rotation or network
+//! partition:
+//!
+//! - No traffic is plaintext.
+//! - A request reaches only its intended workload.
+//! - The receiving application gets the caller's true identity.
+//! - No certificate expires while the control plane servers have a quorum.
+//!
+//! In PERMISSIVE mode, plaintext clients are admitted without an identity.
 
 /// First byte of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// An observation in the mesh. Workloads are named by their SPIFFE identities.
+/// An event or state in the mesh that the mTLS checker validates. Workloads are identified by their SPIFFE identities.
 #[derive(Clone, Copy, Debug)]
 pub enum Observation<'a> {
     /// A proxy sent the first byte of a connection to another workload.
     Wire { from: &'a str, first_byte: u8 },
     /// An application received a request.
     Request {
-        /// The actual caller, or `None` for a client without a sidecar.
+        /// The SPIFFE identity of the workload that really sent the request, or `None` for a client without a sidecar.
         caller: Option<&'a str>,
         /// The caller identity that the proxy forwarded to the application.
         forwarded: Option<&'a str>,
@@ -21,7 +27,8 @@ pub enum Observation<'a> {
         /// True if the mesh is PERMISSIVE, or the switch to STRICT may not have reached every proxy yet.
         permissive: bool,
     },
-    /// A proxy's current certificate.
+    /// The current certificate of a proxy. `holder` is the proxy's own identity, `names` is the identity in the
+    /// certificate, and `left_ms` is the remaining lifetime.
     Certificate {
         holder: &'a str,
         names: &'a str,

@@ -35,7 +35,8 @@ pub enum Violation {
     },
 }
 
-/// Checks the lifetimes of single-container pods.
+/// Checks that no pod's container ran twice at the same time or started after the pod was deleted. Every pod must have
+/// a single container.
 pub fn check(lifetimes: &[ProcessLifetime], gone: &[Deletion]) -> Result<(), Violation> {
     let mut lifetimes: Vec<&ProcessLifetime> = lifetimes.iter().collect();
     lifetimes.sort_by(|a, b| (&a.pod, a.from_ms).cmp(&(&b.pod, b.from_ms)));

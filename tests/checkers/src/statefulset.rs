@@ -1,5 +1,8 @@
-//! Checkers for StatefulSets: at most one pod runs under each name, ordered pods are created, deleted and updated one
-//! at a time, and pods below the partition are not updated.
+//! Checkers for StatefulSets. They verify three properties:
+//!
+//! - At most one pod runs under each name.
+//! - The pods of an ordered StatefulSet are created, deleted and updated one at a time.
+//! - A rolling update does not replace pods whose ordinal is below the partition.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +71,8 @@ pub fn in_order(first: i64, members: &[Member]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that the pods below the partition have not been replaced. `partition` is an absolute pod ordinal.
+/// Checks that a StatefulSet rolling update has not replaced any pod whose ordinal is below `partition`. `partition` is
+/// an absolute pod ordinal.
 pub fn unchanged_below_partition(
     partition: i64,
     before: &[Member],

@@ -43,7 +43,7 @@ pub enum Violation {
 pub struct Owners(BTreeMap<String, String>);
 
 impl Owners {
-    /// Records that a volume has been recycled and is available to other claims.
+    /// Records that a PersistentVolume has been recycled, so that binding it to another claim is no longer a violation.
     pub fn recycled(&mut self, volume: &str) {
         self.0.remove(volume);
     }

@@ -1,12 +1,14 @@
 //! Checkers for proxy traffic. They use the observations of clients and upstreams, and samples of the proxies' internal
 //! state.
 //!
-//! A proxy selects a host some time before the request arrives at that host, because the request may wait for a
-//! connection and then spends time in transit. A selection is therefore a violation only if the host was ineligible
-//! throughout the window in which it may have been selected. The window consists of the transit time
-//! ([`Arrival::transit_ms`]) and the preceding period in which the cluster continuously had pending requests. That
-//! period is limited to [`Bounds::wait_ms`]. The samples do not show which request was pending, so the check is weaker
-//! for a cluster that is always at its connection limit.
+//! A proxy selects an upstream host some time before the request arrives at that host. The request may first wait for a
+//! connection, and then spends time on the network. The exact time of the selection is unknown, so the checkers compute
+//! a window in which it must have happened. A selection is a violation only if the host was ineligible during the whole
+//! window.
+//!
+//! The window covers the request's time on the network ([`Arrival::transit_ms`]). It extends further back for as long
+//! as the Envoy cluster continuously had pending requests, but by no more than [`Bounds::wait_ms`]. The samples do not
+//! show which request was pending. The check is therefore weaker for a cluster that is always at its connection limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,12 +31,13 @@ pub struct BreakerCounts {
     pub retries: u32,
 }
 
-/// A proxy's view of one cluster, valid until the next sample of that cluster.
+/// A snapshot of the state of one Envoy cluster in one proxy. The state is assumed to stay the same until the next
+/// sample of that cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     pub at_ms: u64,
     pub proxy: u64,
-    /// Incremented at every start of the proxy.
+    /// Identifies the proxy process. The number increases each time the proxy starts.
     pub instance: u64,
     pub cluster: String,
     /// Incremented at every configuration change that the proxy receives.
@@ -44,14 +47,15 @@ pub struct Sample {
     /// Time of the next outlier detection sweep. It does not change until that sweep has run.
     pub next_sweep_ns: u64,
     pub counts: BreakerCounts,
-    /// Number of requests that are waiting for a connection. If the cluster was removed and recreated, the number
-    /// includes the requests that still wait on the removed instance.
+    /// Number of requests that are waiting for an upstream connection. If the Envoy cluster was removed and recreated,
+    /// this includes the requests that are still waiting on the removed cluster.
     pub waiting: u32,
     /// Number of connection pools that may still have connections. Each worker has one pool per host, including removed
     /// hosts. Each recent change of the cluster's configuration adds another full set of pools, because in-flight
     /// requests finish on the pools from before the change.
     pub pools: u32,
-    /// A cluster that a route refers to but that does not exist.
+    /// The name of an Envoy cluster that one of the proxy's routes refers to but that the proxy does not have, if there
+    /// is one.
     pub dangling: Option<String>,
 }
 
@@ -84,9 +88,9 @@ pub enum RequestOutcome {
     Truncated,
     /// The connection was closed without a response.
     Closed,
-    /// The client timed out without a response or a close.
+    /// The client timed out. It received no response, and the connection was not closed.
     TimedOut,
-    /// The client received more bytes than one response.
+    /// The client received extra bytes after the end of one complete response.
     Surplus,
 }
 
@@ -99,7 +103,7 @@ pub struct Request {
     pub began_ms: u64,
     pub ended_ms: u64,
     pub outcome: RequestOutcome,
-    /// The route version named in the response.
+    /// The version of the route configuration that handled the request, as reported in a response header.
     pub configuration: Option<u64>,
 }
 
@@ -121,7 +125,8 @@ pub struct UpstreamOutage {
     pub to_ms: u64,
 }
 
-/// The limits that the configuration sets for a cluster.
+/// The timeouts, outlier detection settings and circuit breaker limits that are configured for an Envoy cluster. The
+/// checkers verify the proxy's behaviour against them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
     /// Maximum time that a request waits for a connection.
@@ -266,7 +271,8 @@ struct Timeline<'a> {
 }
 
 impl<'a> Timeline<'a> {
-    /// Returns the samples that apply between two times, including the one in effect at the start.
+    /// Returns the samples that describe the proxy's state from `from_ms` to `to_ms`. The result includes the last
+    /// sample before `from_ms`, because that sample still applies at the start of the period.
     fn between(&self, from_ms: u64, to_ms: u64) -> &[&'a Sample] {
         let end = self.samples.partition_point(|sample| sample.at_ms <= to_ms);
         let start = self.samples[..end]
@@ -313,7 +319,8 @@ impl<'a> Timeline<'a> {
             }
             from_ms = sample.at_ms;
         }
-        // A sample is taken up to one step after the state that it shows.
+        // Start the window one sampling interval earlier, because the proxy's state can change up to `STEP_MS` before a
+        // sample records the change.
         from_ms.max(earliest_ms).saturating_sub(STEP_MS)
     }
 
@@ -322,7 +329,8 @@ impl<'a> Timeline<'a> {
         let from_ms = self.earliest_selection(arrival);
         let samples = self.between(from_ms, at_ms);
         if samples.first().is_none_or(|first| first.at_ms > from_ms) {
-            // The proxy's samples do not cover the whole window, so nothing can be concluded.
+            // The samples of the proxy's state do not cover the whole period in which the host may have been selected,
+            // so the selection cannot be checked.
             return Ok(());
         }
         let host = arrival.host.clone();
@@ -395,8 +403,8 @@ impl<'a> Timeline<'a> {
     fn check_limits(&self, sample: &Sample, budget: u32) -> Result<(), Violation> {
         let limits = self.bounds.limits;
         let taken = sample.counts;
-        // A pool that has no connections may open one connection even at the connection limit, so that its requests do
-        // not wait forever.
+        // The connection limit can be exceeded by one connection per pool. A connection pool that has no connections
+        // may always open one, so that its requests do not wait forever.
         let pool_allowance = sample.pools;
         for (what, taken, limit) in [
             (
@@ -485,8 +493,8 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// Checks that a request did not get "no healthy upstream" while panic mode was enabled and the cluster always had
-    /// hosts.
+    /// Checks that the proxy did not wrongly respond with "no healthy upstream". That response is a violation if the
+    /// panic threshold is nonzero and the Envoy cluster had hosts for the whole duration of the request.
     fn check_no_host(&self, request: &Request) -> Result<(), Violation> {
         let RequestOutcome::Responded { body, .. } = &request.outcome else {
             return Ok(());
@@ -552,7 +560,8 @@ impl Traffic {
     }
 }
 
-/// Checks all properties, and returns the first violation that each check finds.
+/// Runs all proxy traffic checks on the recorded requests and samples. Returns at most one violation per check: the
+/// first that the check finds.
 pub fn check(traffic: &Traffic, bounds: &BTreeMap<String, Bounds>) -> Vec<Violation> {
     let mut timelines: BTreeMap<u64, BTreeMap<&str, Timeline<'_>>> = BTreeMap::new();
     for sample in &traffic.samples {
@@ -633,8 +642,9 @@ pub fn check_all_succeeded(outcomes: &[RequestOutcome]) -> Result<(), Violation>
     }
 }
 
-/// Checks the idle state after healing: no host is ejected, and all circuit breaker counts are zero apart from idle
-/// connections. `samples` contains the last sample of each cluster at each proxy.
+/// Checks the proxies after all faults and all traffic have ended. No host may still be ejected. All circuit breaker
+/// counts must be zero, except the connection count, because idle connections stay open. `samples` contains the last
+/// sample of each Envoy cluster at each proxy.
 pub fn check_idle<'a>(
     samples: impl IntoIterator<Item = &'a Sample>,
     now_ms: u64,

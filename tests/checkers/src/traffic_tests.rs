@@ -20,7 +20,8 @@ fn bounds() -> BTreeMap<String, Bounds> {
     BTreeMap::from([("c".to_owned(), bounds)])
 }
 
-/// Builds a sample with one host per letter. A capital letter is an ejected host.
+/// Builds a sample of a proxy's state for a test. Each letter in `hosts` is one upstream host, and a capital letter
+/// means that the host is ejected.
 fn sample(at_ms: u64, hosts: &str, next_sweep_ns: u64) -> Sample {
     let host = |name: char| Host {
         name: name.to_ascii_lowercase().to_string(),
@@ -165,7 +166,8 @@ fn pending_requests_extend_the_selection_window() {
             waiting(1300, "bc", 0),
         ]
     };
-    // A request was pending from before the removal of host `a` until 1300 ms.
+    // Host `a` was removed at 1000 ms, but a request had been pending since before then and until 1300 ms. That request
+    // may still arrive at `a` up to one network transit time later.
     assert_eq!(
         violations(samples(0), vec![arrival(1399, 1, 1, "a")], vec![]),
         []
@@ -174,7 +176,8 @@ fn pending_requests_extend_the_selection_window() {
         violations(samples(0), vec![arrival(1400, 1, 1, "a")], vec![])[..],
         [Violation::SentToRemovedHost { .. }]
     ));
-    // The time that a request can be pending is bounded.
+    // Even if the samples always show pending requests, one request can wait for at most `wait_ms`. A later arrival at
+    // the removed host is therefore a violation.
     let always = vec![waiting(0, "abc", 1), waiting(1000, "bc", 1)];
     assert_eq!(
         violations(always.clone(), vec![arrival(2101, 1, 1, "a")], vec![]),
@@ -305,7 +308,8 @@ fn ejections_respect_the_maximum_and_end_at_sweeps() {
             ..
         }]
     ));
-    // Removing hosts raises the percentage of ejected hosts even though no further host is ejected.
+    // Removing a host raises the percentage of ejected hosts above the maximum. This is not a violation, because no
+    // further host was ejected.
     let fewer = Sample {
         configuration: 1,
         ..sample(1, "ABc", 1)

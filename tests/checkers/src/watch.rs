@@ -25,7 +25,7 @@ pub enum Observation {
     Progress(u64),
 }
 
-/// The part of a watch that used one connection.
+/// The part of a watch that ran on a single connection. A watch consists of several sessions if the client reconnects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     /// The revision after which events were requested.
@@ -39,7 +39,8 @@ pub struct Session {
     pub expired: bool,
 }
 
-/// A watcher's local cache: the last list with all later events applied.
+/// A watch client's local cache. It is the result of the client's last list request, with all later watch events
+/// applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     pub revision: u64,
@@ -52,7 +53,7 @@ pub struct Watcher {
     pub name: String,
     pub prefix: String,
     pub sessions: Vec<Session>,
-    /// The watcher's final view, if it obtained one.
+    /// The watch client's local cache at the end of the run, or `None` if it never completed a list request.
     #[serde(default)]
     pub view: Option<View>,
 }
@@ -130,7 +131,8 @@ pub enum Violation {
     },
 }
 
-/// Checks that a list or a view equals the actual state at its revision.
+/// Checks that `state`, which is a list result or a watch client's cache, equals the result of applying `writes` up to
+/// `revision`.
 fn check_view(
     watcher: &Watcher,
     revision: u64,
@@ -188,8 +190,8 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
         let mut received: BTreeMap<(u64, &str), ()> = BTreeMap::new();
         let mut newest = session.after;
         let mut complete = session.after;
-        // All events with a revision greater than `complete`, up to and including `up_to`, must have been received by
-        // now.
+        // Returns a violation for the first write in the revision range `(complete, up_to]` whose event is not in
+        // `received`.
         let gap = |received: &BTreeMap<(u64, &str), ()>, complete: u64, up_to: u64, seen: u64| {
             expected
                 .range((complete + 1, "")..(up_to.saturating_add(1), ""))
@@ -389,7 +391,8 @@ mod tests {
             one(vec![event(1, "a/x", 1), Observation::Progress(0)]),
             Violation::ProgressBack { .. }
         ));
-        // Half of a transaction is delivered, followed by a later revision.
+        // The watch delivers only one of the two events of revision 4, and then an event of revision 5. The missing
+        // event must be reported as a gap.
         assert!(matches!(
             one(vec![event(1, "a/x", 1), event(3, "a/x", 3), event(4, "a/y", 4), event(5, "a/x", 5)]),
             Violation::Gap { write, .. } if write.key == "a/z"

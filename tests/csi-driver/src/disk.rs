@@ -86,8 +86,8 @@ pub fn unstage(target: &Path) -> io::Result<()> {
     }
 }
 
-/// Expands the backing file of a block volume, and the loop device that is published at the path `published`. Does
-/// nothing for file system volumes.
+/// Expands a block volume to `bytes`. It first grows the backing file, and then refreshes the size of the loop device
+/// at the path `published`. Does nothing for file system volumes.
 pub fn expand(volume: &Path, published: &Path, bytes: u64) -> io::Result<()> {
     let file = volume.join(NAME);
     if !file.exists() {

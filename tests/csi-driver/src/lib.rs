@@ -47,7 +47,8 @@ use trireme_proto::registration::{
 
 /// The kubelet directory as it appears in CSI requests.
 const KUBELET: &str = "/var/lib/kubelet";
-/// Interval at which a call that is blocked by a `wait` fault checks whether the fault file has been removed.
+/// A test can block a CSI call by creating a fault file that contains `wait`. The blocked call checks at this interval
+/// whether the file has been removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One driver instance on one node.
@@ -142,7 +143,8 @@ impl Driver {
         }
     }
 
-    /// Logs a call and applies any fault that is injected for it.
+    /// Appends a CSI call to the `calls` log file. If a test has created a fault file for this call in `orders/`,
+    /// blocks or fails the call as that file specifies.
     async fn record_call(&self, call: &str, details: &str) -> Result<(), Status> {
         let write = || {
             let path = self.plugin_dir().join("calls");

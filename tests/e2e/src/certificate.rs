@@ -50,8 +50,8 @@ impl TestCa {
         &self.certificate_pem
     }
 
-    /// Issues a certificate for `user` and writes it under `scratch`. If `expired` is true, the certificate's validity
-    /// period is already over.
+    /// Issues a client certificate for `user`, and writes the certificate and its key to files in the directory
+    /// `scratch`. If `expired` is true, the certificate's validity period is already over.
     pub fn issue(&self, user: &str, expired: bool, scratch: &Path) -> Result<Credential> {
         let key = KeyPair::generate()?;
         let mut parameters = CertificateParams::default();

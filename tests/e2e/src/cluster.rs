@@ -23,9 +23,9 @@ pub struct Cluster {
     ended: bool,
 }
 
-/// Returns the path of the binary under test: `TRIREME_BINARY` if set, or else `trireme` in `target/PROFILE`. The
-/// `target/PROFILE` directory is derived from the path of the running executable. A regular executable is directly in
-/// that directory, and a test executable is in the `deps` subdirectory.
+/// Returns the path of the `trireme` binary under test. The environment variable `TRIREME_BINARY` takes precedence if
+/// it is set. Otherwise, the binary is looked up in the directory of the running executable and then in its parent. The
+/// parent is needed because Cargo puts test executables in `target/PROFILE/deps`.
 pub fn trireme() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_BINARY") {
         return Ok(PathBuf::from(path));
@@ -56,14 +56,15 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a cluster in a directory that the test has prepared. Its `cluster` subdirectory is the data directory.
+    /// Starts a cluster in the directory `scratch`, which the test has already populated. The cluster's data directory
+    /// is `scratch/cluster`.
     pub fn up_in(scratch: TempDir, arguments: &[&str]) -> Result<Self> {
         let mut cluster = Self::unstarted(scratch);
         cluster.start(arguments)?;
         Ok(cluster)
     }
 
-    /// Returns a cluster in `scratch` without starting it.
+    /// Returns a handle for a cluster whose files go in the temporary directory `scratch`. The cluster is not started.
     pub fn unstarted(scratch: TempDir) -> Self {
         Self {
             scratch,
@@ -74,7 +75,7 @@ impl Cluster {
         }
     }
 
-    /// Adds environment variables for all machines.
+    /// Adds environment variables for `trireme up` and for all server and node processes that it starts.
     #[must_use]
     pub fn with_environment(mut self, environment: &[(&str, &str)]) -> Self {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
@@ -91,7 +92,7 @@ impl Cluster {
         self.start_with_binary(&trireme()?, arguments)
     }
 
-    /// Runs `trireme up` with the given binary. The machines of the cluster run the same binary.
+    /// Runs `trireme up` from the binary at `program`. The cluster's servers and nodes run that same binary.
     pub fn start_with_binary(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
         let begin = Instant::now();
         let output = Command::new(program)
@@ -150,7 +151,8 @@ impl Cluster {
         Ok(serde_json::from_slice(&text)?)
     }
 
-    /// Returns one machine's entry in [`Cluster::state`].
+    /// Returns the entry of the server or node called `name` from the state file that `trireme up` wrote
+    /// ([`Cluster::state`]).
     pub fn machine(&self, name: &str) -> Result<Value> {
         self.state()?["machines"]
             .as_array()
@@ -175,7 +177,7 @@ impl Cluster {
             .context("no server reports being the leader")
     }
 
-    /// Returns the tail of every log, for failure messages.
+    /// Returns the last 40 lines of each of the cluster's log files, for use in test failure messages.
     pub fn logs(&self) -> String {
         let mut text = String::new();
         let Ok(entries) = std::fs::read_dir(self.data().join("logs")) else {
@@ -213,7 +215,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the cluster's resources that still exist on the host.
+    /// Returns a description of each host resource of this cluster that still exists, such as a process, mount,
+    /// nftables table or cgroup.
     fn leftovers(&self, state: &Value) -> Result<Vec<String>> {
         let mut leftovers = Vec::new();
         let data = self.data().display().to_string();

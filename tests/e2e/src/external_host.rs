@@ -1,5 +1,5 @@
-//! A host outside the cluster, in its own network namespace. It runs an HTTP server, and a DNS server that resolves the
-//! host's own names.
+//! A simulated host outside the cluster, in its own network namespace. It runs an HTTP server and a DNS server. The DNS
+//! server resolves all names in one zone to the host's address.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -36,7 +36,7 @@ impl ExternalHost {
         let namespace = PathBuf::from(format!("/run/netns/trireme-outside-{number}"));
         let address = Ipv4Addr::new(10, 87, number, 2);
         let gateway = Ipv4Addr::new(10, 87, number, 1);
-        // Remove leftovers of a killed run.
+        // Remove the bridge and network namespace that an earlier, killed test run may have left behind.
         topology::delete_link(&bridge)?;
         topology::delete_namespace(&namespace)?;
         topology::create_bridge(&bridge, cidr(gateway)?)?;
@@ -63,7 +63,8 @@ impl ExternalHost {
             ))
         })??;
         let requests = host_fixture.requests.clone();
-        // Both threads run until the test process exits. Their sockets keep the namespace alive until then.
+        // The HTTP and DNS server threads run until the test process exits. Their sockets keep the network namespace
+        // alive until then.
         thread::spawn(move || serve_http(&listener, &requests));
         thread::spawn(move || serve_dns(&socket, zone, address));
         Ok(host_fixture)
@@ -76,12 +77,13 @@ impl ExternalHost {
         Ok(path)
     }
 
-    /// Starts a process on this host. The caller must stop it.
+    /// Starts a process in the network namespace of this external host. The caller must stop the process.
     pub fn spawn(&self, command: &mut Command) -> Result<Child> {
         Ok(trireme_network::spawn_in_netns(command, &self.namespace)?)
     }
 
-    /// Binds a port on this host for a server that the test provides.
+    /// Returns a TCP listener on `port` in the external host's network namespace, so that a test can run its own server
+    /// there.
     pub fn listen(&self, port: u16) -> Result<TcpListener> {
         Ok(run_in(&self.namespace, || {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
@@ -138,12 +140,13 @@ fn serve_http(listener: &TcpListener, requests: &Arc<AtomicUsize>) {
     }
 }
 
-/// Serves DNS A queries for names in `zone`, and NXDOMAIN for other names.
+/// Runs a DNS server on `socket`. It answers A queries for names in `zone` with `address`, and returns NXDOMAIN for
+/// other names.
 fn serve_dns(socket: &UdpSocket, zone: &str, address: Ipv4Addr) {
     let mut buffer = [0; 1500];
     while let Ok((length, client)) = socket.recv_from(&mut buffer) {
         if let Some(response) = dns_response(&buffer[..length], zone, address) {
-            // The client retries if the response is lost.
+            // Ignore send errors, because a DNS client retries if it gets no response.
             let _ = socket.send_to(&response, client);
         }
     }

@@ -25,9 +25,9 @@ fn enter_namespaces() -> Result<()> {
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-    // Mount a new `/run`, because cluster records and named network namespaces are stored there. Mount a new `/sys`,
-    // because a sysfs mount shows the interfaces of the network namespace in which it was created, so the inherited
-    // mount would show the host's interfaces.
+    // Mount a new `/run`, so that the test does not share Trireme's cluster records and the named network namespaces
+    // with the host. Also mount a new `/sys`. A sysfs mount shows the interfaces of the network namespace in which it
+    // was created, so the inherited mount would show the host's interfaces.
     let fresh = |kind: &str, target: &str| {
         let mounted = mount(Some(kind), target, Some(kind), MsFlags::empty(), none);
         mounted.with_context(|| format!("failed to mount {target}"))

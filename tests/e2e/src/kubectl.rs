@@ -14,7 +14,8 @@ pub const VERSIONS: [&str; 2] = ["1.20", "1.37"];
 pub struct Kubectl {
     program: PathBuf,
     kubeconfig: PathBuf,
-    /// Discovery cache directory, separate from the user's.
+    /// The directory that is passed to kubectl as `--cache-dir`, so that tests do not use the developer's own discovery
+    /// cache.
     cache: PathBuf,
 }
 
@@ -89,7 +90,8 @@ impl Kubectl {
             .spawn()
             .with_context(|| format!("failed to run kubectl {}", arguments.join(" ")))?;
         let stdin = child.stdin.take();
-        // Write from another thread, because kubectl stops reading when its output pipe is full.
+        // Write to stdin from another thread while this thread reads the output. Otherwise, the test could deadlock,
+        // because kubectl stops reading stdin when its output pipe is full.
         std::thread::scope(|scope| {
             let writer = scope.spawn(move || match stdin {
                 Some(mut stdin) => stdin.write_all(input.as_bytes()),
@@ -109,7 +111,8 @@ impl Kubectl {
         text_of(self.with_input(&arguments, manifest)?, &arguments)
     }
 
-    /// Creates a ServiceAccount and a token Secret of the same name.
+    /// Creates a ServiceAccount called `name`, and a Secret that is also called `name` and holds a token for that
+    /// account.
     pub fn account_with_secret(&self, name: &str) -> Result<()> {
         self.ok(&["create", "serviceaccount", name])?;
         self.apply(&format!(

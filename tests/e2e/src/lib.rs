@@ -1,7 +1,8 @@
-//! End-to-end tests that run unmodified clients against clusters of real processes in real namespaces.
+//! End-to-end tests that run unmodified clients against clusters of real processes in real Linux namespaces.
 //!
-//! This library has the fixtures for the tests in `tests/e2e/tests/`: a cluster started by `trireme up`, kubectl and an
-//! image registry. Each fixture stops what it started when it is dropped, even if the test fails.
+//! This library provides the fixtures for the tests in `tests/e2e/tests/`. They include a cluster that `trireme up`
+//! starts, a kubectl wrapper and an image registry. When a fixture is dropped, it stops everything that it started,
+//! even if the test has failed.
 
 #![forbid(unsafe_code)]
 

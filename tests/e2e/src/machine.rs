@@ -1,5 +1,5 @@
-//! Test machines that boot systemd in namespaces, on an overlay of the host's root file system. They boot in half a
-//! second, have a private network and can simulate a power failure.
+//! Lightweight test machines. Each is a systemd-nspawn container that boots systemd on an overlay of the host's root
+//! file system. A machine boots in half a second, has a private network and can simulate a power failure.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,15 +15,16 @@ use nix::unistd::Pid;
 
 use crate::eventually;
 
-/// Gateway address of the machines' network.
+/// Address of the default gateway on the network that connects the test machines.
 const GATEWAY: &str = "192.0.2.1";
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Host paths that are hidden from the machines.
+/// Paths in the host's root file system that the test machines must not see, relative to `/`.
 const HIDDEN: [&str; 3] = ["work", "root/.cargo", "root/.cache"];
-/// Directory of enabled systemd services. It is removed in each machine, because the host's enabled services would
-/// otherwise start there too.
+/// The directory that lists the enabled systemd services. A test machine inherits the host's root file system, so this
+/// directory is removed in each machine. Otherwise, the host's enabled services would start there too.
 const WANTS: &str = "etc/systemd/system/multi-user.target.wants";
-/// Unit that remounts the cgroup hierarchies, which are otherwise read-only inside the machine.
+/// A systemd unit that remounts the cgroup hierarchies as writable. Without it, they are read-only inside a test
+/// machine.
 const CGROUP_REMOUNT_UNIT: &str = "[Unit]
 DefaultDependencies=no
 Before=basic.target
@@ -34,12 +35,12 @@ ExecStart=/bin/sh -c 'for it in /sys/fs/cgroup/*; do mount -o remount,bind,rw $i
 WantedBy=basic.target
 ";
 
-/// A set of machines connected to one bridge. Use it inside
+/// A set of test machines (systemd-nspawn containers) that are connected to one network bridge. Use it inside
 /// [`in_private_network`](crate::isolation::in_private_network).
 pub struct Rack {
     machines: Vec<Machine>,
-    // This field is declared last, so that the directory is removed only after the machines that store their files in
-    // it are dropped.
+    // The temporary directory that holds the machines' files. This field is declared last, so that the directory is
+    // removed only after the machines are dropped.
     scratch: tempfile::TempDir,
 }
 
@@ -67,7 +68,8 @@ fn run(program: &str, arguments: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Builds the Debian package, as `make package` does, from the binaries under test.
+/// Builds Trireme's Debian package from the binaries under test, in the same way as `make package`. Returns the path of
+/// the package.
 pub fn package(directory: &Path) -> Result<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let output = Command::new(root.join("scripts/package.sh"))
@@ -229,7 +231,7 @@ impl Rack {
         Ok(())
     }
 
-    /// Simulates a power failure.
+    /// Simulates a power failure of the named test machine by killing all of its processes with SIGKILL.
     pub fn cut_power(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
         let running = machine.running.take();
@@ -238,7 +240,8 @@ impl Rack {
             .stop(Signal::SIGKILL)
     }
 
-    /// Erases the data of a powered-off machine and purges the installed package.
+    /// Simulates a disk replacement on a powered-off test machine: erases its Trireme data directory and purges the
+    /// `trireme` package.
     pub fn replace_disk(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
         ensure!(machine.running.is_none(), "{name} is still powered on");
@@ -335,7 +338,8 @@ impl Drop for Machine {
         if let Err(error) = umount2(&self.home.join("root"), MntFlags::MNT_DETACH) {
             eprintln!("{}: {error}", self.name);
         }
-        // The machines have no cgroup namespace, so their cgroups must be removed from the host's hierarchy.
+        // Remove the cgroups that this test machine created. The machine has no cgroup namespace, so its cgroups are in
+        // the host's hierarchy and would outlive it.
         let groups = format!(
             "find /sys/fs/cgroup -depth -type d -path '*/trireme/{0}*' -exec rmdir {{}} +",
             self.name

@@ -1,4 +1,5 @@
-//! Stops and restarts a machine's process on the same data, optionally with another binary, as in an upgrade.
+//! Stops a server or node process of a test cluster, and restarts it with the same data directory. The restart can use
+//! a different binary, as in an upgrade.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -14,12 +15,13 @@ use serde_json::json;
 
 use crate::{Cluster, eventually};
 
-/// Shutdown timeout. A server transfers leadership and closes its store, which can be slow on a loaded host.
+/// How long to wait for a stopped process to exit. During shutdown, a server transfers Raft leadership and closes its
+/// store, which can be slow on a loaded host.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
-    /// Stops a machine's process and starts `program` with the same arguments. Containers, links and data are
-    /// preserved. Returns the new PID.
+    /// Stops the named server or node with `signal`, and starts `program` in its place with the same arguments.
+    /// Containers, network interfaces and data are preserved. Returns the new PID.
     pub fn replace(&self, machine: &str, program: &Path, signal: Signal) -> Result<i32> {
         let args = self.stop_machine(machine, signal)?;
         self.start_machine(machine, program, &args)
@@ -33,12 +35,14 @@ impl Cluster {
         Ok(args)
     }
 
-    /// Starts `program` on a machine whose process has stopped.
+    /// Restarts the named server or node, whose process has stopped, by running `program` with `args`. Returns the new
+    /// PID.
     pub fn start_machine(&self, machine: &str, program: &Path, args: &[String]) -> Result<i32> {
         self.start_machine_with(machine, program, args, &[])
     }
 
-    /// Starts `program` on a stopped machine, with additional environment variables.
+    /// Restarts the named server or node by running `program` with `args` and additional environment variables. Returns
+    /// the new PID.
     pub fn start_machine_with(
         &self,
         machine: &str,
@@ -99,7 +103,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Records the new process in `up.json`, where `trireme up`, `down` and `status` look it up.
+    /// Records `pid` as the process of the named server or node in the state file `up.json`. The commands `trireme up`,
+    /// `trireme down` and `trireme status` look up processes in that file.
     fn record_process(&self, machine: &str, pid: i32) -> Result<()> {
         let mut state = self.state()?;
         let machines = state["machines"]
@@ -170,8 +175,9 @@ fn wait_for_exit(pid: i32) -> Result<()> {
         // Reap the process if it is a child of the test process. Otherwise, its own parent reaps it.
         let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
         match stat(pid) {
-            // Wait until only the zombie main thread remains. The main thread becomes a zombie immediately, but the
-            // store stays locked until any thread that is blocked on disk I/O has exited too.
+            // The process has fully exited only when its main thread is a zombie and no other thread remains. The main
+            // thread becomes a zombie immediately, but the server's store stays locked until any thread that is blocked
+            // on disk I/O has exited too.
             Some(fields) if fields[0] != "Z" || fields[THREADS] != "1" => {
                 bail!("process {pid} is still running")
             }
@@ -182,7 +188,8 @@ fn wait_for_exit(pid: i32) -> Result<()> {
     Ok(())
 }
 
-/// Indexes into the result of [`stat`] for fields 20 and 22 of proc(5).
+/// Indexes of `num_threads` (field 20 in proc(5)) and `starttime` (field 22) in the result of [`stat`], which starts at
+/// field 3.
 const THREADS: usize = 20 - 3;
 const START_TICKS: usize = 22 - 3;
 

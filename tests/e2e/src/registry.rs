@@ -22,7 +22,8 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Starts a plain HTTP registry at `10.88.<number>.2`. If `user` is given, it requires basic authentication.
+    /// Starts an image registry that serves plain HTTP at `10.88.<number>.2`. If `user` contains a name and password,
+    /// the registry requires basic authentication with them.
     pub fn start(number: u8, user: Option<(&str, &str)>) -> Result<Self> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-registry-")
@@ -45,7 +46,7 @@ impl Registry {
         let namespace = PathBuf::from(format!("/run/netns/trireme-registry-{number}"));
         let address = Ipv4Addr::new(10, 88, number, 2);
         let gateway = Ipv4Addr::new(10, 88, number, 1);
-        // Remove leftovers of a killed run.
+        // Remove the bridge and network namespace that an earlier, killed test run may have left behind.
         topology::delete_link(&bridge)?;
         topology::delete_namespace(&namespace)?;
         topology::create_bridge(&bridge, cidr(gateway)?)?;
@@ -93,7 +94,8 @@ impl Registry {
         format!("{}:{PORT}", self.address)
     }
 
-    /// Writes a file that is deleted together with the registry.
+    /// Writes a file to the registry fixture's temporary directory, and returns its path. The file is deleted when the
+    /// fixture is dropped.
     pub fn scratch_file(&self, name: &str, text: &str) -> Result<PathBuf> {
         let path = self.scratch.path().join(name);
         std::fs::write(&path, text)?;
@@ -175,7 +177,7 @@ impl Registry {
 
 impl Drop for Registry {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // Ignore errors, because the registry process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
         let _ = topology::delete_namespace(&self.namespace);

@@ -1,8 +1,9 @@
-//! Binaries and recorded stores of earlier releases, for upgrade and compatibility tests.
+//! Locates the files of earlier Trireme releases for upgrade and compatibility tests. These files are the released
+//! binaries and archived data stores that those binaries wrote.
 //!
-//! These files are not in the repository, except for one small store that is kept as test data. They are read from
-//! `shared/releases` next to the checkout, or from `TRIREME_RELEASES`. If a file is missing, the test reports which
-//! check it skips, and runs its remaining checks.
+//! Only one small store is checked in as test data. The other files are read from `shared/releases` next to the
+//! checkout, or from the directory that `TRIREME_RELEASES` names. If a file is missing, the test reports which check it
+//! skips, and runs its remaining checks.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -17,17 +18,18 @@ pub const FIRST: &str = "12b4c14";
 /// The commit of the latest release.
 pub const LATEST: &str = "5c8f601f";
 
-/// Identity of an object in the store.
+/// The kind, namespace, name and UID of an API object that an earlier release stored.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredObject {
     pub kind: String,
-    /// Empty for cluster-scoped objects.
+    /// The object's namespace. It is empty for a cluster-scoped object.
     pub namespace: String,
     pub name: String,
     pub uid: String,
 }
 
-/// Returns the path of a release file. If it is missing, reports which check is skipped and returns `None`.
+/// Returns the path of the file `name` that belongs to the release built from `commit`. If the file is missing, reports
+/// that the check `check_name` is skipped and returns `None`.
 pub fn find(commit: &str, name: &str, check_name: &str) -> Option<PathBuf> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     let checked_in = tests.join("../data/releases");
@@ -66,8 +68,8 @@ pub fn program(commit: &str, scratch: &Path, check_name: &str) -> Result<Option<
     Ok(Some(directory.join("trireme")))
 }
 
-/// Unpacks the recorded store of three servers into `data`, for use with `trireme up --data`. Returns the objects in
-/// it.
+/// Unpacks the archived data of a three-server cluster that the release at `commit` created. The data goes into `data`,
+/// for use with `trireme up --data`. Returns the API objects that the archive contains, or `None` if it is unavailable.
 pub fn store(commit: &str, data: &Path, check_name: &str) -> Result<Option<Vec<StoredObject>>> {
     let packed = find(commit, "store.tar.zst", check_name);
     let (Some(packed), Some(objects)) = (packed, objects(commit, check_name)?) else {
@@ -80,7 +82,8 @@ pub fn store(commit: &str, data: &Path, check_name: &str) -> Result<Option<Vec<S
         let home = format!("trireme-{commit}");
         std::fs::rename(staging.join(&home).join("up"), data)?;
         std::fs::remove_dir_all(&staging)?;
-        // Rewrite the recorded paths to the new location, so that several copies can run at once.
+        // The archived `up.json` contains absolute paths from when the archive was made. Rewrite them to the new data
+        // directory, so that several copies of the cluster can run at once.
         let record = data.join("up.json");
         let old_home = format!("/var/tmp/{home}/up");
         let text = std::fs::read_to_string(&record)?;
@@ -95,7 +98,8 @@ pub fn store(commit: &str, data: &Path, check_name: &str) -> Result<Option<Vec<S
     Ok(Some(objects))
 }
 
-/// Returns the objects in a release's recorded store and backup.
+/// Returns the list of API objects that the archived store and the archived backup of the release at `commit` contain.
+/// Returns `None` if the list is unavailable.
 pub fn objects(commit: &str, check_name: &str) -> Result<Option<Vec<StoredObject>>> {
     let Some(objects) = find(commit, "store.objects", check_name) else {
         return Ok(None);
@@ -117,7 +121,7 @@ fn parse_line(line: &str) -> Result<StoredObject> {
 }
 
 impl StoredObject {
-    /// Extracts the identity from an API object.
+    /// Extracts the kind, namespace, name and UID from an API object.
     pub fn of(object: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let metadata = &object["metadata"];

@@ -1,4 +1,5 @@
-//! Raw API requests with curl, for requests that kubectl would not send and responses that it would hide.
+//! Sends raw API requests with curl. Tests use it to send requests that kubectl would not send, and to inspect
+//! responses that kubectl would hide.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -47,7 +48,8 @@ impl RestResponse {
 }
 
 impl Rest {
-    /// Returns a client with the credentials of a kubeconfig, which are written to files under `scratch`.
+    /// Returns a client that uses the server and credentials of a kubeconfig. The certificates and the key are written
+    /// to files in the directory `scratch`, so that curl can read them.
     pub fn of_kubeconfig(kubeconfig: &Path, scratch: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(kubeconfig)?;
         let document: Value = serde_yaml_ng::from_str(&text)?;
@@ -117,7 +119,7 @@ impl Rest {
             .stderr(Stdio::piped());
         if !body.is_empty() {
             command.args(["--header", &format!("Content-Type: {media_type}")]);
-            // Do not wait for `100 Continue`.
+            // An empty `Expect` header makes curl send the body without waiting for `100 Continue`.
             command.args(["--header", "Expect:", "--data-binary", "@-"]);
         }
         let mut child = command.spawn().context("failed to run curl")?;

@@ -1,4 +1,5 @@
-//! Queries and changes a cluster's Raft membership with this release's gRPC client.
+//! Queries and changes a test cluster's Raft membership. It always uses the gRPC client from the current source tree,
+//! whichever release the servers run.
 
 use std::time::Duration;
 
@@ -72,7 +73,8 @@ impl Servers {
             .collect())
     }
 
-    /// Waits until process `pid` is a healthy member that has caught up with the others.
+    /// Waits until the server with process ID `pid` is a healthy Raft member and has caught up with the other servers'
+    /// log.
     pub fn wait_until_serving(&self, pid: i32) -> Result<()> {
         eventually("the server is a healthy member again", TIMEOUT, || {
             let statuses = self.status()?;

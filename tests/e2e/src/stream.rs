@@ -1,5 +1,5 @@
-//! A client that writes ConfigMaps continuously, and watches of those ConfigMaps. What the writer and the watches
-//! observe is recorded for the consistency checkers.
+//! A test client that writes ConfigMaps continuously, and watch clients that observe those ConfigMaps. The acknowledged
+//! writes and the received events are recorded for the consistency checkers.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -15,7 +15,7 @@ use trireme_check::watch::{Observation, Session, Watcher, Write};
 use crate::rest::{Credential, Rest};
 use crate::{Kubectl, eventually, kubectl};
 
-/// Timeout for pending writes and events on a loaded host.
+/// How long to wait for a write to be acknowledged or for a watch event to arrive. The value allows for a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before a closed or rejected watch reconnects.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -32,14 +32,15 @@ pub struct Acknowledged {
 /// A process that uses the official Kubernetes Python client to create and update ConfigMaps sequentially.
 pub struct Writer {
     child: Child,
-    /// Closing stdin stops the writer.
+    /// The standard input of the Python writer process. Closing it makes the process stop.
     input: Option<ChildStdin>,
     acknowledged: Arc<Mutex<Vec<Acknowledged>>>,
     reader: Option<JoinHandle<Result<()>>>,
 }
 
 impl Writer {
-    /// Starts the writer. Its objects are named `prefix-N` and labelled `writer: prefix`.
+    /// Starts the Python client that continuously writes ConfigMaps. The ConfigMaps are named `<prefix>-N` and have the
+    /// label `writer: <prefix>`.
     pub fn start(
         kubectl: &Kubectl,
         namespace: &str,
@@ -147,8 +148,8 @@ impl Drop for Writer {
     }
 }
 
-/// A watch of one writer's objects, run with curl. Whenever the connection closes, the watch reconnects to the same
-/// server address and resumes from the last revision that it received.
+/// A watch, run with curl, of the ConfigMaps that one `Writer` writes. Whenever the connection closes, the watch
+/// reconnects to the same server address and resumes from the last revision that it received.
 pub struct Watch {
     shared: Arc<Mutex<Shared>>,
     reader: Option<JoinHandle<Result<()>>>,
@@ -222,8 +223,8 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // Ignore errors here, because `finish` reports them. If the watch is dropped without a call to `finish`, the
-        // test has already failed.
+        // Ignore errors from stopping the watch. A test that passes calls `finish`, which reports them. If the watch is
+        // dropped without that call, the test has already failed.
         let _ = self.end();
     }
 }
@@ -260,7 +261,8 @@ fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
             output
         };
         for line in BufReader::new(output).lines() {
-            // The connection may close in the middle of a line. The resumed watch delivers that event again.
+            // A line that is not valid JSON means that the connection closed in the middle of an event. The watch
+            // receives that event again after it reconnects.
             let Ok(event) = serde_json::from_str::<Value>(&line?) else {
                 break;
             };
@@ -314,8 +316,8 @@ fn observation(event: &Value) -> Result<Option<Observation>> {
                 value: Some(value.parse()?),
             })))
         }
-        // The message is a `Status` object. The server sends it either as the whole response, instead of a watch
-        // stream, or as the last event of the stream.
+        // Any other message reports an error as a `Status` object. The server sends it either as the whole response,
+        // instead of a watch stream, or inside the last event of the stream.
         _ => {
             let status = if event["kind"] == "Status" {
                 event
@@ -343,7 +345,8 @@ pub fn at(rest: &Rest, address: &str) -> Rest {
     }
 }
 
-/// Reads the credentials of a kubeconfig.
+/// Returns a raw REST client that uses the same kubeconfig as `kubectl`. The credential files are written to the
+/// directory `scratch`.
 pub fn rest(kubectl: &Kubectl, scratch: &Path) -> Result<Rest> {
     Rest::of_kubeconfig(kubectl.kubeconfig(), scratch)
 }

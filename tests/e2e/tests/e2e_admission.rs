@@ -1,5 +1,6 @@
-//! Admission webhooks and ValidatingAdmissionPolicy, registered with kubectl. A webhook server in the test mutates,
-//! rejects and warns about pods, and a CEL policy rejects Deployments.
+//! End-to-end tests of admission webhooks and ValidatingAdmissionPolicy, which are registered with kubectl. The test
+//! runs a webhook server that mutates pods, rejects pods and returns warnings. It also creates a CEL policy that
+//! rejects Deployments.
 //!
 //! These tests have their own binary because no other end-to-end test serves TLS.
 
@@ -25,7 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SERVICE: &str = "hook.default.svc";
 
-/// A webhook server on the host, at the bridge address that all machines can reach.
+/// An admission webhook server that runs in the test process. It listens on the address of the cluster's network
+/// bridge, which all servers and nodes can reach.
 struct Webhook {
     address: SocketAddr,
     bundle: String,
@@ -238,7 +240,7 @@ fn check_validation(kubectl: &Kubectl, webhook: &Webhook) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a new policy is promptly enforced on every server.
+/// Creates a ValidatingAdmissionPolicy, and checks that every API server promptly enforces it.
 fn check_policies(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     kubectl.apply(
         "

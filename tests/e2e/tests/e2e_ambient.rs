@@ -1,5 +1,5 @@
-//! Ambient mesh on two nodes. Tests enrollment of pods by label, and the behaviour when the node proxy or the node
-//! agent dies, when tokens expire, and when the root CA is rotated.
+//! End-to-end tests of the ambient mesh on two nodes. They check that a label enrolls pods in the mesh. They also check
+//! the behaviour when the node proxy or the node agent dies, when tokens expire, and when the root CA is rotated.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
@@ -26,12 +26,12 @@ const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 #[derive(Clone, Copy)]
 struct App(&'static str, &'static str);
 
-/// `CALLER` and `WEB` are enrolled by their namespace label. The caller runs with the UID that sidecar mode exempts
-/// from traffic interception.
+/// `CALLER` and `WEB` are test workloads that join the ambient mesh through the label on their namespace. `CALLER`
+/// deliberately runs with the UID that sidecar mode exempts from traffic interception.
 const CALLER: App = App("caller", "shop");
 const WEB: App = App("web", "shop");
-/// `OUTSIDER` and `CUT_OFF` are also in the enrolled namespace. `OUTSIDER` opts out of the mesh. A NetworkPolicy
-/// prevents `CUT_OFF` from reaching the control plane servers.
+/// `OUTSIDER` and `CUT_OFF` are test workloads in the namespace that has the ambient mesh label. `OUTSIDER` opts out of
+/// the mesh. A NetworkPolicy prevents `CUT_OFF` from reaching the control plane servers.
 const OUTSIDER: App = App("outsider", "shop");
 const CUT_OFF: App = App("cut-off", "shop");
 /// A workload with a sidecar.
@@ -46,7 +46,7 @@ fn manifests(App(name, namespace): App, node: &str, change: impl Fn(&mut Value))
         "metadata": {"labels": {"app": name}},
         "spec": {
             "nodeName": node, "serviceAccountName": name, "terminationGracePeriodSeconds": 1,
-            // Prevent eviction, however long the node agent is down.
+            // Tolerate all taints, so that the pod is not evicted while the test keeps the node agent stopped.
             "tolerations": [{"operator": "Exists"}],
             "containers": [{"name": "app", "image": "trireme.local/hello", "readinessProbe": probe, "livenessProbe": probe}],
         },
@@ -129,7 +129,8 @@ impl Mesh {
         trireme_network::run_in(&network, || http::get(address, "localhost", path, &[]))?
     }
 
-    /// Makes one application call another, which echoes the request headers.
+    /// Makes the application in pod `from` send a request to the given workload. The response lists the request headers
+    /// that this workload received.
     fn call(&self, from: &Value, App(name, namespace): App) -> Result<Response> {
         self.request(from, 8080, &format!("/call/{name}.{namespace}/headers"))
     }
@@ -149,7 +150,8 @@ impl Mesh {
         })
     }
 
-    /// Waits until a call uses mTLS. The server-side proxy passes both identities to the application in a header.
+    /// Waits until a request from `from` to `to` uses mTLS. This is the case when the receiving proxy passes the SPIFFE
+    /// identities of the client and the server to the application in a header.
     fn expect_mtls(&self, from: App, to: App) -> Result<()> {
         let identity =
             |App(name, namespace)| format!("spiffe://cluster.local/ns/{namespace}/sa/{name}");
@@ -168,7 +170,8 @@ impl Mesh {
         })
     }
 
-    /// Waits until the pod's ambient condition has `status`, and returns the pod.
+    /// Waits until the `mesh.trireme.io/Ambient` condition of the workload's pod has the value `status`, and returns
+    /// the pod. `None` means that the condition must be absent.
     fn wait_for_condition(&self, app: App, status: Option<&str>) -> Result<Value> {
         wait_for(&format!("{}'s condition is {status:?}", app.0), || {
             let pod = self.pod(app)?;
@@ -274,7 +277,8 @@ fn start(mesh: &Mesh) -> Result<()> {
             "{pod}"
         );
     }
-    // Create this workload well after its NetworkPolicy, so that the policy is already in effect when the pod starts.
+    // Create the `CUT_OFF` workload well after the NetworkPolicy that restricts it, so that the policy is already in
+    // effect when the pod starts.
     let list =
         json!({"apiVersion": "v1", "kind": "List", "items": manifests(CUT_OFF, "node-1", |_| {})});
     mesh.kubectl.apply(&list.to_string()).map(drop)
@@ -362,7 +366,7 @@ fn no_start_without_the_proxy(mesh: &Mesh) -> Result<()> {
     let pod = wait_for("the condition reports why the pod is blocked", || {
         let pod = mesh.wait_for_condition(CUT_OFF, Some("False"))?;
         ensure!(
-            text(&condition(&pod, CONDITION)["message"])?.contains("network policy"),
+            text(&condition(&pod, CONDITION)["message"])?.contains("NetworkPolicy"),
             "{pod}"
         );
         Ok(pod)
@@ -456,7 +460,8 @@ fn unenrollment(mesh: &Mesh) -> Result<()> {
     mesh.expect_call(WITH_SIDECAR, WEB, "and is denied again", |it| {
         it.status == 403
     })?;
-    // A restart count of zero shows that the liveness probes reached the applications throughout.
+    // Check that no container was restarted. This shows that the liveness probes kept reaching the applications during
+    // the whole test.
     for app in [WEB, LATE] {
         let status = &mesh.pod(app)?["status"];
         ensure!(
@@ -493,7 +498,7 @@ fn label_enrolls_pods_in_ambient_mesh() -> Result<()> {
     mesh.cluster.down()
 }
 
-/// Returns the output of `trireme mesh identity` for the caller and the server.
+/// Returns the workload certificates of the `CALLER` and `WEB` pods, as reported by `trireme mesh identity`.
 fn certificates(mesh: &Mesh) -> Result<[Value; 2]> {
     let read = |app| {
         let pod = mesh.pod(app)?;
@@ -563,8 +568,8 @@ fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Re
             Ok(())
         },
     )?;
-    // The proxies' clocks are behind the servers' clocks. From the proxies' point of view, the newly issued
-    // certificates become valid only in half a day, so the call fails.
+    // The call must now fail. The servers' clocks were advanced but the proxies' clocks were not, so the proxies
+    // consider the newly issued certificates not valid for another half day.
     mesh.expect_call(CALLER, WEB, "and fails", |it| it.status == 503)
 }
 
@@ -611,8 +616,9 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
     mesh.expect_mtls(CALLER, WEB)
 }
 
-/// The clocks of the servers and node agents run five minutes ahead of the proxies' clocks, and later thirteen hours
-/// ahead. The proxies keep the real time because they do not inherit the environment variables that enable libfaketime.
+/// Tests token renewal and root CA rotation under clock skew. With libfaketime, the clocks of the servers and node
+/// agents first run five minutes ahead of real time, and later thirteen hours ahead. The proxies keep the real time,
+/// because they do not inherit the environment variables that enable libfaketime.
 #[test]
 #[ignore = "waits for tokens and certificates to be renewed"]
 fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
@@ -621,7 +627,8 @@ fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
         "{FAKETIME} is missing; install it with `scripts/setup.sh test`"
     );
     let clock = tempfile::NamedTempFile::new()?;
-    // Overwrite in place with a fixed length, so that a concurrent reader sees either the old or the new value.
+    // Sets the clock offset in the file that libfaketime reads. The file is overwritten in place with a fixed-length
+    // value, so that a concurrent reader sees either the old or the new offset.
     let set_clock = |offset: &[u8; 5]| clock.as_file().write_all_at(offset, 0);
     set_clock(b"+005m")?;
     let cluster = Cluster::up_with(

@@ -9,7 +9,7 @@ use e2e::{Cluster, Kubectl, Registry, Rest, eventually};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_FLAG: &str = "--timeout=60s";
 const KUBECTL: &str = "1.37";
-/// A busy-looping Deployment whose CPU limit is four times its request.
+/// Manifest of a Deployment whose pod runs a busy loop. The pod's CPU limit is four times its CPU request.
 const BUSY: &str = "apiVersion: apps/v1
 kind: Deployment
 metadata: {name: busy}
@@ -114,8 +114,9 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         ),
         ..admin.with(Credential::Token(token.trim().to_owned()))
     };
-    // Check the denial on a different endpoint from the one that is scraped later. Authorization denials are cached, so
-    // a denial on the same endpoint would persist after the role is granted.
+    // Check that the request is denied before the RBAC role is granted. Use a different endpoint from the one that is
+    // scraped later, because the node caches authorization denials. A denial on the same endpoint would persist after
+    // the role is granted.
     let denied = agent.send("GET", "/stats/summary", "", b"")?;
     ensure!(denied.code == 403, "{} {}", denied.code, denied.text);
     let role = [

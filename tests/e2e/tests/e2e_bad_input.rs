@@ -1,6 +1,6 @@
-//! End-to-end tests of invalid input. The input is sent through both kubectl versions. If kubectl would not send the
-//! request or would not show the response, the input is sent as a raw HTTPS request instead. Each case must fail with
-//! the same code, reason and field as in Kubernetes, and must not change any object.
+//! End-to-end tests of invalid input. The input is sent with kubectl 1.20 and kubectl 1.37. If kubectl would not send
+//! the request or would not show the response, the input is sent as a raw HTTPS request instead. Each case must fail
+//! with the same status code, reason and field path as in Kubernetes, and must not change any object.
 
 #[path = "e2e_bad_input/limits.rs"]
 mod limits;
@@ -19,14 +19,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-/// Exceeds the object size limit of 1.5 MiB.
+/// A payload size that exceeds the API server's object size limit of 1.5 MiB.
 const BIG_BYTES: usize = 3_000_000;
-/// Two values of this size exceed the 1 MiB limit on ConfigMap data.
+/// Size of a large ConfigMap value. One such value is within the 1 MiB limit on ConfigMap data, but two exceed it.
 const HALF_BYTES: usize = 850_000;
-/// Short history retention, so that a resource version expires during the test.
+/// Environment variable that makes the servers keep old revisions for only three seconds, so that a resource version
+/// expires during the test.
 const HISTORY: (&str, &str) = ("TRIREME_HISTORY_SECONDS", "3");
 
-/// Results of all cases.
+/// Collects the outcomes of the invalid-input test cases, so that they can be printed as one table at the end.
 struct CaseResults {
     rest: Rest,
     collections: Vec<String>,
@@ -35,7 +36,8 @@ struct CaseResults {
 }
 
 impl CaseResults {
-    /// Runs a case, and checks that it was rejected as expected and that no object changed.
+    /// Runs one invalid-input test case. Records a failure if the request was not rejected as expected, or if any API
+    /// object changed.
     fn case(
         &mut self,
         client: &str,
@@ -113,7 +115,8 @@ fn collections(rest: &Rest) -> Result<Vec<String>> {
             let name = resource["name"]
                 .as_str()
                 .context("discovery resource has no name")?;
-            // Skip heartbeats, node status and events.
+            // Skip Leases, Nodes and Events, because the cluster updates them continuously for heartbeats, node status
+            // and event reporting.
             if listed && !matches!(name, "leases" | "nodes" | "events") {
                 collections.push(format!("{path}/{name}"));
             }
@@ -389,7 +392,8 @@ fn first_line(text: &str) -> String {
     line.chars().take(150).collect()
 }
 
-/// An expected error: status code, reason, a message substring, and a field listed in its causes.
+/// The API error that a test case expects. `message` must occur in the error message, and `field` must be listed in the
+/// error's causes.
 struct ExpectedError {
     code: u16,
     reason: &'static str,
@@ -540,8 +544,8 @@ fn raw_cases(table: &mut CaseResults, rest: &Rest, stale: &str) -> Result<()> {
     })
 }
 
-/// Runs the authentication and authorization cases: an untrusted, expired, unprivileged or missing certificate, and a
-/// forged token.
+/// Runs the test cases for invalid credentials. They use a certificate from an untrusted CA, an expired certificate, a
+/// certificate of an unprivileged user, no certificate, and a forged token.
 fn credential_cases(table: &mut CaseResults, cluster: &Cluster, rest: &Rest) -> Result<()> {
     let scratch = cluster.scratch();
     let cluster_ca = TestCa::of_server(&cluster.data().join("server-1"))?;
@@ -584,7 +588,8 @@ fn credential_cases(table: &mut CaseResults, cluster: &Cluster, rest: &Rest) -> 
             check(&response, &expected)
         })?;
     }
-    // Conversely, a client that trusts a different CA must reject this server.
+    // Also check server authentication: a client that trusts only an unrelated CA must reject the API server's
+    // certificate.
     let other = scratch.join("another-authority.pem");
     std::fs::write(&other, TestCa::untrusted()?.certificate_pem())?;
     for version in VERSIONS {
@@ -609,8 +614,8 @@ fn credential_cases(table: &mut CaseResults, cluster: &Cluster, rest: &Rest) -> 
     Ok(())
 }
 
-/// Checks that a compacted resource version yields 410 Gone: as an error event in a watch, and as the response to a
-/// list request for exactly that version.
+/// Checks that requests for a compacted resource version fail with 410 Gone. A watch must receive the error as an
+/// event. A list request for exactly that version must receive it as the response.
 fn expired_version_cases(
     table: &mut CaseResults,
     cluster: &Cluster,
@@ -671,7 +676,8 @@ fn expired_version_cases(
     Ok(())
 }
 
-/// Checks that pods with missing dependencies report the reason, and start once the dependencies exist.
+/// Checks pods that refer to a missing ConfigMap, Secret or image. Each pod must report why it cannot start. The pods
+/// that need a ConfigMap or Secret must start once that object exists.
 fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
     let mount = ", volumeMounts: [{name: v, mountPath: /v}]";
     let needs_config_map = pod(
@@ -689,7 +695,8 @@ fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
         ", env: [{name: A, valueFrom: {configMapKeyRef: {name: missing, key: a}}}]",
         "",
     );
-    // The image pull fails because nothing listens on port 9. `e2e_pods` covers registry authentication errors.
+    // This pod's image pull fails because no registry listens on port 9. Registry authentication errors are tested in
+    // `e2e_pods` instead.
     let needs_image = pod("of-image", "", "").replace("trireme.local/hello", "127.0.0.1:9/none:v1");
     for manifest in [
         &needs_config_map,

@@ -1,5 +1,6 @@
-//! Installs, upgrades, rolls back and uninstalls a typical Helm chart (`tests/charts/shop`) with hooks and a custom
-//! resource. Also runs every verb of each kubectl version (`verbs.sh`) on the same cluster.
+//! Installs, upgrades, rolls back and uninstalls a typical Helm chart (`tests/charts/shop`). The chart contains hooks
+//! and a custom resource. On the same cluster, the test also runs `verbs.sh`, which exercises every kubectl subcommand
+//! with each tested kubectl version.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -103,7 +104,8 @@ fn helm_chart_lifecycle() -> Result<()> {
         let again = helm.fails(&install)?;
         ensure!(again.contains("still in use"), "{again}");
 
-        // Upgrade to a new image, a new greeting and one more store replica.
+        // Upgrade the Helm release with three changed values: a new image tag, a new greeting text, and one more
+        // replica of the chart's `store` component.
         let newer = ["--set=image.tag=v2,greeting=hello,store.replicas=3"];
         helm.ok(&[&upgrade[..], &newer].concat())?;
         check_greeting(gateway, "hello from shop")?;
@@ -230,7 +232,8 @@ fn check_greeting(gateway: IpAddr, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the image versions that the store's first pod has run, as recorded in its volume.
+/// Returns the image versions that the first pod of the chart's `store` component has run. The pod records each version
+/// in a file on its volume.
 fn versions(kubectl: &Kubectl) -> Result<Vec<String>> {
     let file = ["exec", "shop-shop-store-0", "--", "cat", "/data/versions"];
     Ok(kubectl.ok(&file)?.lines().map(str::to_owned).collect())

@@ -11,7 +11,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const SERVERS: usize = 3;
-/// tmpfs size, enough for a small store plus the disk reserve.
+/// Mount option that sets the size of each server's tmpfs data disk. The size is enough for a small store plus the free
+/// space that a server keeps in reserve.
 const DISK: &str = "size=256m";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -60,7 +61,8 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     let (text, _) = eventually("writes are rejected", TIMEOUT, || {
         let output = kubectl.run(&["create", "configmap", "during", "--request-timeout=5s"])?;
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        // Undo a write that succeeded before the servers noticed the full disk.
+        // If the write succeeded because the servers had not yet noticed the full disk, delete the ConfigMap so that
+        // the next attempt can create it again.
         if output.status.success() {
             kubectl.run(&["delete", "configmap", "during", "--request-timeout=5s"])?;
         }

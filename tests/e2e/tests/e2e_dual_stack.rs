@@ -95,7 +95,8 @@ fn texts(list: &Value) -> Vec<&str> {
     list.filter_map(Value::as_str).collect()
 }
 
-/// Returns the pod fields that must not change: its IPs and container ID.
+/// Returns the pod IPs and the container ID of the pod `early`. Converting the cluster to dual-stack must not change
+/// these fields.
 fn stable_fields(kubectl: &Kubectl) -> Result<Value> {
     let status = &kubectl.json(&["get", "pod", "early"])?["status"];
     let container = &status["containerStatuses"][0];
@@ -232,8 +233,8 @@ fn check_services(kubectl: &Kubectl) -> Result<()> {
         ensure!(kinds == ["IPv4", "IPv6"], "{slices:?}");
         Ok(())
     })?;
-    // Send requests from a pod on the other node. First test the cluster IPs and their DNS names. Then test the node
-    // port and the host port on the node that runs the server pod.
+    // Send requests from the client pod, which runs on a different node from the server pod. First test the Service's
+    // cluster IPs and their DNS names. Then test the node port and the host port on the server pod's node.
     for address in &addresses {
         expect_reachability(kubectl, "client", address, 80, true)?;
         let name = ["exec", "client", "--", "getent", "hosts", address];

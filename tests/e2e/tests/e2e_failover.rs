@@ -1,5 +1,6 @@
-//! Client failover: checks that a node, a proxy outside the cluster, the Rust client and `trireme balance` keep working
-//! while servers are isolated and replaced.
+//! End-to-end tests of client failover. Four kinds of clients must keep working while servers are partitioned from
+//! their Raft peers or replaced. The clients are a node agent, a proxy outside the cluster, the Rust client library and
+//! the `trireme balance` load balancer.
 
 use std::fs::File;
 use std::net::{SocketAddr, TcpListener};
@@ -41,7 +42,8 @@ fn clients_leave_isolated_servers_and_survive_the_replacement_of_all() -> Result
     shut_down(cluster)
 }
 
-/// Each server is isolated for longer than any timeout in the servers, nodes and controllers.
+/// Partitions each server from its Raft peers in turn, and checks that the nodes stay ready. Each partition lasts
+/// longer than any timeout in the servers, nodes and controllers.
 #[test]
 #[ignore = "isolates each server for 35 s; scripts/test.sh long runs it"]
 fn nodes_stay_ready_under_load_while_each_server_is_isolated() -> Result<()> {
@@ -55,8 +57,8 @@ fn nodes_stay_ready_under_load_while_each_server_is_isolated() -> Result<()> {
     shut_down(cluster)
 }
 
-/// Stops the cluster. The log directory is removed first. It also contains the logs of the processes that the fixture
-/// started, and `trireme down` would leave those logs behind because it did not create them.
+/// Stops the cluster after removing its log directory. That directory also contains the logs of extra processes that
+/// this test started. `trireme down` would leave those logs behind, because it did not create them.
 fn shut_down(cluster: Cluster) -> Result<()> {
     std::fs::remove_dir_all(cluster.data().join("logs"))?;
     cluster.down()
@@ -173,7 +175,8 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
-    /// Restarts the node agent with only this server in `--join`, so that the agent prefers it.
+    /// Restarts the node agent with `server` as the only address in its `--join` flag, so that the agent connects to
+    /// that server first.
     fn restart_node(&self, server: &str) -> Result<()> {
         let mut args = self.cluster.stop_machine(NODE_NAME, Signal::SIGKILL)?;
         let join = args.iter().position(|arg| arg == "--join");
@@ -195,7 +198,8 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
-    /// Creates a pod and waits for its first status, which shows that both the node's watch and its writes work.
+    /// Creates a pod and waits until the node agent reports a status for it. This shows that the agent can both watch
+    /// the API and write to it.
     fn wait_for_pod_status(&self, client: &Client, name: &str, limit: Duration) -> Result<()> {
         let container = json!({"name": "main", "image": "trireme.local/hello"});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
@@ -219,7 +223,8 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
-    /// Drops all packets between a server and its peers. Clients still reach it.
+    /// Isolates `server` by dropping all packets between it and the other Raft members. API clients can still reach the
+    /// server.
     fn isolate(&self, server: &str) -> Result<()> {
         let peers = SERVERS.iter().filter(|it| **it != server);
         let peers = peers.map(|it| self.field(it, "address"));
@@ -238,8 +243,9 @@ impl<'a> Fixture<'a> {
         self.nft(server, "delete table ip isolate")
     }
 
-    /// Isolates the server at `position` (0 is the leader) from its peers while the node and the proxy use it. Checks
-    /// that both fail over, and then heals the partition.
+    /// Partitions one server from its Raft peers while the node agent and the proxy are connected to it. Checks that
+    /// the agent and the proxy fail over to another server, and then ends the partition. `position` selects the server,
+    /// and 0 is the leader.
     fn isolate_and_heal(&self, role: &str, position: usize) -> Result<()> {
         let mut names = self.servers.leader_first()?;
         let isolated = names.remove(position);
@@ -269,7 +275,8 @@ impl<'a> Fixture<'a> {
             .wait_until_serving(self.cluster.pid_of(&isolated)?)
     }
 
-    /// Isolates the server that the first node uses, while four clients write and a pod is created every few seconds.
+    /// Connects the first node to `server`, and then partitions that server from its Raft peers for `duration`.
+    /// Meanwhile, four clients write continuously and a pod is created every few seconds.
     fn isolate_under_load(&self, server: &str, duration: Duration) -> Result<()> {
         let other = SERVERS.iter().find(|it| **it != server);
         let healthy =
@@ -323,8 +330,8 @@ impl<'a> Fixture<'a> {
             .wait_until_serving(self.cluster.pid_of(server)?)
     }
 
-    /// Checks that when the cluster loses quorum, connected proxies keep their xDS streams, new proxies still get
-    /// configuration, and the node keeps its server list.
+    /// Makes the cluster lose quorum and then restores it. During the outage, connected proxies must keep their xDS
+    /// streams, and new proxies must still receive configuration. The node agent must also keep its list of servers.
     fn lose_quorum_and_heal(&self) -> Result<()> {
         let address = self.api_address(SERVERS[0])?;
         let server = [self.client(&address)?];
@@ -344,7 +351,7 @@ impl<'a> Fixture<'a> {
 
         self.isolate(SERVERS[0])?;
         self.isolate(SERVERS[1])?;
-        // The server closes its watches once it has lost quorum for long enough.
+        // Wait until the server closes the watch, which it does after it has been without quorum for some time.
         let ended = async { while let Some(Ok(_)) = watch.next().await {} };
         let ended = async { tokio::time::timeout(TIMEOUT, ended).await };
         self.runtime
@@ -362,8 +369,8 @@ impl<'a> Fixture<'a> {
         self.wait_for_lease_renewal(&server[0], TIMEOUT)
     }
 
-    /// Adds a fourth server, which runs on the first server's machine with different ports. Then removes the three
-    /// original servers, which are the servers that every client initially knew.
+    /// Replaces all three original servers with a fourth server, so that none of the servers that the clients were
+    /// configured with remains. The fourth server runs on the first server's machine, with different ports.
     fn replace_all_servers(&self) -> Result<()> {
         let first = self.api_address("server-1")?;
         let listen: SocketAddr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
@@ -420,7 +427,7 @@ impl<'a> Fixture<'a> {
         }
         self.wait_for_saved_members(|members| members == [new.clone()])?;
         for name in SERVERS {
-            // A removed server may have exited by itself.
+            // Ignore errors, because a server that was removed from the cluster may already have exited.
             let _ = self.cluster.stop_machine(name, Signal::SIGKILL);
         }
 
@@ -449,7 +456,8 @@ impl<'a> Fixture<'a> {
         all_work(&start()?.2)
     }
 
-    /// Waits until the member lists saved by the node, the proxy, the balancer and the client all satisfy `matches`.
+    /// Waits until all four clients have saved a list of server addresses that satisfies `matches`. The clients are the
+    /// node agent, the proxy, the `trireme balance` load balancer and the Rust client.
     fn wait_for_saved_members(&self, matches: impl Fn(&[String]) -> bool) -> Result<()> {
         let configured = format!("configured {}\n", self.api_address("server-1")?);
         let node_file = Path::new(&self.field(NODE_NAME, "data")?).join("node.json");

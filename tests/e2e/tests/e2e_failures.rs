@@ -1,4 +1,5 @@
-//! Failures in a running cluster: of the leader, a node agent and a whole node.
+//! End-to-end tests that inject failures into a running cluster. They kill the Raft leader, a node agent and a whole
+//! node.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -17,12 +18,13 @@ use serde_json::Value;
 const LEADER_KILLS: usize = 6;
 /// Limit for the median time until writes resume after the leader is killed.
 const MAX_MEDIAN_FAILOVER: Duration = Duration::from_secs(1);
-/// Time within which writes must resume while the leader is paused.
+/// While the leader process is paused with SIGSTOP, the remaining servers must accept writes again within this time.
 const PAUSED_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time within which the pods of a lost node must run elsewhere.
 const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(30);
-/// `OUTAGE_WRITES` is the number of writes that are sent while a server is down. During these writes, the leader's log
-/// output may grow by at most `MAX_OUTAGE_LOG_BYTES`, which allows for a few unrelated lines.
+/// Limits for the check that the leader does not flood its log file while another server is down. The test sends
+/// `OUTAGE_WRITES` writes during the outage. The leader's log file may grow by at most `MAX_OUTAGE_LOG_BYTES`, which
+/// allows for a few unrelated lines.
 const OUTAGE_WRITES: usize = 50;
 const MAX_OUTAGE_LOG_BYTES: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -99,13 +101,15 @@ fn check_new_tokens(cluster: &Cluster) -> Result<()> {
                 .to_owned(),
         );
         let response = at(follower, &admin.with(token))?.send("GET", accounts, "", b"")?;
-        // 403 rather than 401 shows that the token was authenticated. The account has no permissions.
+        // Expect 403, because the service account has no permissions. A 401 would mean that the follower failed to
+        // authenticate the new token.
         ensure!(response.code == 403, "{} {}", response.code, response.text);
     }
     Ok(())
 }
 
-/// Waits until the `kubernetes` Service lists every server except `dead`.
+/// Waits until the endpoints of the `kubernetes` Service are the addresses of all servers, except the server named by
+/// `dead`.
 fn api_endpoints_exclude(cluster: &Cluster, kubectl: &Kubectl, dead: Option<&str>) -> Result<()> {
     let mut expected = Vec::new();
     for server in ["server-1", "server-2", "server-3"] {
@@ -132,7 +136,8 @@ fn api_endpoints_exclude(cluster: &Cluster, kubectl: &Kubectl, dead: Option<&str
     Ok(())
 }
 
-/// Checks that the leader logs an unreachable server once, regardless of the write rate.
+/// Checks that the leader writes only one log message about an unreachable follower, no matter how many API writes
+/// occur during the outage.
 fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let servers = ["server-1", "server-2", "server-3"];
@@ -197,8 +202,8 @@ fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Pauses the leader with SIGSTOP, as a debugger or heavy swapping would. The paused leader's listening socket still
-/// accepts TCP connections. kubectl connects through the load balancer.
+/// Pauses the leader with SIGSTOP, as a debugger or heavy swapping would, and checks that writes resume. The paused
+/// leader's socket still accepts TCP connections. kubectl sends its writes through the cluster's load balancer.
 fn leader_stop(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let pid = Pid::from_raw(cluster.pid_of(&leader)?);
@@ -242,8 +247,8 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         let pid = cluster.pid_of(&leader)?;
         let killed = Instant::now();
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
-        // Measure the outage with a write that is first sent immediately after the kill, and that succeeds as soon as
-        // the cluster accepts writes again.
+        // Measure how long the cluster is unavailable. Start a write immediately after killing the leader, and retry it
+        // until it succeeds.
         eventually("a write succeeds after the kill", TIMEOUT, || {
             let name = format!("after-{round}");
             let output = kubectl.run(&[
@@ -436,7 +441,8 @@ fn agent_kill(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         before == after,
         "pods changed across the agent restart: before {before:?}, after {after:?}"
     );
-    // Reading logs requires the agent to have adopted its containers.
+    // Read each pod's logs. This works only if the restarted node agent has taken over the containers that were already
+    // running.
     for pod in after.keys() {
         let logs = kubectl.ok(&["logs", pod, "--tail=1"])?;
         ensure!(!logs.is_empty(), "logs of {pod} are empty");
@@ -444,7 +450,8 @@ fn agent_kill(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Simulates the loss of a node by deleting its link and killing every process in its network namespace.
+/// Simulates the loss of a node by deleting its network interface and killing every process in its network namespace.
+/// The node's pods must be rescheduled.
 fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let machine = cluster.machine("node-2")?;
     let namespace = machine["namespace"]
@@ -595,7 +602,8 @@ spec:
     ensure!(files.exists(), "{}", files.display());
     link("down")?;
     std::thread::sleep(PARTITION_DURATION);
-    // The pod is terminating, but is not replaced while it may still be running.
+    // While its node is unreachable, the StatefulSet pod must be marked as terminating but must not be replaced,
+    // because it may still be running.
     let meanwhile = pod()?;
     ensure!(
         meanwhile["metadata"]["uid"] == *uid

@@ -1,5 +1,5 @@
-//! Pod networking on Debian hosts with ufw and firewalld. Pods must reach each other, Services and external hosts. Only
-//! the node agent adds firewall rules for pod traffic.
+//! Tests pod networking on Debian hosts that run ufw or firewalld. Pods must reach each other, Services and external
+//! hosts. The test adds no firewall rules for pod traffic, so the node agent must add them itself.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -122,7 +122,8 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
         ))?;
     }
     let fetch = |from: &str, address: &str, port: u16| {
-        // A static wget would crash in glibc's resolver, so resolve the name with `getent`.
+        // Resolve the name with `getent` first. The statically linked `wget` in the test image would crash if it called
+        // glibc's DNS resolver.
         let script = format!(
             "a=$(getent ahostsv4 {address} | head -n 1 | cut -d ' ' -f 1); [ -n \"$a\" ]; \
              printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 $a {port}"
@@ -131,14 +132,15 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
     };
     let reach = |from: &str| {
         for (to, _) in MACHINES {
-            // Use the Service name and port, which tests DNS and pods on the other machine.
+            // Connect to each pod through its Service name. This tests cluster DNS, and also traffic to the pod on the
+            // other machine.
             let text = fetch(from, &format!("{to}.default.svc.cluster.local"), 80)?;
             ensure!(
                 text.trim().ends_with(to),
                 "unexpected response to {from} from {to}: {text:?}"
             );
         }
-        // Test a destination outside the cluster.
+        // Connect to the image registry, to test traffic from a pod to a destination outside the cluster.
         let text = fetch(from, &registry.address.to_string(), 5000)?;
         ensure!(
             text.contains("HTTP/1"),
@@ -153,7 +155,8 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
             || reach(name),
         )?;
     }
-    // Reloading a firewall discards the agent's rules.
+    // Reload both firewalls, which discards the rules that the node agents added. The agents must add the rules again,
+    // so that the pods regain connectivity.
     rack.run(first, "ufw reload")?;
     rack.run(second, "firewall-cmd --complete-reload")?;
     for (name, _) in MACHINES {

@@ -1,4 +1,5 @@
-//! Runs the gRPC example for each language and checks that all print the same output.
+//! Runs the manual's gRPC client examples, one for each programming language, and checks that they all print the same
+//! output.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,5 +1,5 @@
-//! Tests `trireme image` by building the workshop's Dockerfile and running the resulting image. The Dockerfile is
-//! unchanged, except for the steps that need internet access.
+//! Tests `trireme image` by building a Dockerfile from a training workshop and running the resulting image. The
+//! Dockerfile is unchanged, except for the steps that need internet access.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -16,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a fully cached build. Such a build takes a fraction of a second, but other tests may keep the disk
 /// busy.
 const CACHED_BUILD_LIMIT: Duration = Duration::from_secs(2);
-/// The workshop's Dockerfile, with a `wget` from the test registry in place of `apt-get install curl`.
+/// A Dockerfile from a training workshop. Its `apt-get install curl` step needs internet access, so it is replaced with
+/// a `wget` request to the test's registry.
 const WORKSHOP_DOCKERFILE: &str = "FROM ubuntu:18.04
 
 WORKDIR /app
@@ -66,7 +67,8 @@ impl Fixture {
         Ok(folder.context("path is not valid UTF-8")?.to_owned())
     }
 
-    /// Builds a busybox-based `ubuntu` image with `trireme image` and pushes it to the `docker.io` mirror.
+    /// Builds a busybox-based substitute for the `ubuntu:18.04` base image. Pushes it to the test's registry, which
+    /// acts as the mirror for `docker.io`.
     fn push_base(&self) -> Result<()> {
         let folder = self.write(
             "base/Dockerfile",
@@ -80,7 +82,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Returns resources that builds left behind: mounts, links, cgroups and nftables tables.
+    /// Returns the host resources that image builds have left behind: mounts, network interfaces, cgroups and nftables
+    /// tables.
     fn leftovers(&self) -> Result<Vec<String>> {
         let runs = self.cluster.data().join("images/runs");
         let runs = runs.to_str().context("path is not valid UTF-8")?;
@@ -204,7 +207,8 @@ fn check_build_and_run(fixture: &Fixture, kubectl: &Kubectl) -> Result<()> {
         "{built}"
     );
 
-    // Push, remove and pull the image, as another machine would obtain it.
+    // Push the image to the registry, delete the local copy, and pull it back. This obtains the image in the same way
+    // as another machine would.
     fixture.image(&["push", &shared])?;
     fixture.image(&["rm", &shared])?;
     fixture.image(&["pull", &shared])?;
@@ -262,7 +266,7 @@ fn check_failed_builds(fixture: &Fixture) -> Result<()> {
         );
     }
 
-    // Interrupt one build with Ctrl-C, and kill another.
+    // Stop a slow image build twice: first with SIGINT, as Ctrl-C would, and then by killing the process.
     let slow = "FROM ubuntu:18.04\nRUN echo begun; test -e /quick || sleep 1000\n";
     let folder = fixture.write("slow/Dockerfile", slow)?;
     let output_text = fixture.interrupt(&folder, Signal::SIGINT)?;

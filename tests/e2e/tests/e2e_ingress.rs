@@ -1,5 +1,5 @@
-//! Tests Ingresses that are created with kubectl and share ports with a Gateway. Uses the workshop's manifest from
-//! 2020, and a current manifest with TLS.
+//! End-to-end tests of Ingresses that share the ingress gateway's ports with an Istio Gateway. The tests apply two
+//! Ingress manifests with kubectl: one from a 2020 training workshop, and a current one with TLS.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ spec:
       - {path: /posts, pathType: Exact, backend: {service: {name: blog-service, port: {number: 3000}}}}
       - {path: /nowhere, pathType: Prefix, backend: {service: {name: nowhere, port: {number: 80}}}}";
 
-/// Returns a pod that responds with its name, and its Service.
+/// Returns the manifests of a backend pod and of a Service that selects it. The pod's HTTP responses contain `name`.
 fn backend(name: &str, port: u16) -> Value {
     let labels = json!({"app": name});
     let pod = json!({
@@ -58,8 +58,8 @@ fn backend(name: &str, port: u16) -> Value {
     json!({"apiVersion": "v1", "kind": "List", "items": [pod, service]})
 }
 
-/// Stores a new certificate for the shop in its Secret. Returns the path of a file with that certificate, for clients
-/// to trust.
+/// Generates a self-signed certificate for `shop.example.com` and stores it in the TLS Secret `shop`. Returns the path
+/// of a file with that certificate, for clients to trust.
 fn install_certificate(kubectl: &Kubectl, scratch: &Path, name: &str) -> Result<PathBuf> {
     let generated = rcgen::generate_simple_self_signed([SHOP.to_owned()])?;
     let secret = json!({
@@ -72,7 +72,8 @@ fn install_certificate(kubectl: &Kubectl, scratch: &Path, name: &str) -> Result<
     Ok(file)
 }
 
-/// Sends an HTTPS request to the shop, trusting only one certificate, and returns the body.
+/// Sends an HTTPS request for `shop.example.com` to the ingress gateway, and returns the response body. Only the
+/// certificate in the file `trusted` is accepted.
 fn https_get(gateway: IpAddr, path: &str, trusted: &Path) -> Result<String> {
     let output = Command::new("curl")
         .args(["--silent", "--show-error", "--max-time", "10", "--resolve"])
@@ -114,8 +115,8 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
 
     old.apply(WORKSHOP_INGRESS)?;
     expect_response("blog.example.com", "/", 200, "version blog-service")?;
-    // The backend responds to `/status/418` with status 418. If the Ingress rewrites the path, the backend responds
-    // with 200 instead.
+    // The status code shows whether the Ingress rewrote the path. The backend responds with 418 if it receives the path
+    // `/status/418` unchanged, and with 200 if the path was rewritten.
     expect_response("blog.example.com", "/status/418", 418, "")?;
     expect_response(
         "blog.example.com",
@@ -185,7 +186,8 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
     cluster.down()
 }
 
-/// Waits until a host and path respond with a status code and a body substring.
+/// A function that requests a host name and path through the ingress gateway until it gets the expected response. Its
+/// arguments are the host, the path, the expected status code and a substring of the expected body.
 type ExpectResponse<'a> = &'a dyn Fn(&str, &str, u16, &str) -> Result<()>;
 
 fn run(kubectl: &Kubectl, arguments: &str) -> Result<String> {
@@ -228,7 +230,8 @@ fn check_removed_controller_ingress_is_not_served(
     )?;
     expect_response(SHOP, "/api/admin", 403, "")?;
     expect_response(SHOP, "/api/posts", 200, "version blog-api")?;
-    // The request goes to the default backend, as for any unknown host.
+    // The IngressClass of the Ingress for `orphan.test` has been removed. Requests for that host must go to the default
+    // backend, as for any unknown host.
     expect_response("orphan.test", "/", 200, "version rest")?;
     wait_for_event(kubectl, "default", "orphan", "IngressClassRemoved")?;
     wait_for_event(kubectl, "default", "protected", "UnsupportedAccessControl")
@@ -283,8 +286,8 @@ fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 /// Checks that the xDS server sends a TLS private key only to a client that has RBAC permission to read the key's
-/// Secret. The test client uses a service account that has no pod, and claims to have the labels that a Gateway
-/// selects. The client tries both delta and state-of-the-world xDS.
+/// Secret. The test client authenticates as a service account that no pod uses. It claims to have the workload labels
+/// that a Gateway selects. It requests the key with both delta and state-of-the-world xDS.
 fn xds_sends_a_key_only_with_permission(kubectl: &Kubectl, scratch: &Path) -> Result<()> {
     let gateway = json!({"apiVersion": "networking.istio.io/v1", "kind": "Gateway", "metadata": {"name": "external"},
         "spec": {"selector": {"app": "external"}, "servers": [{"hosts": [SHOP],

@@ -64,7 +64,8 @@ fn dual_stack_with_ipv6_primary() -> Result<()> {
 #[ignore = "starts a third cluster, for sidecars in dual-stack with IPv4 primary"]
 fn dual_stack_with_ipv4_primary() -> Result<()> {
     let cluster = up("1", "10.42.0.0/16,fd42::/56", "10.43.0.0/16,fd43::/112")?;
-    // The machines of this cluster have only IPv4 addresses.
+    // Pods and Services are dual-stack in this cluster, but the nodes themselves have only IPv4 addresses. The last
+    // argument is the number of IP families of the nodes.
     check_dual_stack(&cluster, ["10.42.", "fd42:"], ["10.43.", "fd43:"], 1)?;
     cluster.down()
 }
@@ -107,7 +108,8 @@ fn wait_until_ready(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Returns a pod that serves a greeting, calls other pods on request, and mounts the host's busybox.
+/// Returns the manifest of a test pod. The pod responds to HTTP requests with a greeting, and calls another host when
+/// it receives a request for `/call/`. It also mounts the host's busybox binary.
 fn pod(name: &str, node: &str, sidecar: bool) -> Value {
     let labels = json!({"app": name, "sidecar.istio.io/inject": sidecar.to_string()});
     json!({
@@ -225,7 +227,8 @@ fn expect_blocked(kubectl: &Kubectl, from: &str, target: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a request from the host gets a greeting from the pod `pod_name`.
+/// Sends HTTP requests from the test process to `address`, with `host` in the `Host` header, until the response comes
+/// from the pod `pod_name`.
 fn expect_greeting(address: SocketAddr, host: &str, pod_name: &str) -> Result<()> {
     eventually(
         &format!("{pod_name} responds at {address}"),
@@ -259,7 +262,8 @@ fn check_machines(cluster: &Cluster) -> Result<()> {
         let only_loopback = stdout.lines().count() == 1 && stdout.contains("127.0.0.1/8");
         ensure!(only_loopback, "{name} has IPv4 addresses: {stdout}");
     }
-    // Connect to a joined server directly, with its own kubeconfig and certificate.
+    // Connect directly to `server-2`, which joined the cluster rather than bootstrapping it. Use the kubeconfig and
+    // certificate from that server's data directory.
     let kubeconfig = cluster.data().join("server-2/kubeconfig");
     ensure!(std::fs::read_to_string(&kubeconfig)?.contains("https://[fd89:"));
     let direct = Kubectl::new(KUBECTL, &kubeconfig, cluster.scratch())?;
@@ -279,7 +283,8 @@ fn check_machines(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Checks that pods and Services have exactly one address per IP family, in the cluster's order.
+/// Checks that pods and Services have exactly one address for each of the cluster's IP families, with the primary
+/// family first. `pods` and `services` list the expected address prefixes.
 fn check_addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Result<()> {
     let expect_prefixes = |found: &[IpAddr], with: &[&str]| {
         let mut pairs = found.iter().zip(with);
@@ -305,7 +310,7 @@ fn check_addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Resul
 }
 
 fn check_services(kubectl: &Kubectl) -> Result<()> {
-    // Call from a pod on the other node and from a host-network pod.
+    // Call the Service from a pod on a different node than its backend, and from a pod in the host network.
     for from in ["client", "host"] {
         expect_response(kubectl, from, "web", GREETING)?;
         for address in service_ips(kubectl, "web")? {
@@ -332,7 +337,7 @@ struct ChildGuard(Child);
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // Ignore errors, because the child process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -419,9 +424,9 @@ fn check_mesh(kubectl: &Kubectl) -> Result<()> {
     for address in &own_addresses {
         expect_blocked(kubectl, "client", &socket_address(*address, 8080))?;
     }
-    // Switch to PERMISSIVE mode. If the client's requests now succeed, this proves that the sidecar caused the earlier
-    // failures by rejecting plaintext. The `x-request-id` header shows that the sidecar intercepts traffic to every
-    // address of the pod.
+    // Switch to PERMISSIVE mode and repeat the plaintext requests that failed in STRICT mode. If they now succeed, it
+    // was the sidecar that rejected them before. The sidecar adds an `x-request-id` header, which shows that it
+    // intercepts traffic to each of the pod's addresses.
     apply(kubectl, &authentication("PERMISSIVE"))?;
     for address in own_addresses {
         expect_response(
@@ -460,7 +465,8 @@ fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "--clusterip=10.43.0.9",
     ])?;
     ensure!(error.contains("IPv4 is not configured"), "{error}");
-    // A copy of `server.json` is enough, because the server exits before it needs anything else.
+    // Start a server with a conflicting configuration on a new data directory that contains only a copy of
+    // `server.json`. No other files are needed, because the server exits before it would read them.
     let data = cluster.scratch().join("changed");
     std::fs::create_dir(&data)?;
     std::fs::copy(

@@ -8,9 +8,10 @@ use jepsen::round::{self, Interrupted};
 use jepsen::workload::{self, Verdict};
 
 const FAULTS: [&str; 3] = ["kill-leader", "isolate", "pause-leader"];
-/// Seed for the choice of isolated server and for client operations.
+/// Random seed that determines which server is partitioned from the others, and which operations the clients send.
 const SEED: u64 = 1;
-/// Log size limit per server. A failure must be logged once, not for every missed heartbeat.
+/// Maximum size of each server's log file. The limit ensures that a server logs a peer failure once, and not for every
+/// missed heartbeat.
 const MAX_LOG_BYTES: u64 = 32 << 10;
 
 #[test]

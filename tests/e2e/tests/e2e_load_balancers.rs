@@ -15,12 +15,13 @@ use trireme_network::{run_in, segment, topology};
 
 /// Timeout for any change to take effect.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Deadline for another node to take over an address. The node agent's own tests measure a failover time of less than a
-/// second, but this test shares the host with other clusters.
+/// When the node that announces a load balancer IP fails, another node must take over the IP within this time. The node
+/// agent's own tests measure a failover time of less than a second. This limit is higher because the test shares the
+/// host with other clusters.
 const FAILOVER_DEADLINE: Duration = Duration::from_secs(3);
 /// Timeout of one connection attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
-/// The L2Advertisement that MetalLB requires in addition to the pool.
+/// Manifest of an L2Advertisement. A MetalLB configuration needs one in addition to the IPAddressPool.
 const ADVERTISEMENT: &str = "---
 apiVersion: metallb.io/v1beta1
 kind: L2Advertisement
@@ -28,7 +29,8 @@ metadata: {name: lan, namespace: metallb-system}
 spec: {ipAddressPools: [lan]}
 ";
 
-/// Returns the manual's example pool with a different address range.
+/// Returns the example IPAddressPool from the manual's page on load balancers, with its address range changed to
+/// `first` through `last`. An L2Advertisement is appended.
 fn pool(first: Ipv4Addr, last: Ipv4Addr) -> Result<String> {
     let page = include_str!("../../../docs/networking/load-balancers.md");
     let example = page
@@ -136,7 +138,7 @@ fn text(machine: &Value, field: &str) -> Result<String> {
         .to_owned())
 }
 
-/// Sets a machine's network link up or down.
+/// Sets the network interface of a cluster node to `state`, which is `up` or `down`.
 fn set_link(cluster: &Cluster, machine: &str, state: &str) -> Result<()> {
     let link = text(&cluster.machine(machine)?, "link")?;
     let status = Command::new("ip")
@@ -160,7 +162,8 @@ fn check_all(cluster: &Cluster) -> Result<()> {
     let [a, b, c, _] = gateway.octets();
     let subnet_address = |last: u8| Ipv4Addr::new(a, b, c, last);
 
-    // The ingress gateway occupies port 80 on the nodes.
+    // Create a LoadBalancer Service on port 80 before any address pool exists. It must report an error, because the
+    // ingress gateway already uses port 80 on the nodes.
     kubectl.apply(&service("web", ""))?;
     let error = event_message(&kubectl, "web", "SyncLoadBalancerFailed")?;
     ensure!(error.contains("port 80/TCP"), "{error}");
@@ -168,7 +171,8 @@ fn check_all(cluster: &Cluster) -> Result<()> {
     let web = address(&kubectl, "web")?;
     ensure!(web == subnet_address(200), "{web}");
 
-    // Run the pod on the node that does not announce the address.
+    // Run the Service's backend pod on the node that does not announce the load balancer IP with ARP, so that traffic
+    // must cross nodes.
     let announced = event_message(&kubectl, "web", "nodeAssigned")?;
     let nodes = ["node-1", "node-2"];
     let first = nodes.into_iter().find(|node| announced.ends_with(*node));
@@ -264,8 +268,8 @@ fn failover(cluster: &Cluster, first: &str, port: SocketAddr, web: Ipv4Addr) -> 
     let elapsed = lost.elapsed();
     println!("address failover took {elapsed:?}");
     ensure!(elapsed < FAILOVER_DEADLINE, "{elapsed:?}");
-    // After the first node's link is up again, both nodes announce the address briefly. Then only the first node
-    // announces it.
+    // Reconnect the node that originally announced the load balancer IP. Both nodes announce the IP for a short time,
+    // but eventually only the original node may answer ARP requests for it.
     set_link(cluster, first, "up")?;
     eventually("only the first node announces the address", TIMEOUT, || {
         let now = owners(web)?;
@@ -278,8 +282,8 @@ fn failover(cluster: &Cluster, first: &str, port: SocketAddr, web: Ipv4Addr) -> 
     Ok(())
 }
 
-/// Checks that with `externalTrafficPolicy: Local` the pod's node announces the address, and that no node announces an
-/// address that a foreign host already uses.
+/// Checks two rules for announcing a load balancer IP. With `externalTrafficPolicy: Local`, the node that runs the
+/// backend pod must announce the IP. If a host outside the cluster already uses an IP, no node may announce it.
 fn check_local_policy_and_address_conflict(
     cluster: &Cluster,
     kubectl: &Kubectl,

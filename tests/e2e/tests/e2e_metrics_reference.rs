@@ -16,7 +16,8 @@ use e2e::{eventually, http};
 const PAGE: &str = "../../docs/reference/metrics.md";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An Ingress is needed because a gateway exports cluster statistics only for the backends to which it has sent a request.
+/// An Ingress through which the test sends a request before it scrapes the gateway. A gateway exports Envoy cluster
+/// statistics only for the backends to which it has sent a request.
 const INGRESS: &str = "
 apiVersion: networking.k8s.io/v1
 kind: Ingress
@@ -34,7 +35,8 @@ spec:
   trafficPolicy: {outlierDetection: {consecutive5xxErrors: 5}}
 ";
 
-/// Returns the Markdown table of the metric families in `scrape`. `page` supplies descriptions that have no `HELP` line.
+/// Returns a Markdown table of the metric families in the Prometheus output `scrape`. If a metric has no `HELP` line,
+/// its description is copied from `page`, the current text of the reference page.
 fn table(scrape: &str, page: &str) -> Result<String> {
     let comments = |keyword: &str| -> BTreeMap<&str, &str> {
         let lines = scrape.lines().filter_map(|line| line.strip_prefix(keyword));
@@ -54,7 +56,7 @@ fn table(scrape: &str, page: &str) -> Result<String> {
     Ok(table)
 }
 
-/// Replaces the first table below `heading`.
+/// Returns the Markdown text `page` with the first metrics table below `heading` replaced by `table`.
 fn replace_table(page: &str, heading: &str, table: &str) -> Result<String> {
     let section = page
         .find(&format!("# {heading}\n"))

@@ -1,4 +1,5 @@
-//! NetworkPolicy: reachability between pods on the same node and across nodes, through kubectl.
+//! End-to-end test of NetworkPolicy. It applies policies with kubectl and checks which pods can reach each other, both
+//! on the same node and across nodes.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -104,8 +105,9 @@ spec: {spec}
     policy("deny-all", "{podSelector: {}, policyTypes: [Ingress]}")?;
     reach("with default deny", &[])?;
 
-    // Allow two kinds of traffic: pods that match a pod selector may reach a named port, and pods in a namespace that
-    // matches a namespace selector may reach all ports. Both allowed clients run on a different node than `web`.
+    // Add two ingress rules for the pod `web`. The first allows pods that match a pod selector to reach a named port.
+    // The second allows pods from namespaces that match a namespace selector to reach all ports. Both allowed client
+    // pods run on a different node than `web`.
     policy(
         "clients",
         "{podSelector: {matchLabels: {app: web}}, ingress: [
@@ -125,7 +127,7 @@ spec: {spec}
     )?;
     reach("with an ipBlock", &[("client", 9090), ("guest", 9090)])?;
 
-    // Egress: allow only DNS.
+    // Test an egress policy that allows the selected pods to send only DNS traffic.
     kubectl.ok(&["delete", "networkpolicy", "--all"])?;
     policy(
         "names-only",
@@ -141,7 +143,8 @@ spec: {spec}
     let lookup = ["getent", "ahostsv4", "kubernetes.default.svc.cluster.local"];
     kubectl.ok(&[&["exec", "client", "--"][..], &lookup].concat())?;
 
-    // Policies must apply to a new pod's first packet.
+    // Create a pod that connects to `web` as soon as it starts. The connection must be blocked, because NetworkPolicies
+    // must already apply to a new pod's first packet.
     let eager =
         format!("echo GET / | nc -w 1 {web} 8080 > /tmp/answer; echo yes > /tmp/called; {idle}");
     kubectl.apply(&pod("eager", "default", second, &eager))?;
@@ -158,7 +161,8 @@ spec: {spec}
     reach("without policies again", &all_pairs)
 }
 
-/// Waits until exactly the given clients and ports get a response from `web`.
+/// Connects from every client pod to every port of the pod `web`. Waits until the connections that succeed are exactly
+/// the (client, port) pairs in `expected`.
 fn reach(kubectl: &Kubectl, web: &str, description: &str, expected: &[(&str, u16)]) -> Result<()> {
     let expected: BTreeSet<(&str, u16)> = expected.iter().copied().collect();
     let ports = PORTS.map(|port| port.to_string()).join(" ");

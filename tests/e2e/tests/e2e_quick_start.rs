@@ -1,4 +1,5 @@
-//! Runs the quick start on one cluster with kubectl 1.20 and kubectl 1.37.
+//! Runs the steps of the manual's quick start guide twice on one cluster: once with kubectl 1.20 and once with kubectl
+//! 1.37.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
@@ -143,7 +144,8 @@ fn first_pod(kubectl: &Kubectl, namespace: &str) -> Result<String> {
         .context("every pod is terminating")
 }
 
-/// Waits until the Service responds with this version. Terminating pods may still respond briefly.
+/// Waits until a response from the `web` Service reports the application version `version`. Waiting is necessary
+/// because terminating pods of the previous version may still respond briefly.
 fn wait_for_version(kubectl: &Kubectl, namespace: &str, version: &str) -> Result<()> {
     eventually(
         &format!("the Service responds with {version}"),
@@ -178,7 +180,8 @@ fn check_proxy_subresource(kubectl: &Kubectl, namespace: &str, pod: &str) -> Res
     let raw = |path: String| kubectl.ok(&["get", "--raw", &path]);
     for target in ["services/web:80".to_owned(), format!("pods/{pod}:8080")] {
         let path = format!("/api/v1/namespaces/{namespace}/{target}/proxy/marker");
-        // `--raw` requests JSON, and the API server forwards that `Accept` header.
+        // The application responds with JSON here, because `kubectl get --raw` asks for JSON and the API server's proxy
+        // forwards that `Accept` header.
         let response: serde_json::Value = serde_json::from_str(&raw(path)?)?;
         let responder = response["pod"].as_str().unwrap_or_default();
         ensure!(responder.starts_with("web-"), "{target}: {response}");
@@ -317,7 +320,7 @@ fn apply_directory(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         again.matches(" unchanged").count() == 4,
         "expected four unchanged objects: {again}"
     );
-    // A misspelt field is rejected with its path.
+    // A manifest with a misspelt field must be rejected, and the error message must name that field.
     let typo = DEPLOYMENT.replace("replicas:", "replcias:");
     let wrong = folder.path().join("typo.yaml");
     std::fs::write(&wrong, typo)?;

@@ -58,7 +58,7 @@ fn scheduled_backups(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths.into_iter().filter(whole).collect())
 }
 
-/// Moves a server to another address and back, and checks that it remains the same member.
+/// Changes a server's IP address and then changes it back. Checks that the server keeps its identity as a Raft member.
 fn check_address_change(cluster: &Cluster, name: &str) -> Result<()> {
     let machine = cluster.machine(name)?;
     let old = machine["address"]
@@ -156,7 +156,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
 
     check_address_change(&cluster, "server-3")?;
 
-    // Lose two of the three servers permanently.
+    // Simulate the permanent loss of two of the three servers by killing them and deleting their data directories.
     kubectl.ok(&["create", "configmap", "later"])?;
     for lost in ["server-1", "server-3"] {
         cluster.stop_machine(lost, Signal::SIGKILL)?;
@@ -174,8 +174,8 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     run_ok(&["recover", "--data", survivor, "--others-are-lost"])?;
     cluster.start_machine("server-2", &trireme()?, &args)?;
     wait_for_config_map(&kubectl, "later")?;
-    // The two lost servers rejoin. One of them is the first server, which originally bootstrapped the cluster and must
-    // not bootstrap a new cluster now.
+    // Restart the two servers whose data was deleted, and check that they join the surviving server. One of them is
+    // `server-1`, which originally bootstrapped the cluster. It must not bootstrap a new cluster now.
     cluster.start(&size)?;
     wait_for_config_map(&kubectl, "kept")?;
     let servers = cluster.status()?["servers"].clone();
@@ -183,7 +183,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let healthy = healthy.iter().filter(|server| server["healthy"] == true);
     ensure!(healthy.count() == 3, "{servers}");
 
-    // Lose all servers and restore from the backup.
+    // Simulate the loss of all servers by stopping them. Then restore the manual backup into a new data directory.
     cluster.stop_all()?;
     let restored = cluster.scratch().join("restored");
     let restored = text(&restored)?;
@@ -213,7 +213,8 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let unknown = kubectl.fails(&["get", "configmap", "later"])?;
     ensure!(unknown.contains("not found"), "{unknown}");
     kubectl.ok(&["create", "configmap", "after"])?;
-    // New servers join with the restored cluster's token, not that of the original cluster.
+    // The restored cluster creates its own join token. New servers must join with that token, not with the token of the
+    // cluster that the backup came from.
     let (token, _) = eventually("the new join token is stored", TIMEOUT, || {
         let secrets = kubectl.ok(&["get", "secrets", "-n", "kube-system", "-o", "name"])?;
         ensure!(secrets.matches("join-token").count() == 2, "{secrets}");
@@ -246,7 +247,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
 
 /// Returns true if any file under `folder` contains `text`.
 fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
-    // Servers may remove old directories during the scan.
+    // Treat an unreadable directory as empty, because a running server may remove old directories during the scan.
     let Ok(entries) = std::fs::read_dir(folder) else {
         return Ok(false);
     };
@@ -270,7 +271,7 @@ fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
 /// literally in a compressed file: compression replaces any four-byte sequence that already occurred in the same block
 /// with a back-reference.
 fn contains_part_of(bytes: &[u8], text: &str) -> bool {
-    /// Length of the parts that are searched for, long enough not to match by chance.
+    /// Length of each substring of `text` that is searched for. It is long enough that a match by chance is unlikely.
     const PART_BYTES: usize = 12;
     let (parts, _) = text.as_bytes().as_chunks::<PART_BYTES>();
     parts
@@ -430,8 +431,8 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         );
     }
 
-    // Another cluster can read the Secret after a restore, either from the backup alone or from the backup together
-    // with the separately saved encryption key.
+    // Restore the encrypted Secret into a new cluster in two ways. The first uses a backup that includes the encryption
+    // key. The second uses a backup without the key, together with a separately saved key file.
     let key = run_ok(&["secrets", "key", "--data", text(&data.join("server-1"))?])?;
     let key_file = cluster.scratch().join("key");
     std::fs::write(&key_file, key)?;

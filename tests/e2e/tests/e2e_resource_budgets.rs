@@ -1,7 +1,7 @@
 //! Measures and prints the startup times and idle resource usage that the README states.
 //!
-//! The time limits are looser than the targets, so that they hold on a small, loaded host. Each target is noted next to
-//! its limit.
+//! The test enforces time limits that are looser than the project's performance targets, so that it passes on a small,
+//! loaded host. The comment on a limit states the corresponding target.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -17,15 +17,16 @@ const UP_LIMIT: Duration = Duration::from_secs(15);
 const MEMORY_LIMIT_BYTES: u64 = 100_000_000;
 /// Limit for the median pod startup time. The target is 300 ms.
 const POD_LIMIT: Duration = Duration::from_secs(1);
-/// Limit for a server's idle CPU usage, in percent of a core. The target is 2 %, but on a slow host the leader uses up
-/// to 2.5 %. For comparison, `scripts/bench.sh release` measures the first release (12b4c14) and the current version
-/// side by side, and the first release's leader uses about 14 % more CPU.
+/// Limit for a server's idle CPU usage, in percent of a core. The performance target is 2 %, but on a slow host the
+/// Raft leader uses up to 2.5 %. That excess is not a regression: in a side-by-side run of `scripts/bench.sh release`,
+/// the leader of the first release (12b4c14) uses about 14 % more CPU than the current version.
 const CPU_LIMIT_PERCENT: f64 = 3.0;
-/// Measurement window, long compared with the 10 ms resolution of CPU time.
+/// Length of one measurement of idle CPU usage. It is much longer than the 10 ms resolution of the CPU times in
+/// `/proc`.
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum number of measurement windows. The result is the lowest CPU usage in any window. Taking the minimum cannot
-/// hide a regression: other load on the host can only raise a server's CPU usage (through cold caches), and a server
-/// that is not really idle is busy in every window.
+/// Maximum number of times that idle CPU usage is measured. The lowest measurement is the result. Taking the minimum
+/// cannot hide a regression, for two reasons. Other load on the host can only raise a server's CPU usage, through cold
+/// caches. A server that is not really idle is busy in every measurement.
 const IDLE_WINDOWS: usize = 6;
 
 #[test]
@@ -120,7 +121,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 struct IdleServer {
     name: &'static str,
     pid: i32,
-    /// Lowest CPU usage in any window so far, in percent of a core.
+    /// The lowest CPU usage of this server in any measurement so far, in percent of a core.
     percent: f64,
 }
 

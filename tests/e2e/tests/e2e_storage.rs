@@ -1,4 +1,5 @@
-//! Local PersistentVolumes: data outlives pods, is deleted with its claim, and survives a restore.
+//! End-to-end tests of local PersistentVolumes. A volume's data must outlive the pods that use it, and must be deleted
+//! with the PersistentVolumeClaim. The data must also survive a restore of the cluster from a backup.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -95,7 +96,8 @@ spec:
     kubectl.ok(&["delete", "pod", "db-0"])?;
     wait_for_volume_deletion(kubectl, &volume, &directory)?;
 
-    // Create a new claim, and recreate its pod.
+    // Create a new PersistentVolumeClaim and pod. Then delete and recreate only the pod, and check that it returns to
+    // the same node and finds its data.
     kubectl.apply(
         "apiVersion: v1
 kind: PersistentVolumeClaim
@@ -158,7 +160,8 @@ fn node_of(kubectl: &Kubectl, pod: &str) -> Result<String> {
     Ok(node.context("pod has no node")?.to_owned())
 }
 
-/// Returns a claim's volume and its directory. The nodes of this cluster share the host's file system.
+/// Returns the name of the PersistentVolume that is bound to `claim`, and the volume's directory. The test can open
+/// that directory directly, because the nodes of the test cluster share the host's file system.
 fn volume_of(kubectl: &Kubectl, claim: &str) -> Result<(String, PathBuf)> {
     let claim = kubectl.json(&["get", "pvc", claim])?;
     let name = claim["spec"]["volumeName"]
@@ -196,7 +199,8 @@ spec:
   volumes: [{name: data, persistentVolumeClaim: {claimName: NAME}}]
 ";
 
-/// Runs the binary under test, in the network namespace of `machine` if one is named, and returns its output.
+/// Runs `trireme` with `arguments` and returns its standard output. If `machine` names a server or node, the command
+/// runs in that machine's network namespace.
 fn run(cluster: &Cluster, machine: Option<&str>, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new("env");
     if let Some(machine) = machine {
@@ -228,8 +232,9 @@ fn volume_data_survives_a_restore_and_is_never_recreated_empty() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     restore_and_rejoin(&cluster).with_context(|| cluster.logs())?;
 
-    // Test two cases of `trireme down`. When it runs on a directory that contains a copy of `up.json`, it must delete
-    // only that directory. When it runs on the real data directory, it must keep the files that Trireme did not create.
+    // Check that `trireme down` does not delete too much. When it is given a directory that contains only a copy of the
+    // state file `up.json`, it must delete that directory and leave the cluster's data alone. When it is given the real
+    // data directory, it must keep any files that Trireme did not create.
     let (data, copy) = (cluster.data(), cluster.scratch().join("copy"));
     std::fs::create_dir(&copy)?;
     std::fs::copy(data.join("up.json"), copy.join("up.json"))?;

@@ -1,4 +1,4 @@
-//! `trireme up` and `trireme down` after user mistakes and interruptions.
+//! Tests how `trireme up` and `trireme down` handle user mistakes and interruptions.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -75,7 +75,8 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
     let words = "has 1 servers and 1 nodes, and cannot be resized";
     ensure!(text(&rejected).contains(words), "{}", text(&rejected));
 
-    // Delete as much of the data directory as possible. The mounts of running containers prevent a complete removal.
+    // Simulate a user who runs `rm -rf` on the data directory of a running cluster. The removal is incomplete, because
+    // the mounts of running containers cannot be deleted.
     Command::new("rm").arg("-rf").arg(&data).output()?;
     ensure!(!data.join("up.json").exists());
     let elsewhere = run(&["down"], &data.with_extension("other"))?;
@@ -89,7 +90,8 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
         let pid = machine["process"]["pid"]
             .as_i64()
             .context("machine has no PID")?;
-        // A zombie process has an empty command line.
+        // Treat a process with an empty command line as stopped. This covers zombies, which have exited but still
+        // appear in `/proc`.
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         ensure!(line.is_empty(), "{machine} is still running");
     }
@@ -134,7 +136,8 @@ fn cluster_id_is_exclusive() -> Result<()> {
     let node = &cluster.status()?["nodes"][0];
     ensure!(node["ready"] == true, "{node}");
 
-    // A cluster that is being removed keeps its ID, even after its bridge is deleted.
+    // Delete the cluster's network bridge, to simulate a cluster that is partway through removal. A new cluster must
+    // still not be assigned the same cluster ID.
     let bridge = state["bridge"].as_str().context("up.json has no bridge")?;
     let deleted = Command::new("ip").args(["link", "del", bridge]).status()?;
     ensure!(deleted.success());
@@ -177,7 +180,8 @@ fn interrupted_up_leaves_nothing_behind() -> Result<()> {
     Ok(())
 }
 
-/// `trireme up` survives a closed stdout, as with `| head -n 1`, and restarts a crashed node with its original flags.
+/// Checks that `trireme up` does not fail when its stdout is closed, as happens with `| head -n 1`. Also checks that
+/// running it again restarts a crashed node with the node's original flags.
 #[test]
 fn up_survives_closed_stdout_and_restarts_with_same_flags() -> Result<()> {
     let scratch = tempfile::Builder::new()

@@ -1,5 +1,5 @@
-//! Workloads other than Deployments, through kubectl: Jobs, CronJobs, DaemonSets and StatefulSets. Also covers
-//! draining, quotas and scheduling.
+//! End-to-end tests of Jobs, CronJobs, DaemonSets and StatefulSets, driven by kubectl. They also cover node draining,
+//! resource quotas and scheduling.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -199,7 +199,8 @@ spec:
     wait_for_rollout(kubectl, "statefulset/db")?;
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "--no-headers"])?;
     ensure!(claims.matches(" Bound ").count() == 2, "{claims}");
-    // The pod's stable DNS name resolves, whichever IP address the pod currently has.
+    // Check that one StatefulSet pod can resolve the stable DNS name of another, regardless of that pod's current IP
+    // address.
     eventually("db-0 resolves db-1 by name", TIMEOUT, || {
         let name = "db-1.db.default.svc.cluster.local";
         kubectl.ok(&["exec", "db-0", "--", "nslookup", name])
@@ -315,7 +316,8 @@ spec: {hard: {pods: '1', requests.memory: 40Mi}}
     Ok(())
 }
 
-/// Checks that `trireme explain` reports why a pod is pending, also with `--what-if` before the pod exists.
+/// Checks that `trireme explain` reports why a pod cannot be scheduled. With `--what-if`, the command must report the
+/// same reason for a manifest that has not been applied yet.
 fn check_explain(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let explain = |arguments: &[&str]| -> Result<String> {
         let mut command = Command::new(trireme()?);

@@ -1,6 +1,6 @@
-//! Third-party xDS clients. Unmodified Envoy and proxyless gRPC get their configuration from real Trireme servers, and
-//! route to real upstreams according to a VirtualService. Envoy also exchanges mTLS traffic with a Trireme sidecar,
-//! both as client and as server.
+//! Tests Trireme's xDS server with third-party clients: unmodified Envoy and proxyless gRPC. Both clients get their
+//! configuration from real Trireme servers, and must route requests to real upstreams according to a VirtualService.
+//! Envoy also exchanges mTLS traffic with a Trireme sidecar, both as the client and as the server.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,7 +24,8 @@ const GRPC_PORTS: [u16; 2] = [19001, 19002];
 /// Number of requests over which a traffic split is measured. For an expected share of 75 %, the standard deviation of
 /// the measured share is 2.2 percentage points.
 const SAMPLE_SIZE: u32 = 400;
-/// Allowed deviation from the split: five standard deviations.
+/// Maximum difference between the measured and the configured share of a traffic split. The value is five standard
+/// deviations of the measured share.
 const TOLERANCE: f64 = 0.11;
 
 const SERVICES: &str = "
@@ -81,9 +82,10 @@ spec:
   - {name: v2, labels: {version: v2}}
 ";
 
-/// A pod with a sidecar and STRICT mTLS. Envoy listens on two ports, and routes the requests from both ports to this
-/// pod. One of Envoy's ports requires mTLS. The pod can call the mTLS port through two Services: the Service `envoy`
-/// expects Envoy's identity, and the Service `impostor` expects a different identity.
+/// Manifests for the mTLS test between Envoy and a pod that has a Trireme sidecar in STRICT mode. Envoy listens on two
+/// ports and routes the requests from both to this pod. One of those ports requires mTLS. The pod can call that port
+/// through two Services. The Service `envoy` expects Envoy's real identity, and the Service `impostor` expects a
+/// different identity.
 const MTLS_MANIFEST: &str = "
 apiVersion: v1
 kind: Namespace
@@ -128,7 +130,8 @@ spec:
   http: [{route: [{destination: {host: side.sidecars.svc.cluster.local}}]}]
 ";
 
-/// Returns a Service that routes to Envoy's mTLS port and expects the identity of `account` in Envoy's namespace.
+/// Returns the manifest of a Service whose endpoint is Envoy's mTLS port. Clients of this Service expect Envoy to
+/// present the identity of the service account `account` in Envoy's namespace.
 fn envoy_service(name: &str, account: &str, address: Ipv4Addr) -> String {
     format!(
         "
@@ -419,8 +422,9 @@ impl Fixture {
         Ok(())
     }
 
-    /// Checks mTLS in both directions: Envoy calls the pod, which calls Envoy, which calls the pod again. Each
-    /// receiving proxy adds the client's and its own identity to `x-forwarded-client-cert`.
+    /// Checks mTLS in both directions between Envoy and a pod with a Trireme sidecar. One request goes from Envoy to
+    /// the pod, back to Envoy, and to the pod again. Each receiving proxy must add the client's identity and its own
+    /// identity to `x-forwarded-client-cert`.
     fn check_mtls(&self) -> Result<()> {
         let gateway = SocketAddr::from((self.address, GATEWAY_PORT));
         let call_via = |service: &str| {
@@ -504,7 +508,7 @@ impl Fixture {
         Ok(found)
     }
 
-    /// Returns the version that responds through Envoy.
+    /// Sends a request through the Envoy gateway, and returns the version (`v1` or `v2`) of the backend that responded.
     fn responding_version(&self, headers: &[(&str, &str)]) -> Result<String> {
         let gateway = SocketAddr::from((self.address, GATEWAY_PORT));
         let response = http::get(gateway, "web.example", "/", headers)?;

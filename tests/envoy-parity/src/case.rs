@@ -1,4 +1,5 @@
-//! Parity test cases, their fixture, and the comparison of Envoy's behaviour with Trireme's.
+//! The framework for parity tests, which run the same scenario against Envoy and the Trireme proxy. This module defines
+//! test cases and their fixture, and compares the results of the two proxies.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,11 +21,13 @@ use crate::upstream::{Attempt, Upstreams};
 /// The observed behaviour of one proxy in one case.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    /// Data that must match exactly.
+    /// Results that must be identical for Envoy and the Trireme proxy.
     pub exact: Value,
-    /// Named frequency samples, compared with a chi-squared test.
+    /// Frequency counts by sample name, such as the number of requests that each upstream host received. The counts of
+    /// Envoy and the Trireme proxy are compared with a chi-squared test.
     pub samples: BTreeMap<String, BTreeMap<String, u64>>,
-    /// Named durations in milliseconds, each with the allowed difference between the proxies.
+    /// Measured durations by name. Each value is the duration and the allowed difference between Envoy and the Trireme
+    /// proxy, both in milliseconds.
     pub times: BTreeMap<String, (f64, f64)>,
 }
 
@@ -43,16 +46,18 @@ pub type Configuration = Box<dyn Fn(&CaseScope) -> Resources + Send + Sync>;
 
 /// Number of requests in a timing measurement. The result is the duration of the fastest request.
 const TIMING_SAMPLES: usize = 4;
-/// Relative tolerance for durations.
+/// The fraction by which a duration measured through the Trireme proxy may differ from the same duration through Envoy.
 const RELATIVE_TIME_TOLERANCE: f64 = 0.05;
-/// Additional absolute tolerance for scheduling delays.
+/// Time that is added to the relative tolerance when the durations of two proxies are compared. It allows for CPU
+/// scheduling delays.
 const TIME_SLACK_MS: f64 = 60.0;
 /// Number of consecutive responses that must reflect a configuration change before the change is considered applied.
 const CONFIRMING_RESPONSES: usize = 6;
 /// Time within which a configuration change must take effect, even on a loaded machine.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A parity test case: a configuration and a script of requests.
+/// A scenario that runs against both Envoy and the Trireme proxy. It consists of an xDS configuration and a script that
+/// sends requests.
 pub struct Case {
     pub group: &'static str,
     pub name: String,
@@ -60,7 +65,8 @@ pub struct Case {
     pub hosts: usize,
     pub configuration: Configuration,
     pub script: Script,
-    /// Distributions that each proxy's samples must follow, in addition to matching the other proxy.
+    /// The expected proportions for each named frequency sample. The samples from Envoy and from the Trireme proxy must
+    /// each match these proportions, and must also match each other.
     pub expected: Vec<(String, Vec<(&'static str, f64)>)>,
 }
 
@@ -87,14 +93,15 @@ impl Case {
         }
     }
 
-    /// Requires the named sample of both proxies to follow these proportions.
+    /// Adds the expectation that the frequency sample named `sample` has the proportions in `shares`, for both Envoy
+    /// and the Trireme proxy.
     pub fn expecting(mut self, sample: &str, shares: &[(&'static str, f64)]) -> Case {
         self.expected.push((sample.to_owned(), shares.to_vec()));
         self
     }
 
-    /// Creates a case that sends `requests` sequentially and compares the responses, the upstream requests and the
-    /// access log.
+    /// Creates a parity test case that sends `requests` one after the other. The case compares three things between
+    /// Envoy and the Trireme proxy: the responses, the requests that the upstreams receive, and the access log lines.
     pub fn exchanges<C>(
         group: &'static str,
         name: impl Into<String>,
@@ -121,7 +128,8 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Returns the key that identifies request `number` of this proxy and case.
+    /// Returns a unique key for the request with the given number. The key includes the proxy and test case names, and
+    /// is used to find the request in upstream records and access logs.
     pub fn key(&self, number: usize) -> String {
         format!("{}/{}/{number:05}/", self.scope.side, self.scope.name)
     }
@@ -167,7 +175,8 @@ impl Fixture {
         Ok(observed)
     }
 
-    /// Returns the upstream attempts of a request.
+    /// Returns every attempt that the upstream servers received for the request with the given number, including
+    /// retries.
     pub fn attempts(&self, number: usize) -> Vec<Attempt> {
         self.upstreams.attempts(&self.key(number))
     }
@@ -177,7 +186,9 @@ impl Fixture {
         self.upstream_requests_with(number, true)
     }
 
-    /// Like [`Self::upstream_requests`]. `are_retries` is true if later attempts are retries of the first.
+    /// Returns the upstream hosts and requests for one client request, like [`Self::upstream_requests`]. Set
+    /// `are_retries` if the upstream requests after the first are retries. Their remaining-timeout header is then
+    /// masked, because its value varies.
     pub fn upstream_requests_with(&self, number: usize, are_retries: bool) -> Value {
         let mut list = Vec::new();
         for (index, attempt) in self.attempts(number).into_iter().enumerate() {
@@ -298,7 +309,8 @@ impl Fixture {
         Ok(json!(picked))
     }
 
-    /// Sends `count` requests and counts them by responding host, or by status if no host responded.
+    /// Sends `request` `count` times, and returns the number of responses from each upstream host. A response that the
+    /// proxy generated itself is counted under its status code.
     pub async fn sample(&self, count: usize, request: &Request) -> Result<BTreeMap<String, u64>> {
         let mut sample = BTreeMap::new();
         for number in 0..count {
@@ -312,9 +324,10 @@ impl Fixture {
         Ok(sample)
     }
 
-    /// Sends `request` several times, with request numbers starting at 1. Returns the shortest duration and the
-    /// tolerance for comparing that duration between the proxies. `first` is an earlier measurement, which also counts
-    /// towards the minimum. The minimum is used because load on the machine can only delay a response.
+    /// Sends `request` several times and returns two values in milliseconds. The first is the shortest duration, and
+    /// the second is the tolerance for comparing it between Envoy and the Trireme proxy. `first` is the duration of an
+    /// earlier request, which is included in the minimum. The new requests are numbered from 1. The minimum is used
+    /// because load on the machine can only delay a response.
     pub async fn min_duration(&self, request: &Request, first: Duration) -> Result<(f64, f64)> {
         let mut shortest = first;
         for number in 1..TIMING_SAMPLES {

@@ -1,4 +1,5 @@
-//! Raw HTTP/1.1 client. It sends exactly the bytes that a case specifies and reports responses unmodified.
+//! A raw HTTP/1.1 client for the Envoy parity tests. It sends exactly the bytes that a test specifies, and returns
+//! responses unmodified.
 
 pub mod http2;
 
@@ -16,7 +17,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Maximum size of a message head (start line and headers). It is well above the size at which the proxies return 431.
 const MAX_HEAD_BYTES: usize = 256 * 1024;
 
-/// A start line and headers, with names in lower case.
+/// The start line and headers of an HTTP/1.1 message. The header names are converted to lower case.
 #[derive(Clone, Debug, Default)]
 pub struct Head {
     pub line: String,
@@ -188,7 +189,8 @@ pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response
     }
 }
 
-/// Reads a head up to its empty line. Returns `None` if the connection closes before the first byte.
+/// Reads the start line and headers of an HTTP/1.1 message, up to the empty line that ends them. Returns `None` if the
+/// connection closes before the first byte.
 pub async fn read_head(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<Option<Head>> {
     let end = loop {
         if let Some(end) = buffer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {

@@ -22,7 +22,8 @@ pub struct Resources {
     pub secrets: Vec<Value>,
 }
 
-/// Merges `other` into `base` recursively. A null value removes the key.
+/// Merges the JSON value `other` into `base` recursively, and returns the result. A key whose value in `other` is null
+/// is removed from `base`.
 pub fn merged(mut base: Value, other: Value) -> Value {
     merge(&mut base, other);
     base
@@ -43,7 +44,8 @@ fn merge(base: &mut Value, other: Value) {
     }
 }
 
-/// Wraps a message in an `Any`.
+/// Returns the JSON form of a protobuf `Any` that contains `message`, by adding an `@type` field for the message type
+/// `full_name`.
 pub fn typed(full_name: &str, message: Value) -> Value {
     merged(
         json!({ "@type": format!("type.googleapis.com/{full_name}") }),
@@ -59,7 +61,8 @@ pub fn endpoint(at: SocketAddr, extra: Value) -> Value {
     merged(json!({ "endpoint": { "address": address(at) } }), extra)
 }
 
-/// Builds a static round-robin cluster, with `extra` merged in.
+/// Builds a static Envoy cluster that balances across `hosts` in round-robin order. The fields in `extra` are added to
+/// the cluster and override these defaults.
 pub fn cluster(scope: &CaseScope, name: &str, hosts: &[SocketAddr], extra: Value) -> Value {
     let endpoints: Vec<Value> = hosts.iter().map(|at| endpoint(*at, json!({}))).collect();
     cluster_with_localities(scope, name, json!([{ "lb_endpoints": endpoints }]), extra)
@@ -83,7 +86,8 @@ pub fn cluster_with_localities(
     merged(base, extra)
 }
 
-/// Builds an EDS round-robin cluster, with `extra` merged in.
+/// Builds a round-robin Envoy cluster that gets its endpoints through EDS. The fields in `extra` are added to the
+/// cluster and override these defaults.
 pub fn eds_cluster(scope: &CaseScope, name: &str, extra: Value) -> Value {
     let name = scope.cluster(name);
     let base = json!({
@@ -186,7 +190,8 @@ pub fn policy(layer: &str, field: &str, action: &str, principal: Value) -> Value
     )
 }
 
-/// Builds an HTTP listener with these virtual hosts. `manager` is merged into its connection manager.
+/// Builds an HTTP listener with the given virtual hosts and HTTP filters, followed by the router filter. The fields in
+/// `manager` are merged into the listener's HTTP connection manager.
 pub fn http(scope: &CaseScope, virtual_hosts: Value, filters: Vec<Value>, manager: Value) -> Value {
     let mut filters = filters;
     filters.push(filter(
@@ -229,13 +234,15 @@ pub fn any_host(routes: Value) -> Value {
     json!([{ "name": "all", "domains": ["*"], "routes": routes }])
 }
 
-/// Builds a catch-all route to one of the case's clusters, with `extra` merged into its action.
+/// Builds a route that sends all requests to the test case's Envoy cluster called `name`. The fields in `extra` are
+/// merged into the route action.
 pub fn route_to(scope: &CaseScope, name: &str, extra: Value) -> Value {
     let action = merged(json!({ "cluster": scope.cluster(name) }), extra);
     json!({ "match": { "prefix": "/" }, "route": action })
 }
 
-/// Builds an HTTP listener that routes everything to the single cluster `a`, with `action` merged into the route.
+/// Builds a configuration with one HTTP listener that routes all requests to `cluster`, whose short name must be `a`.
+/// The fields in `action` are merged into the route action.
 pub fn one_route(scope: &CaseScope, action: Value, cluster: Value) -> Resources {
     let routes = any_host(json!([route_to(scope, "a", action)]));
     Resources {

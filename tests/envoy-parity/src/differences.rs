@@ -1,8 +1,8 @@
-//! Deliberate differences from Envoy.
+//! The parity test cases in which the Trireme proxy deliberately behaves differently from Envoy, each with the reason.
 
 /// A case that is expected to differ from Envoy, with the reason.
 pub struct Difference {
-    /// The case's `group/name`. A trailing `*` matches any suffix.
+    /// The name of the parity test case, written as `group/name`. A trailing `*` matches any suffix.
     pub case: &'static str,
     pub reason: &'static str,
 }

@@ -33,7 +33,8 @@ pub fn encoded(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Returns the trusted issuer and an untrusted one.
+/// Returns the two JWT issuers of this test run. The proxies are configured to trust the first issuer's keys, but not
+/// the second's.
 ///
 /// # Panics
 /// Panics if key generation fails.

@@ -1,10 +1,13 @@
-//! Differential tests of the proxy against Envoy. Both get the same xDS configuration and the same requests, and their
-//! statuses, bodies, headers, response flags, counters, distributions and timings are compared.
+//! Differential tests of the Trireme proxy against Envoy. Both proxies get the same xDS configuration and the same
+//! requests. The tests compare their statuses, bodies, headers, response flags, counters, load distributions and
+//! timings.
 //!
-//! A [`case`] is a configuration in Envoy's JSON format plus a script of requests. [`proxy`] starts a stock Envoy and
-//! the Trireme proxy, each subscribed to its own in-process ADS server and bound to its own loopback addresses.
-//! [`upstream`] provides scripted servers that behave as each request specifies and record what they receive. Cases run
-//! in parallel. Deliberate differences and their reasons are listed in [`differences`].
+//! A [`case`] consists of a configuration in Envoy's JSON format and a script that sends requests. The [`proxy`] module
+//! starts an unmodified Envoy and the Trireme proxy. Each proxy subscribes to its own in-process ADS server and listens
+//! on its own loopback addresses. The [`upstream`] module provides test servers that respond as each request instructs
+//! them to, and that record what they receive.
+//!
+//! Cases run in parallel. The [`differences`] module lists the deliberate differences from Envoy and their reasons.
 
 #![forbid(unsafe_code)]
 

@@ -2,15 +2,16 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// Port on which the proxies listen for a case.
+/// Port of every listener under test. Each test case and proxy uses a different loopback address, so they can share the
+/// port number.
 const LISTENER_PORT: u16 = 8000;
-/// Port of the first scripted upstream.
+/// Port of a test case's first upstream server. Its other upstream servers use the following port numbers.
 const HOST_PORT: u16 = 9001;
-/// A port with no listener.
+/// A port on which nothing listens. Test cases use it as the address of an unreachable upstream.
 const UNREACHABLE_PORT: u16 = 9900;
 
-/// The resource names and addresses of one case for one proxy. Both proxies share the same upstreams, because
-/// consistent hashing depends on the upstreams' addresses.
+/// The xDS resource names and socket addresses that one parity test case uses with one of the two proxies. Envoy and
+/// the Trireme proxy get the same upstream addresses, because consistent hashing depends on those addresses.
 #[derive(Clone, Debug)]
 pub struct CaseScope {
     /// Prefix of the names of all of the case's resources.
@@ -39,7 +40,7 @@ fn address(block: u8, number: usize, port: u16) -> SocketAddr {
     SocketAddr::from((ip, port))
 }
 
-/// Returns the address of a per-run service, such as a proxy's admin endpoint.
+/// Returns the loopback address of a service that all test cases of a run share, such as a proxy's admin endpoint.
 pub fn service(number: usize, port: u16) -> SocketAddr {
     address(0, number, port)
 }
@@ -69,7 +70,8 @@ impl CaseScope {
         }
     }
 
-    /// Returns the full name of one of the case's clusters.
+    /// Returns the full xDS name of a test case's cluster. The short name `name` is prefixed with the name of the test
+    /// case, so that cases do not collide.
     pub fn cluster(&self, name: &str) -> String {
         format!("{}_{name}", self.name)
     }

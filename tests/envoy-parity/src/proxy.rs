@@ -29,7 +29,7 @@ use crate::transcode;
 
 const ADS_PORT: u16 = 7001;
 const ADMIN_PORT: u16 = 7002;
-/// Startup timeout. It allows for a few hundred listeners on a loaded machine.
+/// Timeout for a proxy to start accepting connections. It allows for a few hundred listeners on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a line to appear in the access log. The proxies flush at least once a second.
@@ -93,7 +93,8 @@ impl Drop for AdsGuard {
 }
 
 impl Proxy {
-    /// Starts a proxy with the resources of all cases. Its files are stored under `scratch`.
+    /// Starts Envoy or the Trireme proxy, as selected by `side`, with the xDS resources of all test cases. The proxy's
+    /// files are stored in the directory `scratch`.
     pub async fn start(side: &'static str, resources: &Resources, scratch: &Path) -> Result<Proxy> {
         let number = usize::from(side != "envoy");
         let ads = loopback::service(number, ADS_PORT);
@@ -183,7 +184,8 @@ impl Proxy {
             .collect())
     }
 
-    /// Returns a request's access log line, or `KEY no line` if none appears in time.
+    /// Waits for the access log line of the request identified by `key`, and returns it. If no such line appears within
+    /// the timeout, returns the key followed by `no line`.
     pub async fn log_line(&self, key: &str) -> Result<String> {
         let begin = Instant::now();
         loop {
@@ -198,11 +200,12 @@ impl Proxy {
     }
 }
 
-/// The part of the shared access log that has been read so far.
+/// An incremental reader of a proxy's access log file, which all test cases share. It stores the lines that it has read
+/// so far by request key.
 struct Log {
     path: PathBuf,
     read_bytes: u64,
-    /// An incomplete last line.
+    /// The text after the last newline that has been read. It is kept until the proxy writes the rest of the line.
     rest: String,
     lines: BTreeMap<String, String>,
 }
@@ -334,7 +337,8 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
     Ok(command)
 }
 
-/// Builds a command that runs a binary with its own `resolv.conf`.
+/// Builds a command that runs a proxy binary in a new mount namespace, in which `/etc/resolv.conf` points to the test's
+/// DNS server.
 fn with_name_server(binary: &Path, side: &str, scratch: &Path) -> Result<Command> {
     let file = scratch.join(format!("{side}.resolv.conf"));
     let server = loopback::name_server(side).ip();

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-/// Quantile of the standard normal distribution that corresponds to a false-positive rate of 1 in 10,000 per
-/// comparison. With a few dozen statistical cases per run, about one run in several hundred has a false failure.
+/// The quantile of the standard normal distribution for a significance level of 0.0001. Each chi-squared comparison
+/// therefore fails by chance once in 10,000 times. A test run has a few dozen such comparisons, so about one run in
+/// several hundred fails by chance.
 const NORMAL_QUANTILE: f64 = 3.719;
 
 /// Returns the chi-squared critical value at p = 0.0001 for the given degrees of freedom, using the Wilson-Hilferty

@@ -1,4 +1,5 @@
-//! A per-run test CA, its certificate, and TLS client and server helpers.
+//! TLS support for the Envoy parity tests. It generates a CA for each test run and one certificate signed by that CA.
+//! It also provides TLS client and server helpers that use them.
 
 use std::sync::{Arc, OnceLock};
 
@@ -25,7 +26,7 @@ pub struct Identity {
 
 /// Generates a new CA and certificate.
 pub fn generate() -> Result<Identity> {
-    // Ignore the error if another thread has already installed the same provider.
+    // Install the rustls crypto provider. Ignore the error that occurs if another thread has already installed it.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let ca_key = rcgen::KeyPair::generate()?;
     // Give the CA its own distinguished name. If the CA had the same name as the certificate that it issues, that
@@ -50,7 +51,7 @@ pub fn generate() -> Result<Identity> {
     })
 }
 
-/// Returns the CA and certificate that the whole run shares.
+/// Returns the test CA and the certificate that it has issued. They are generated once and shared by all test cases.
 ///
 /// # Panics
 /// Panics if key generation fails.
@@ -98,7 +99,8 @@ pub async fn connect(
     connect_as(to, name, alpn, false).await
 }
 
-/// Like [`connect`]. With `present_cert`, the client presents the test certificate.
+/// Opens a TLS connection as a client that trusts the test CA, like [`connect`]. If `present_cert` is true, the client
+/// also presents a certificate from that CA.
 ///
 /// # Errors
 /// Fails if the connection or the handshake fails.

@@ -1,4 +1,5 @@
-//! Converts Envoy's JSON to protobuf messages, so that both proxies get their configuration from the same source.
+//! Converts configuration from Envoy's JSON format to protobuf messages. This lets a test define one configuration and
+//! serve it over xDS to both Envoy and the Trireme proxy.
 
 use std::sync::OnceLock;
 

@@ -1,13 +1,21 @@
-//! Scripted upstream servers. Each request specifies how the server responds, and the servers record every request.
+//! Upstream servers for the Envoy parity tests. Each request tells the server how to respond, and the servers record
+//! every request.
 //!
-//! The `x-plan` header contains a list of actions for each host, or for all hosts (`*`), for example
-//! `0=503,200;*=reset`. The first request with a given `x-key` gets the first action, the second request gets the
-//! second action, and so on. The last action repeats. An action is a status, `reset`, `close` (without a response),
-//! `half` (a truncated body, then close), `204-long` (a 204 with a forbidden body) or `hang`. An action may add a delay
-//! (`+after:MS`) and headers (`503+retry-after:1`).
+//! The request's `x-plan` header lists actions for individual hosts or for all hosts (`*`), for example
+//! `0=503,200;*=reset`. The first request with a given `x-key` header gets the first action, the second request gets
+//! the second action, and so on. The last action repeats. An action is one of the following:
 //!
-//! TLS and HTTP/2 are served by hyper (`http2`). Plaintext HTTP/1.1 is served without an HTTP library, with control
-//! over every byte, optionally after a PROXY protocol header (`proxy_protocol`).
+//! - A status code: respond with that status.
+//! - `reset`: reset the connection.
+//! - `close`: close the connection without a response.
+//! - `half`: send a truncated body, and then close the connection.
+//! - `204-long`: send a 204 response with a body, which HTTP forbids.
+//! - `hang`: do not respond.
+//!
+//! An action may add a delay (`+after:MS`) or response headers (`503+retry-after:1`).
+//!
+//! The `http2` module serves TLS and HTTP/2 with hyper. Plaintext HTTP/1.1 is served without an HTTP library, which
+//! gives control over every byte. Such a connection may start with a PROXY protocol header (`proxy_protocol`).
 
 mod http2;
 mod proxy_protocol;
@@ -26,7 +34,8 @@ use tokio::time::Instant;
 
 use crate::client::{Head, read_body, read_head};
 
-/// Maximum duration of the `hang` action, so that no task outlives its test.
+/// Longest time for which a test upstream holds a request without responding when it is told to `hang`. The limit
+/// ensures that no task outlives its test.
 const MAX_HANG_DURATION: Duration = Duration::from_secs(60);
 
 /// One request that reached an upstream.
@@ -64,7 +73,8 @@ impl Upstreams {
                 while let Ok((stream, _)) = listener.accept().await {
                     let upstreams = upstreams.clone();
                     tokio::spawn(async move {
-                        // Ignore errors, because many cases involve the proxy disconnecting.
+                        // Ignore connection errors, because in many test cases the proxy is expected to disconnect from
+                        // the upstream.
                         let _ = upstreams.connection(stream, number).await;
                     });
                 }
@@ -73,7 +83,8 @@ impl Upstreams {
         Ok(upstreams)
     }
 
-    /// Returns the attempts whose key starts with `key`, in order of arrival.
+    /// Returns the requests that the upstream servers have received whose `x-key` header starts with `key`, in order of
+    /// arrival.
     pub fn attempts(&self, key: &str) -> Vec<Attempt> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let has_key = |attempt: &&Attempt| attempt.key.starts_with(key);
@@ -129,7 +140,8 @@ impl Upstreams {
         self.plan(key, head.get("x-plan").unwrap_or_default(), host, request)
     }
 
-    /// Records a request and returns the action that its plan specifies.
+    /// Records a request that upstream number `host` received, and returns the action with which to respond. The action
+    /// is looked up in `plan`, which is the value of the request's `x-plan` header.
     fn plan(&self, key: &str, plan: &str, host: usize, request: Value) -> String {
         let key = key.to_owned();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -170,7 +182,8 @@ async fn first_bytes(stream: &TcpStream) -> Result<[u8; 3]> {
     }
 }
 
-/// Performs an action. Returns false if the connection must be closed.
+/// Responds to an HTTP/1.1 request as `action` specifies, for example with a status code, a reset or a hang. The action
+/// comes from the request's `x-plan` header. Returns false if the connection must be closed.
 async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str) -> Result<bool> {
     let mut parts = action.split('+');
     let kind = parts.next().unwrap_or("200");

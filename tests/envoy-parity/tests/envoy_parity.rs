@@ -1,7 +1,7 @@
-//! Runs every case against Envoy and the Trireme proxy and prints the differences.
+//! Runs every parity test case against Envoy and the Trireme proxy, and prints the differences.
 //!
-//! `TRIREME_ORACLE=envoy` runs only stock Envoy and checks each case's own expectations. `TRIREME_ORACLE_CASES=text`
-//! runs only the cases whose names contain `text`.
+//! Set `TRIREME_ORACLE=envoy` to run the cases only against Envoy. This checks the expectations that each case states,
+//! without a comparison. Set `TRIREME_ORACLE_CASES=text` to run only the cases whose names contain `text`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +16,15 @@ use envoy_parity::proxy::{self, Proxy};
 use envoy_parity::upstream::Upstreams;
 use tokio::sync::Semaphore;
 
-/// Number of concurrent cases: enough to overlap their waits, and few enough to keep timings accurate on two cores.
+/// Number of parity test cases that run at a time. It is high enough that cases overlap while they wait, and low enough
+/// to keep timing measurements accurate on two cores.
 const CONCURRENCY: usize = 12;
 /// Timeout of one case on one proxy.
 const CASE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Minimum number of cases. It guards against cases being dropped by accident.
+/// The test fails if there are fewer parity cases than this, so that cases cannot be dropped by accident without
+/// notice.
 const MIN_CASES: usize = 120;
-/// Minimum number of JWT and RBAC cases.
+/// The test fails if there are fewer JWT and RBAC parity cases than this.
 const MIN_AUTH_CASES: usize = 150;
 
 struct Outcome {
@@ -32,11 +34,13 @@ struct Outcome {
     duration: Duration,
 }
 
-/// Index of the report column for failed cases.
+/// Index of the column in the summary table that counts failed cases. Column 0 counts identical results, and column 1
+/// counts known differences.
 const FAILED_COLUMN: usize = 2;
 
 impl Outcome {
-    /// Returns the outcome's report column and label.
+    /// Classifies the result of one parity test case. Returns the index of the summary table column that counts it, and
+    /// the label to print.
     fn verdict(&self) -> (usize, &'static str) {
         match (&self.result, differences::find(self.group, &self.name)) {
             (Ok(()), None) => (0, "same"),
@@ -86,8 +90,9 @@ fn proxy_matches_envoy() -> Result<()> {
     let (failed_once, mut outcomes): (Vec<_>, Vec<_>) = round(cases, sides)?
         .into_iter()
         .partition(|outcome| outcome.verdict().0 == FAILED_COLUMN);
-    // Cases that depend on timing or randomness can fail under load, so rerun only the failed cases, which reduces the
-    // load. A case that shows a real difference between the proxies fails again.
+    // Run the failed cases a second time, without the other cases. A case that depends on timing or randomness may have
+    // failed only because of load, which is now lower. A case that shows a real difference between the proxies fails
+    // again.
     if !failed_once.is_empty() {
         println!("\nrerunning the failed cases on their own, with new proxies:");
         let mut cases = envoy_parity::cases::all();

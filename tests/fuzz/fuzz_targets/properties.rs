@@ -1,4 +1,5 @@
-//! Fuzz target that runs the property named by `TRIREME_PROPERTY` on arbitrary bytes.
+//! The `cargo fuzz` target. It passes the fuzzer's input to one of the invariant checks (properties) in
+//! `tests/fuzz/properties`. The environment variable `TRIREME_PROPERTY` selects the check.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 pub fn skip(reason: impl Display) {
     let program = std::env::args().next().unwrap_or_default();
     let line = report(&program, std::thread::current().name(), &reason.to_string());
-    // The harness captures `eprintln!`, but not direct writes.
+    // Write to stderr directly, because Rust's test harness captures and hides the output of `eprintln!`.
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
@@ -45,10 +45,10 @@ pub fn peers() -> PathBuf {
 /// ... ` on the current line.
 fn report(program: &str, thread: Option<&str>, reason: &str) -> String {
     let file = program.rsplit('/').next().unwrap_or(program);
-    // Cargo appends a hash to the name of a test binary.
+    // Strip the `-<hash>` suffix that Cargo appends to the file name of a test binary.
     let binary = file.rsplit_once('-').map_or(file, |(name, _)| name);
     let reason = reason.replace('\n', " ");
-    // The harness names each thread after its test.
+    // Use the thread name as the test name, because Rust's test harness names each thread after the test that it runs.
     match thread.filter(|name| *name != "main") {
         Some(test) => format!("\nSKIPPED {binary}::{test}: {reason}\n"),
         None => format!("\nSKIPPED {binary}: {reason}\n"),

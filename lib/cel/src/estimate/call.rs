@@ -8,7 +8,8 @@ use crate::runtime_cost::{LIST_CREATE_COST, REGEX_COST, STRING_TRAVERSAL_COST};
 use crate::shape::ShapeKind;
 use crate::types::Type;
 
-/// Length of the longest regular expression that a named format uses.
+/// Length of the longest regular expression among the named formats of the CEL `format` library, such as
+/// `dns1123Label`. Used to estimate the cost of validating a string.
 const MAX_FORMAT_REGEX_LEN: f64 = 128.0;
 /// Size of an IP address in bytes.
 const IP_ADDRESS_SIZE: Range = Range { min: 4, max: 16 };
@@ -68,7 +69,8 @@ impl CostEstimator<'_> {
         target_cost.plus(cost.or_zero())
     }
 
-    /// Returns the union of the sizes of the two branches of a conditional.
+    /// Returns the estimated size of the result of `cond ? a : b`, which is a range that covers the sizes of both `a`
+    /// and `b`.
     fn conditional_size(&mut self, of: &Expression, call: &Call) -> Option<Range> {
         let [_, yes, no] = call.arguments.as_slice() else {
             return None;
@@ -117,7 +119,8 @@ impl CostEstimator<'_> {
         let text_second = has_parameter_type(1, &Type::String);
         match call.name.as_str() {
             "_+_" => self.estimate_add(of, arguments, overload),
-            // Values of library types are compared in constant time, regardless of the length of their source string.
+            // Values of the Kubernetes library types, such as quantities and IP addresses, are compared in constant
+            // time. The length of the string that they were parsed from does not matter.
             "_==_" if matches!(self.type_of(&arguments[0]), Type::Named(_)) => (Range::ONE, None),
             "_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_" => {
                 let compared = matches!(call.name.as_str(), "_==_" | "_!=_")
@@ -300,7 +303,8 @@ fn list_creation_cost(items: Range, each: f64) -> CallEstimate {
     (cost, Some(items))
 }
 
-/// Returns the cost of comparing two items in both directions.
+/// Returns the estimated cost per pair of list items for a function that compares each item with every other item. Each
+/// pair is compared twice, once in each order.
 fn comparison_cost(overload: &Overload, argument: usize) -> f64 {
     match overload.arguments.get(argument) {
         Some(Type::List(of)) if matches!(**of, Type::String | Type::Bytes) => {
@@ -318,8 +322,9 @@ fn int_literal(of: &Expression) -> Option<u64> {
     }
 }
 
-/// Returns the size of the result of `replace`. The worst case assumes that the search string is as short as possible,
-/// that it matches as many times as it fits into the text, and that the replacement is as long as possible.
+/// Estimates the length of the string that the CEL function `replace` returns. For the maximum, the search string is
+/// assumed to be as short as possible and to match as often as it fits into the text. The replacement is assumed to be
+/// as long as possible.
 fn replace_result_size(text: Range, old: Range, new: Range) -> Range {
     let side = |text: u64, old: u64, keeps: bool| match old {
         // The empty string matches before and after every character.

@@ -9,7 +9,7 @@ pub struct Range {
 impl Range {
     pub const ZERO: Range = Range::of(0);
     pub const ONE: Range = Range::of(1);
-    /// An unknown size.
+    /// The range for a value whose size is unknown: from 0 to `u64::MAX`.
     pub const ANY: Range = Range::up_to(u64::MAX);
 
     pub const fn of(size: u64) -> Range {
@@ -61,9 +61,9 @@ impl Range {
         }
     }
 
-    /// Multiplies by a factor, rounding up.
+    /// Multiplies both bounds of the range by `each`, rounding up.
     pub fn factor(self, each: f64) -> Range {
-        // The float-to-integer cast saturates.
+        // The product cannot overflow, because a cast from `f64` to `u64` saturates at `u64::MAX`.
         let times = |size: u64| (size as f64 * each).ceil() as u64;
         Range {
             min: times(self.min),

@@ -21,7 +21,8 @@ pub trait CelAuthorizer: Debug {
 pub struct CheckAttributes {
     /// Namespace and name of the service account to check. If unset, the check applies to the requesting user.
     pub account: Option<(String, String)>,
-    /// The URL path of a non-resource request. If it is set, all fields below except `verb` are ignored.
+    /// The URL path of a non-resource request, such as `/healthz`. If it is set, the check uses only the path and the
+    /// verb, and ignores the resource attributes.
     pub path: Option<String>,
     pub group: String,
     pub resource: String,
@@ -33,7 +34,8 @@ pub struct CheckAttributes {
     pub verb: String,
 }
 
-/// An authorization check under construction, or its decision.
+/// The CEL value that each step of a call chain such as `authorizer.group('').resource('pods').check('get')` returns.
+/// It holds the attributes so far, or the final decision.
 #[derive(Clone, Debug)]
 pub struct AuthzCheck<'a> {
     authorizer: &'a dyn CelAuthorizer,
@@ -140,7 +142,8 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
         }
         (Stage::Decided { allowed, .. }, "allowed", []) => return Ok(Value::Bool(*allowed)),
         (Stage::Decided { reason, .. }, "reason", []) => return Ok(Value::text(reason.as_str())),
-        // Authorization never returns an error in this implementation.
+        // `CelAuthorizer::decide` cannot fail, so a decision's `errored()` is always false and its `error()` is always
+        // empty.
         (Stage::Decided { .. }, "errored", []) => return Ok(Value::Bool(false)),
         (Stage::Decided { .. }, "error", []) => return Ok(Value::text("")),
         _ => return no_such_overload(call, &values),

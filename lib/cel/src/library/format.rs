@@ -8,9 +8,9 @@ use crate::meter::{EvalError, Meter};
 use crate::types::Type;
 use crate::value::{EvalResult, Value};
 
-/// Default number of decimal places.
+/// Number of decimal places that the CEL `format` function prints if the format string specifies no precision.
 const PRECISION: usize = 6;
-/// Maximum number of decimal places, which is more than any double has.
+/// Largest precision that a format string may specify, in decimal places. This is more than any double has.
 const MAX_PRECISION: usize = 400;
 
 pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult<'a> {
@@ -44,7 +44,8 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
     Ok(Value::text(out))
 }
 
-/// Validates a format string against the argument types at compile time, as far as the types allow.
+/// Validates a format string at compile time: its syntax, the number of arguments, and whether each clause, such as
+/// `%d`, accepts the type of its argument. Only arguments of type `int`, `bool`, `double` or `string` are type-checked.
 pub fn validate_format_string(template: &str, types: &[Type]) -> Result<(), EvalError> {
     let mut types = types.iter();
     let mut rest = template;

@@ -210,7 +210,8 @@ fn contains_all<'a>(list: &List<'a>, subset: &List<'a>, meter: &Meter) -> Result
     Ok(true)
 }
 
-/// Implements `cel.@mapInsert`: adds one entry, or all entries of another map, to a map.
+/// Implements the internal function `cel.@mapInsert`, which macros use to build a map. The first argument is the map to
+/// extend. It is followed by either a key and a value, or another map whose entries are all added.
 fn insert<'a>(call: &Call, mut values: Vec<Value<'a>>) -> EvalResult<'a> {
     if values.is_empty() || !matches!(values[0], Value::Map(Map::Owned(_))) {
         return no_such_overload(call, &values);

@@ -32,7 +32,7 @@ fn unary<'a>(call: &Call, value: Value<'a>) -> EvalResult<'a> {
     }
 }
 
-/// Converts the result of checked integer arithmetic, where `None` is an overflow error.
+/// Turns the result of checked integer arithmetic into a CEL result. `None` becomes an "integer overflow" error.
 fn or_overflow(found: Option<Value<'_>>) -> EvalResult<'_> {
     found.ok_or_else(|| EvalError::error("integer overflow"))
 }
@@ -145,7 +145,8 @@ fn add<'a>(call: &Call, one: Value<'a>, other: Value<'a>, meter: &Meter) -> Eval
     }
 }
 
-/// Returns the value at a map key or list index, if present. A lookup in an empty optional returns `None`.
+/// Looks up `key` in the map or list `of`, and returns `None` if there is no such key or index. If `of` is a CEL
+/// optional, looks in its value; an optional without a value yields `None`.
 pub fn find<'a>(of: &Value<'a>, key: &Value<'a>) -> Result<Option<Value<'a>>, EvalError> {
     match of {
         Value::Map(map) => map.find(key),

@@ -132,7 +132,8 @@ impl Version {
         })
     }
 
-    /// Parses a version after normalizing it, which also accepts `v1.2` and `01.2.3`.
+    /// Parses a version leniently. Unlike strict SemVer, this accepts a `v` prefix, missing components and leading
+    /// zeros, as in `v1.2` and `01.2.3`.
     fn parse_tolerant(text: &str) -> Result<Version, VersionError> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let mut parts: Vec<String> = text

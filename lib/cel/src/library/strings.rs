@@ -99,18 +99,19 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
     }
 }
 
-/// Work steps charged per unit of a regular expression's compile cost.
+/// Converts the estimated cost of compiling a regular expression into work steps, which count toward the work limit of
+/// a CEL evaluation.
 const STEPS_PER_COMPILE_UNIT: u64 = 4;
-/// Number of NFA state visits that count as one work step. The meter assumes that a search visits every state for every
-/// byte, although real searches rarely visit that many states. A constant pattern is written by the rule's author and
-/// is therefore more trusted than a pattern from the input data, so searches with a constant pattern get more visits
-/// per step.
+/// Number of NFA state visits in a regular expression search that count as one step toward the evaluation's work limit.
+/// A search is charged as if it visited every state for every byte, which real searches rarely do. A literal pattern
+/// comes from the rule's author and is more trusted than a pattern from the input data, so it gets more visits per
+/// step.
 const VISITS_PER_STEP: u64 = 64;
 const CONSTANT_PATTERN_VISITS_PER_STEP: u64 = 1024;
 
-/// Returns the regular expression of a call. A constant pattern is already compiled. Charges work steps for compiling
-/// the pattern and for searching `text`, because the Kubernetes cost model accounts only for the pattern's length, not
-/// its complexity.
+/// Returns the compiled regular expression for a call such as `matches`. A literal pattern was already compiled with
+/// the CEL program. Charges `meter` for compiling the pattern and for searching `text`, because the Kubernetes cost
+/// model counts only a pattern's length, not its complexity.
 fn regex<'c>(
     call: &'c Call,
     source: &str,

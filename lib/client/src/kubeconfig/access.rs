@@ -26,7 +26,8 @@ const PROXY_ALTERNATIVE: &str = "connect directly, or through a forwarded port";
 pub struct ClusterAccess {
     /// `host:port` of the server URL.
     address: String,
-    /// Like `address`, but with `tls-server-name` as the host if it is set.
+    /// The `host:port` to use for TLS. The host is the kubeconfig's `tls-server-name` if that is set, and otherwise the
+    /// host of the server URL.
     tls_address: String,
     server_name: ServerName<'static>,
     namespace: String,
@@ -103,7 +104,7 @@ impl ClusterAccess {
         &self.namespace
     }
 
-    /// Returns the file that defines the cluster.
+    /// Returns the path of the kubeconfig file that contains the selected cluster's entry.
     pub fn cluster_file(&self) -> &Path {
         &self.cluster_file
     }
@@ -119,10 +120,10 @@ impl ClusterAccess {
         &self.credentials
     }
 
-    /// Returns a configuration for [`Client::with_credentials`].
+    /// Returns a client configuration for [`Client::with_credentials`].
     ///
-    /// If the kubeconfig sets `tls-server-name`, the configuration lists the server under that name, so that the name
-    /// is used for SNI and certificate verification. The dialer maps the name back to the real address.
+    /// If the kubeconfig sets `tls-server-name`, the configuration uses that name as the server's host, so that TLS
+    /// uses it for SNI and certificate verification. The configuration's dialer still connects to the real address.
     pub fn config(&self, field_manager: &str) -> ClientConfig {
         let tls = rustls::ClientConfig::clone(&self.tls);
         ClientConfig {
@@ -145,9 +146,9 @@ impl ClusterAccess {
                 true => address.clone(),
                 false => requested,
             };
-            // If certificate verification is disabled, dial only the configured address, and not the member addresses
-            // that the cluster advertises. On the caller's network, a member address may lead to a different cluster,
-            // which the client cannot detect without verifying the certificate.
+            // With `insecure-skip-tls-verify`, connect only to the kubeconfig's server address, and not to the other
+            // server addresses that the cluster advertises. From the client's network, those addresses may lead to a
+            // different cluster, which only certificate verification would detect.
             if !verifies_server && target != address {
                 let error = io::Error::other(format!(
                     "only {address} may be contacted when insecure-skip-tls-verify is set"
@@ -160,7 +161,8 @@ impl ClusterAccess {
     }
 }
 
-/// Adds the dialed address to a connection error, and a hint if kubectl would have used a proxy.
+/// Adds the server's address to a connection error. If `HTTPS_PROXY` is set, also adds a hint that this client, unlike
+/// kubectl, does not use the proxy.
 fn dial_error(address: &str, error: &io::Error) -> io::Error {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let proxy = ["HTTPS_PROXY", "https_proxy"].into_iter().find(is_set);
@@ -185,8 +187,8 @@ fn host_and_port(entry: &Entry<Cluster>) -> Result<(String, u16), KubeconfigErro
     let (Some("https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
         return Err(invalid());
     };
-    // A gateway in front of several clusters uses the URL path to select a cluster. This client cannot send such a
-    // prefix.
+    // Reject a server URL that has a path. A gateway in front of several clusters uses such a path to select a cluster,
+    // but this client cannot add a path prefix to its requests.
     if !url.path().trim_matches('/').is_empty() {
         let alternative = "use the address of a server or of a TCP load balancer";
         return Err(entry.unsupported("a path in the server URL", alternative));
@@ -220,7 +222,7 @@ fn server_verification(
         ),
         (None, false) => (
             rustls_native_certs::load_native_certs().certs,
-            "certificate-authority is not set, and this system has no trust roots",
+            "certificate-authority is not set, and this system has no trusted root certificates",
         ),
     };
     let mut roots = RootCertStore::empty();

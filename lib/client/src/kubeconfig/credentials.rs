@@ -42,7 +42,8 @@ enum Source {
     Plugin(Plugin),
 }
 
-/// Credentials that the kubeconfig embeds or refers to.
+/// A user's static credentials: the token and client certificate that the kubeconfig contains, or the paths of the
+/// files that contain them.
 struct Fields {
     token: String,
     token_file: Option<PathBuf>,
@@ -269,7 +270,9 @@ fn impersonation(entry: &Entry<User>) -> Result<HeaderMap, KubeconfigError> {
         }
     }
     if user.as_user.is_empty() && !headers.is_empty() {
-        return Err(entry.invalid("as-uid, as-groups and as-user-extra require `as`"));
+        return Err(entry.invalid(
+            "as-uid, as-groups and as-user-extra require `as`, the name of the user to impersonate",
+        ));
     }
     Ok(headers)
 }

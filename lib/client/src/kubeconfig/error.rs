@@ -26,7 +26,7 @@ pub enum KubeconfigError {
         defined: Vec<String>,
     },
 
-    /// `entry` names a cluster or user, and the file that defines it.
+    /// A cluster or user entry of the kubeconfig is invalid. `entry` identifies the entry and the file that defines it.
     #[error("{entry}: {cause}")]
     Invalid { entry: String, cause: String },
 

@@ -19,7 +19,8 @@ use super::file::{self, Cluster, Entry, Exec, User};
 const V1: &str = "client.authentication.k8s.io/v1";
 const V1BETA1: &str = "client.authentication.k8s.io/v1beta1";
 const KIND: &str = "ExecCredential";
-/// The cluster extension that is passed to the plugin as `spec.cluster.config`.
+/// Name of an entry in the `extensions` of a kubeconfig cluster. The entry's value is passed to the exec credential
+/// plugin as `spec.cluster.config`.
 const CLUSTER_EXTENSION: &str = "client.authentication.k8s.io/exec";
 
 /// Timeout for a plugin, which may wait for the user to log in through a browser.
@@ -34,14 +35,15 @@ enum InteractiveMode {
     Always,
 }
 
-/// A validated `exec` section.
+/// An exec credential plugin, built from the validated `exec` section of a kubeconfig user.
 pub(super) struct Plugin {
     /// Description of the kubeconfig user, for error messages.
     entry: String,
     command: PathBuf,
     exec: Exec,
     mode: InteractiveMode,
-    /// `spec.cluster`, if `provideClusterInfo` is set.
+    /// The cluster information that the plugin receives in the ExecCredential's `spec.cluster`. It is present only if
+    /// the kubeconfig sets `provideClusterInfo`.
     cluster: Option<Value>,
 }
 
@@ -103,7 +105,8 @@ impl Plugin {
         };
         Ok(Plugin {
             entry: entry.label.clone(),
-            // A bare name is looked up in PATH.
+            // A command that contains a slash is resolved relative to the kubeconfig's directory. Any other command is
+            // looked up in `PATH`.
             command: match exec.command.contains('/') {
                 true => entry.resolve(&exec.command),
                 false => PathBuf::from(&exec.command),
@@ -133,7 +136,9 @@ impl Plugin {
         }
         let issued = credential.status;
         if issued.client_certificate_data.is_empty() != issued.client_key_data.is_empty() {
-            return Err(self.failed("returned only one of a client certificate and its key"));
+            return Err(self.failed(
+                "returned a client certificate without its key, or a key without its certificate",
+            ));
         }
         if issued.token.is_empty() && issued.client_certificate_data.is_empty() {
             return Err(self.failed("returned neither a token nor a client certificate"));

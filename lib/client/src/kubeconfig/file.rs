@@ -148,7 +148,8 @@ impl<T> Entry<T> {
         }
     }
 
-    /// Returns the PEM given by the fields `FIELD` (a path) and `FIELD-data` (base64), of which at most one may be set.
+    /// Returns PEM data that a kubeconfig can give either as a file path or inline, such as `client-key` and
+    /// `client-key-data`. `path` and `data` (base64) are the values of the two fields. At most one may be set.
     pub fn pem(&self, field: &str, path: &str, data: &str) -> Result<Option<Pem>, KubeconfigError> {
         match (path, data) {
             ("", "") => Ok(None),
@@ -196,7 +197,8 @@ fn from_text(text: &str, file: PathBuf) -> serde_json::Result<Kubeconfig> {
     })
 }
 
-/// Converts a list of `{name: NAME, KIND: {...}}` into a map.
+/// Converts a kubeconfig's `clusters`, `users` or `contexts` list into a map by name. `kind` is the key that holds each
+/// item's settings, such as `cluster`.
 fn entries<T: DeserializeOwned + Default>(
     kind: &str,
     list: Vec<Value>,

@@ -47,7 +47,8 @@ impl Files {
         )
     }
 
-    /// Sets the `status` that a plugin prints with `cat response`.
+    /// Writes an ExecCredential with the given `status` to the file `response`. The test's exec plugin prints that
+    /// file.
     fn respond(&self, status: Value) {
         let version = "client.authentication.k8s.io/v1beta1";
         let response = json!({"apiVersion": version, "kind": "ExecCredential", "status": status});

@@ -122,7 +122,7 @@ async fn errors_carry_kubernetes_statuses() {
         (status.code, status.reason.as_str()),
         (409, "AlreadyExists")
     );
-    // An error without a `Status` names the server and the operation.
+    // A gRPC error that carries no Kubernetes `Status` is reported with the operation and the server's address.
     let error = client.remove_server(3).await.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -140,8 +140,8 @@ async fn calls_fail_over_when_a_server_is_down() {
         .await
         .unwrap();
     assert_eq!(cluster.requests(1), 1);
-    // Calls stay on the second server until that server fails too. This failure differs from the first server's
-    // failure, because the client has an established connection when the second server fails.
+    // Calls stay on the second server until it is killed too. This tests failover from an established connection,
+    // whereas the first server was already down when the client first connected.
     client.get(CONFIG_MAP, "default", "a").await.unwrap();
     assert_eq!(client.preferred_server(), "s1:6443");
     cluster.servers[1].kill();
@@ -178,7 +178,8 @@ async fn call_waits_for_leader_election() {
     let object = config_map("a");
     let creating = client.create(CONFIG_MAP, "default", &object);
     let electing = async {
-        // A leader is elected after a few rounds of rejected requests.
+        // Simulate a leader election: once the servers have rejected six requests, the second server starts to accept
+        // requests.
         while cluster.requests(0) + cluster.requests(1) < 6 {
             tokio::task::yield_now().await;
         }
@@ -226,7 +227,8 @@ async fn write_with_lost_response_is_not_retried() {
             .starts_with("create configmaps default/a: no response from s0:6443")
     );
     assert!(!error.is_transient());
-    // The write was executed exactly once, as the other server shows.
+    // Although its response was lost, the create was executed exactly once: the object can be read from the other
+    // server, and the store's revision is 1.
     client.get(CONFIG_MAP, "default", "a").await.unwrap();
     assert_eq!(cluster.store.lock().unwrap().revision, 1);
 }

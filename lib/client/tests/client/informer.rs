@@ -19,7 +19,8 @@ async fn next(changes: &mut Receiver<Change>) -> Change {
         .expect("the informer should be running")
 }
 
-/// Receives changes up to `version`, and returns them as `+name@version` and `-name`.
+/// Receives an informer's changes until it reports progress to resource version `version`. Returns each upsert as
+/// `+name@version` and each deletion as `-name`.
 async fn until(changes: &mut Receiver<Change>, version: u64) -> Vec<String> {
     let mut seen = Vec::new();
     loop {
@@ -150,7 +151,8 @@ async fn a_slow_consumer_loses_nothing() {
     );
     until(&mut changes, 0).await;
     informer.wait_synced().await;
-    // Write more than the channel, the stream window and the server's buffer can hold.
+    // While the consumer is not reading, write more changes than fit in the informer's channel, the HTTP/2 stream
+    // window and the server's buffer together.
     cluster.change(|store| {
         for index in 0..4000 {
             store.put(&format!("c{index}"), "u", &"x".repeat(500));

@@ -48,7 +48,7 @@ fn addresses(servers: &[usize]) -> Vec<String> {
     servers.iter().map(|it| format!("s{it}:6443")).collect()
 }
 
-/// Makes these servers the members; each of them reports quorum.
+/// Makes the fake servers with the given indexes report that they have quorum, and that they are the cluster's members.
 fn set_members(cluster: &FakeCluster, members: &[usize]) {
     for index in members {
         let list = v1::MemberList {
@@ -64,7 +64,8 @@ fn set_members(cluster: &FakeCluster, members: &[usize]) {
 fn isolate(cluster: &FakeCluster, index: usize) {
     let faults = &cluster.servers[index].faults;
     faults.stale.store(true, Ordering::SeqCst);
-    // The client must ignore the member list of a server without quorum.
+    // Report a member list that contains only this server. The client must ignore it, because the server also reports
+    // that it has no quorum.
     faults.members.send_replace(Some(v1::MemberList {
         has_quorum: false,
         addresses: addresses(&[index]),
@@ -149,7 +150,8 @@ async fn a_plain_client_tracks_members_and_a_fixed_one_does_not() {
     plain.get(CONFIG_MAP, "default", "a").await.unwrap();
     assert_eq!(plain.preferred_server(), "s1:6443");
     fixed.get(CONFIG_MAP, "default", "a").await.unwrap_err();
-    // A call that concerns one particular server is never sent to a discovered member.
+    // `server_status` is about the configured server itself, so it must fail instead of failing over to another server
+    // that the client has discovered.
     plain.server_status().await.unwrap_err();
 }
 
@@ -161,7 +163,8 @@ async fn calls_and_watches_fail_over_from_isolated_server() {
     let (_informer, mut changes) = informer(&client).await;
     isolate(&cluster, 0);
     let start = Instant::now();
-    // The pending write fails before its deadline, and is not resent to another server.
+    // A write to the partitioned server fails with an unknown outcome before its deadline expires. The client does not
+    // resend it to another server.
     let error = patch(&client, "lost").await.unwrap_err();
     assert!(error.is_outcome_unknown(), "{error}");
     patch(&client, "renewed").await.unwrap();

@@ -140,11 +140,12 @@ impl Store {
 pub struct Faults {
     /// Connections are refused.
     pub down: AtomicBool,
-    /// Every request fails with 503.
+    /// Simulates a server without a Raft leader: every request fails with 503.
     pub leaderless: AtomicBool,
     /// The server executes the next write, then crashes without responding.
     pub die_after_write: AtomicBool,
-    /// Patches hang, and watches stall.
+    /// Simulates a server that is partitioned from the others: patch requests never complete, and watches deliver no
+    /// events.
     pub stale: AtomicBool,
     /// The list that `trireme.v1.Members` reports; `None` simulates an older release without that service.
     pub members: watch::Sender<Option<v1::MemberList>>,
@@ -154,7 +155,7 @@ pub struct Faults {
 
 pub struct Server {
     pub faults: Arc<Faults>,
-    /// Incrementing this closes all connections.
+    /// A counter that every open connection to this fake server watches. Incrementing it closes those connections.
     cut: watch::Sender<u64>,
     connections: mpsc::UnboundedSender<DuplexStream>,
 }
@@ -286,7 +287,8 @@ struct Service {
 
 /// Serves one connection.
 async fn serve_connection(service: Service, acceptor: TlsAcceptor, stream: DuplexStream) {
-    // The handshake fails if the client rejects the certificate.
+    // Drop the connection if the TLS handshake fails, which happens in tests where the client rejects the server's
+    // certificate.
     let Ok(stream) = acceptor.accept(stream).await else {
         return;
     };
@@ -575,7 +577,7 @@ impl Resources for Service {
         Err(tonic::Status::unimplemented("delete collection"))
     }
 
-    /// Rejects pods that are already bound.
+    /// Fake implementation of the batch `Bind` call. It rejects each pod that is already bound to a node.
     async fn bind(
         &self,
         request: Request<v1::BindRequest>,

@@ -6,8 +6,8 @@ use crate::kinds::Kind;
 use crate::selector::LabelSelector;
 use crate::validate::{items, text};
 
-/// The attributes of a request that resource rules match on. The kind is passed separately, because one object can be
-/// served in several API versions.
+/// The attributes of an API request that the rules of an admission webhook or policy match on. The resource's kind is
+/// not included, because rules are matched against each API version of the resource in turn.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     /// `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.
@@ -24,7 +24,8 @@ struct Rule {
     versions: Vec<String>,
     resources: Vec<String>,
     scope: String,
-    /// `resourceNames`, which only policies have. An empty list matches every name.
+    /// The rule's `resourceNames`. Only the rules of admission policies have this field; webhook rules do not. An empty
+    /// list matches every name.
     names: Vec<String>,
 }
 
@@ -122,8 +123,9 @@ impl Constraints {
         }
     }
 
-    /// Returns the kind under which the request matches the rules, if any. The first entry of `kinds` is the requested
-    /// kind; the other entries are the same resource in other API versions, for `matchPolicy: Equivalent`.
+    /// Returns the version of the resource that matches this webhook's or policy's rules, or `None` if the request does
+    /// not match. `kinds[0]` is the version in the request. The other entries are the resource's other API versions,
+    /// which are tried for `matchPolicy: Equivalent`.
     pub fn matching_kind<'a>(&self, request: &Request<'_>, kinds: &'a [Kind]) -> Option<&'a Kind> {
         let candidates = match self.equivalent {
             true => kinds,
@@ -137,8 +139,8 @@ impl Constraints {
             {
                 return Some(requested_kind);
             }
-            // Try the equivalent API versions. If several versions match, use the version that is matched by the
-            // earliest rule in the list.
+            // No rule matches the requested API version, so try the resource's other versions. If several of them
+            // match, the earliest matching rule determines the version.
             let mut others = rules
                 .iter()
                 .flat_map(|rule| candidates.iter().skip(1).map(move |kind| (rule, kind)));
@@ -154,9 +156,9 @@ impl Constraints {
         }
     }
 
-    /// Returns true if the namespace selector matches. `namespace` is the Namespace that contains the request's object,
-    /// or the object itself if the request writes a Namespace. For other cluster-scoped objects, `namespace` is `None`
-    /// and the selector always matches.
+    /// Returns true if the `namespaceSelector` matches. For a namespaced object, `namespace` is the object's Namespace.
+    /// For a request that writes a Namespace, it is that Namespace. For other cluster-scoped objects it is `None`, and
+    /// the selector always matches.
     pub fn selects_namespace(&self, namespace: Option<&Value>) -> Result<bool, InvalidSelector> {
         let selector = self
             .namespaces

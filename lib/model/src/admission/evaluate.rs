@@ -9,7 +9,8 @@ use trireme_cel::{
 use super::expression::{Expression, Variable};
 use crate::validate::text;
 
-/// Cost limit for one expression, about 0.1 s of evaluation. All limits here are the same as in Kubernetes.
+/// CEL cost limit for one admission expression, which corresponds to about 0.1 s of evaluation. Kubernetes uses the
+/// same limit, and the same per-request budgets.
 const MAX_EXPRESSION_COST: u64 = 1_000_000;
 /// Cost budget for all expressions of a policy, per request.
 pub(super) const POLICY_COST_BUDGET: u64 = 10_000_000;
@@ -31,9 +32,10 @@ pub struct AdmissionInput<'a> {
 
 pub(super) struct Evaluator<'a> {
     bindings: Vec<(&'a str, EvalResult<'a>)>,
-    /// The policy's variables. Each is evaluated on first use and then added to `bindings`.
+    /// The admission policy's `spec.variables`. Each is evaluated when an expression first refers to it, and its result
+    /// is then cached in `bindings`.
     variables: &'a [Variable],
-    /// The remaining cost budget.
+    /// The CEL cost that this evaluator's expressions may still incur for the current request.
     remaining_budget: u64,
 }
 

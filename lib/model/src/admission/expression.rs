@@ -5,7 +5,8 @@ use std::sync::{Arc, LazyLock};
 
 use trireme_cel::{ANY, Field, ListSemantics, Program, Shape, ShapeKind, Type};
 
-/// The optional declarations that are available to an expression, in addition to the standard variables.
+/// Selects which optional CEL variables and types an admission expression may use. Standard variables such as `object`
+/// and `request` are always available.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Declarations {
     pub params: bool,
@@ -36,7 +37,7 @@ impl ExpectedType {
                 matches!(actual, Type::String | Type::Null),
             ),
             ExpectedType::Object => ("Object", *actual == Type::Named("Object")),
-            // An empty list has the element type `dyn`.
+            // Also accept `list(dyn)`, which is the type of an empty list of patch operations (`[]`).
             ExpectedType::Patch => (
                 "list(JSONPatch)",
                 matches!(actual, Type::List(of) if **of == step || **of == Type::Dyn),
@@ -132,7 +133,7 @@ impl Scope {
         }
     }
 
-    /// Compiles and type-checks an expression with any result type.
+    /// Compiles and type-checks a CEL expression with the variables of this scope. Any result type is accepted.
     pub fn check(&self, text: &str) -> Result<Program, String> {
         self.check_with(text, &self.1)
     }
@@ -151,8 +152,9 @@ impl Scope {
     }
 }
 
-/// Maps the name of each policy variable to its qualified name and type. Caching the types means that each variable is
-/// compiled only once, instead of once for every expression that can refer to it.
+/// The CEL types of an admission policy's `spec.variables`. Each variable's name maps to its qualified name
+/// (`variables.<name>`) and its type. With this cache, a variable is compiled once, and not again for every expression
+/// that can refer to it.
 #[derive(Default)]
 pub(crate) struct VariableTypes(BTreeMap<String, (String, Type)>);
 
@@ -168,8 +170,8 @@ impl VariableTypes {
     }
 }
 
-/// Checks that an expression compiles with `variables` in scope and has the expected type. The variables themselves are
-/// validated separately.
+/// Checks that an admission expression compiles and has the expected result type. It may refer to the policy variables
+/// in `variables`. Errors in those variables' own expressions are not reported here.
 pub(crate) fn compile(
     text: &str,
     declarations: Declarations,

@@ -22,7 +22,8 @@ pub struct Mutating {
 
 #[derive(Debug)]
 enum Mutation {
-    /// Evaluates to a partial object, which is merged as in server-side apply.
+    /// An `ApplyConfiguration` mutation. Its expression returns a partial object, which is merged into the request's
+    /// object as in server-side apply.
     Apply(Expression),
     /// Evaluates to a list of JSON Patch operations.
     Patch(Expression),
@@ -63,8 +64,8 @@ impl Mutating {
         self.conditions.evaluate_with(data, &self.variables)
     }
 
-    /// Applies all mutations in order to the object in `data` and returns the result. `kind` is the kind and API
-    /// version that the object is encoded in.
+    /// Applies the policy's mutations, in order, to `data.object` and returns the mutated object. `kind` is the kind
+    /// and API version of `data.object`.
     pub fn mutate(&self, kind: &Kind, data: &AdmissionInput<'_>) -> Result<Value, MutationError> {
         let mut object = data.object.clone();
         for mutation in &self.mutations {

@@ -244,7 +244,8 @@ fn rules_and_selectors_match_requests() {
     assert_eq!(matched(rule(json!(["*"]), "*"), "status", &pod), None);
     assert_eq!(matched(rule(json!(["pods/*"]), "*"), "status", &pod), yes);
     assert_eq!(matched(rule(json!(["pods"]), "Cluster"), "", &pod), None);
-    // The same resource in an equivalent API version.
+    // A rule for one API version of HorizontalPodAutoscaler also matches a request for another version, unless
+    // `matchPolicy` is `Exact`.
     let scaler = [
         kinds::HORIZONTAL_POD_AUTOSCALER.clone(),
         kinds::HORIZONTAL_POD_AUTOSCALER_V1.clone(),

@@ -117,8 +117,8 @@ fn insert(fields: &mut BTreeMap<String, Field>, name: &str, shape: Shape) {
     fields.insert(name.to_owned(), field);
 }
 
-/// Returns the fields of a built-in type. `ancestors` lists the enclosing types, so that the traversal can stop at
-/// recursive types such as CRD schemas.
+/// Returns the CEL field definitions of the built-in Kubernetes type at `index` in `types`. `ancestors` lists the types
+/// that contain it, so that the traversal can stop at a recursive type such as a CRD schema.
 fn fields(types: &Tree, index: usize, ancestors: &mut Vec<usize>) -> BTreeMap<String, Field> {
     ancestors.push(index);
     let mut all = BTreeMap::new();
@@ -152,7 +152,8 @@ fn shape(types: &Tree, of: tree::Shape, ancestors: &mut Vec<usize>) -> Shape {
             Arc::new(Shape::of(ShapeKind::String)),
             ListSemantics::Atomic,
         ),
-        // Expressions see objects as JSON, so timestamps and quantities are strings that CEL functions must parse.
+        // Treat all other fields as untyped JSON. Admission expressions see timestamps and quantities as plain strings,
+        // and must parse them with CEL functions.
         _ => return Shape::clone(&ANY),
     })
 }

@@ -48,7 +48,8 @@ pub struct PolicyOutcome {
     pub failures: Vec<ValidationFailure>,
     /// Audit annotations as key-value pairs.
     pub audit_annotations: Vec<(String, String)>,
-    /// Errors from evaluating audit annotations. They deny the request regardless of the binding's actions.
+    /// Errors from evaluating the policy's `auditAnnotations`. Such an error denies the request, regardless of the
+    /// `validationActions` of the policy's binding.
     pub annotation_errors: Vec<String>,
 }
 
@@ -134,7 +135,8 @@ impl Validating {
                 Err(_) => {}
             }
         }
-        // Audit annotations have a separate cost budget.
+        // Use a new evaluator for the audit annotations, because they do not share the CEL cost budget of the policy's
+        // validations.
         let mut evaluator = Evaluator::new(data, &self.variables, POLICY_COST_BUDGET);
         for (name, expression) in &self.audit_annotations {
             match evaluator.run(expression) {

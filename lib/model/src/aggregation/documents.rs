@@ -20,8 +20,8 @@ fn string_list(value: &Value, field: &str) -> Value {
     list(value, field).to_vec().into()
 }
 
-/// Returns a resource's `responseKind`. Its group and version are empty if they are the same as the resource's own
-/// group and version.
+/// Builds the `responseKind` of an aggregated discovery entry from a legacy `APIResource`. An empty group or version
+/// means that it is the same as the resource's own.
 fn response_kind(resource: &Value) -> Value {
     json!({
         "group": string(resource, "group"),
@@ -48,8 +48,8 @@ fn resources(resource_list: &Value) -> Vec<Value> {
         };
         let existing = resources.iter().position(|it| it["resource"] == name);
         let index = existing.unwrap_or_else(|| {
-            // Add a placeholder if the parent resource is not listed. Metrics APIs list only subresources, because the
-            // parent resources are served by another API.
+            // If a subresource is listed without its parent resource, create a placeholder entry for the parent. This
+            // happens with metrics APIs, whose parent resources are served by another API group.
             resources.push(json!({
                 "resource": name,
                 "responseKind": {"group": "", "version": "", "kind": ""},
@@ -174,8 +174,8 @@ pub fn group(local: Option<Value>, name: &str, parts: &[RemoteGroupVersion]) -> 
 /// document.
 pub fn extract_openapi(document: &Value, group: &str, version: &str) -> Value {
     let root = format!("/apis/{group}/{version}/");
-    // Skip the discovery path of the group version. The OpenAPI document also omits that path for locally served
-    // groups.
+    // Keep the paths below `/apis/GROUP/VERSION/`, but not that discovery path itself. The merged OpenAPI document
+    // omits it for locally served groups too.
     let in_group_version = |path: &str| {
         path.strip_prefix(&root)
             .is_some_and(|rest| !rest.is_empty())

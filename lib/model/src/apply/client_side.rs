@@ -21,8 +21,8 @@ pub(super) const KUBECTL: &str = "kubectl";
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Returns the fields in the `last-applied-configuration` annotation whose live values are still the values that were
-/// applied.
+/// Returns the paths of the fields that the last client-side `kubectl apply` set and that still have the applied value.
+/// The applied values come from the `last-applied-configuration` annotation.
 pub(super) fn last_applied(kind: &Kind, live: &Value) -> FieldSet {
     let text = meta::annotation(live, LAST_APPLIED).unwrap_or_default();
     let Ok(mut last) = serde_json::from_str::<Value>(text) else {

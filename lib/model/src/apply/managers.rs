@@ -12,7 +12,8 @@ use crate::status::abbreviated;
 /// into a single entry, so that `managedFields` does not grow with every new client name.
 pub const MAX_UPDATE_MANAGERS: usize = 10;
 
-/// The name under which the oldest update managers are merged.
+/// Name of the `managedFields` entry into which the oldest `Update` entries are merged when an object has too many of
+/// them.
 pub const ANCIENT_CHANGES: &str = "ancient-changes";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +28,8 @@ pub(super) struct Manager {
     pub name: String,
     pub operation: Operation,
     pub subresource: String,
-    /// Empty for `Apply` managers, whose identity does not depend on the API version.
+    /// The API version that an `Update` manager wrote with. It is empty for an `Apply` manager, which counts as the
+    /// same manager in every API version.
     pub api_version: String,
 }
 
@@ -126,7 +128,8 @@ impl Managers {
         all
     }
 
-    /// Removes the paths in `set` from every manager except `keeper`, and drops managers that are left without fields.
+    /// Revokes the ownership of the fields in `set` from every field manager except `keeper`. Managers that then own no
+    /// fields are removed.
     pub fn take_from_others(&mut self, keeper: &Manager, set: &FieldSet) {
         for (manager, ownership) in &mut self.0 {
             if manager != keeper {
@@ -194,7 +197,7 @@ impl Managers {
                     "apiVersion": ownership.api_version,
                     "fieldsType": "FieldsV1",
                 });
-                // Assigned separately because `json!` would copy the value.
+                // Set `fieldsV1` by assignment, because passing it to the `json!` macro would make a deep copy of it.
                 entry["fieldsV1"] = ownership.set.to_json();
                 if !ownership.time.is_empty() {
                     entry["time"] = ownership.time.into();

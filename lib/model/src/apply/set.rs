@@ -10,7 +10,8 @@ use serde_json::{Map, Value};
 
 use crate::status::abbreviated;
 
-/// A tree of field paths. `member` is true if the path that ends at this node is in the set.
+/// A set of field paths, stored as a tree with one path element per level. `member` is true if the path from the root
+/// to this node is itself in the set, and not only a prefix of other paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FieldSet {
     pub member: bool,
@@ -50,7 +51,7 @@ impl FieldSet {
         !self.member && self.children.is_empty()
     }
 
-    /// Adds a child set. An empty child set is not added.
+    /// Adds the paths in `child` below the path element `element`. Does nothing if `child` is empty.
     pub fn insert(&mut self, element: String, child: FieldSet) {
         if !child.is_empty() {
             self.children.insert(element, child);
@@ -87,7 +88,8 @@ impl FieldSet {
         self.children.retain(|element, _| !is_listed(element));
     }
 
-    /// Removes exactly the paths in `other`, keeping their descendants.
+    /// Removes the paths in `other` from this set. Removing a path does not remove the paths below it, unless `other`
+    /// contains those too.
     pub fn difference(&mut self, other: &FieldSet) {
         if other.member {
             self.member = false;
@@ -135,7 +137,8 @@ impl FieldSet {
             return FieldSet::default();
         };
         let mut set = FieldSet {
-            // An empty object means that the path itself is a member, except at the root.
+            // In FieldsV1, a path is in the set if its object is empty or contains the key `.`. At the root, an empty
+            // object means an empty set.
             member: below_root && (map.is_empty() || map.contains_key(".")),
             children: BTreeMap::new(),
         };

@@ -12,8 +12,8 @@ use crate::patch::shape::{self, Fields, List, Shape};
 enum View<'a, 's> {
     /// An object, traversed field by field.
     Fields(&'a Map<String, Value>, Fields<'s>),
-    /// An associative list or a set, traversed item by item. The map gives each item's position in the list, keyed by
-    /// the path element that identifies the item.
+    /// A list that is merged item by item: an associative list or a set. The map gives each item's index in the list.
+    /// Its keys are the items' `managedFields` path elements, such as `k:{"name":"a"}`.
     Items(&'a [Value], BTreeMap<String, usize>, Option<List<'s>>),
     /// An atomic value, which is not traversed.
     Atomic,
@@ -50,7 +50,8 @@ fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, '
 
 fn item_element(item: &Value, list: List<'_>) -> Result<String, ListKeyError> {
     let mut keys = Map::new();
-    // The map sorts the keys, as the `k:{…}` syntax requires.
+    // Collect the item's key fields. `Map` keeps them sorted by name, as the `k:{…}` path elements in `managedFields`
+    // require.
     for key in list.keys() {
         let value = match (item.get(key), list.default_key(key)) {
             (Some(value), _) if !value.is_null() => value.clone(),
@@ -68,8 +69,9 @@ fn item_element(item: &Value, list: List<'_>) -> Result<String, ListKeyError> {
     Ok(key_element(&keys))
 }
 
-/// Returns the path element that identifies an item. [`view`] must already have accepted the list, which guarantees
-/// that the item has a key.
+/// Returns the `managedFields` path element that identifies a list item, such as `k:{"name":"a"}`. The list must
+/// already have passed [`view`], which checks that every item of an associative list has a value for at least one key
+/// field.
 fn element(item: &Value, list: Option<List<'_>>) -> String {
     match list {
         Some(list) => item_element(item, list).unwrap_or_default(),
@@ -81,8 +83,8 @@ fn item_shape(list: Option<List<'_>>) -> Option<Shape<'_>> {
     list.and_then(List::item)
 }
 
-/// Returns the paths that an applied value sets. The field path in an error message is assembled as the error
-/// propagates, so that no path strings are built on success.
+/// Returns the set of field paths that a server-side apply configuration specifies. On an error, each level of the
+/// recursion prepends its own field name to the message, so no path strings are built on success.
 pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<FieldSet, ListKeyError> {
     let mut set = FieldSet::default();
     match view(value, shape).map_err(|error| format!(": {error}"))? {
@@ -123,7 +125,8 @@ pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<Field
     Ok(set)
 }
 
-/// Returns every path in a value, for values that were added or removed entirely.
+/// Returns the paths of `value` and of everything nested in it. Used when a comparison finds that a whole value was
+/// added or removed.
 fn all_paths(value: &Value, shape: Option<Shape<'_>>) -> FieldSet {
     let mut set = FieldSet::leaf();
     match view(value, shape) {
@@ -147,7 +150,8 @@ fn all_paths(value: &Value, shape: Option<Shape<'_>>) -> FieldSet {
     set
 }
 
-/// Collects the paths of the atomic lists and maps in an applied value, which would replace the live values entirely.
+/// Appends to `found` the path of each atomic list or map in an apply configuration. Applying such a list or map
+/// replaces the stored one instead of merging with it.
 pub(super) fn collect_atomic_paths(
     value: &Value,
     shape: Option<Shape<'_>>,
@@ -198,7 +202,8 @@ pub(super) fn compare(old: &Value, new: &Value, shape: Option<Shape<'_>>) -> Com
     if old == new {
         return comparison;
     }
-    // A list whose items lack keys is compared as an atomic value.
+    // If the items of an associative list lack their key fields, they cannot be paired up, so compare the whole list as
+    // one value.
     let views = (
         view(old, shape).unwrap_or(View::Atomic),
         view(new, shape).unwrap_or(View::Atomic),
@@ -269,8 +274,8 @@ pub(super) fn compare_fields(
 pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> Value {
     match view(applied, shape) {
         Ok(View::Fields(applied, fields)) => {
-            // Clone only the live fields that the configuration does not set. The recursive merge copies the remaining
-            // fields; cloning them here too would copy each value once per level of nesting.
+            // Start with a clone of the live fields that the apply configuration does not set. The fields that it does
+            // set are merged recursively below. Cloning those here too would copy each value once per level of nesting.
             let others = live.as_object().into_iter().flatten();
             let mut merged: Map<String, Value> = others
                 .filter(|(name, _)| !applied.contains_key(*name))
@@ -303,9 +308,9 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
             let is_foreign = |item: &&Value| !applied_positions.contains_key(&element(item, list));
             let mut merged = Vec::with_capacity(live.len() + applied.len());
             let mut live_cursor = 0;
-            // Order the merged items as in the applied list. Place each item that exists only in the live list as early
-            // as possible, but after the items that preceded it in the live list. That constraint may not hold if the
-            // applied list reorders the items that both lists contain.
+            // Emit the items in the order of the applied list. An item that exists only in the live list is emitted as
+            // early as possible after its predecessors in the live list. If the applied list reorders the items that
+            // both lists share, such an item may end up before some of its predecessors.
             for (applied_index, position) in &order {
                 let until = shared
                     .peek()
@@ -326,7 +331,8 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
     }
 }
 
-/// Removes the fields that are in `last`, the applier's previous field set, and that no manager owns.
+/// Removes from `value` the fields that a field manager has stopped applying. `last` is the set of fields that it
+/// applied previously. A field is kept if it is in `managed`, the set of fields that some manager still owns.
 pub(super) fn prune(
     value: &mut Value,
     last: &FieldSet,
@@ -334,7 +340,8 @@ pub(super) fn prune(
     shape: Option<Shape<'_>>,
 ) {
     let managed_child = |element: &str| managed.and_then(|set| set.children.get(element));
-    // The parts of the `View` that do not borrow `value`. They are extracted so that `value` can be mutated below.
+    // Describes how to traverse `value`, like `View`, but without borrowing from `value`, so that `value` can be
+    // mutated below.
     enum Layout<'a> {
         Fields(Fields<'a>),
         Items(BTreeMap<String, usize>, Option<List<'a>>),

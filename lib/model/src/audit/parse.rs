@@ -9,7 +9,8 @@ use crate::validate::name::subdomain;
 
 const API_VERSION: &str = "audit.k8s.io/v1";
 
-/// Consumes the fields of one map and collects their validation errors.
+/// Reads the fields of one YAML mapping in an audit policy. Each field is removed from `map` when it is read, so that
+/// the remaining fields can be reported as unknown.
 struct Fields<'a> {
     map: Map<String, Value>,
     path: String,

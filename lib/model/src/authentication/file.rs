@@ -70,7 +70,8 @@ pub(super) struct Mappings {
     pub extra: Vec<Extra>,
 }
 
-/// A claim mapping. Also used for `uid`, which does not accept a prefix.
+/// Maps a token claim or a CEL expression to a user's `username`, `groups` or `uid`. `prefix` is not allowed in the
+/// mapping for `uid`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub(super) struct Mapping {

@@ -31,7 +31,7 @@ fn check_rules(rules: &[Rule], variable: &str, value: &cel::Value<'_>) -> Result
     Ok(())
 }
 
-/// Returns a claim that must be present and a string.
+/// Returns the value of the token claim `name`. Fails if the claim is missing or is not a string.
 fn string_claim<'a>(claims: &'a Value, name: &str) -> Result<&'a str, String> {
     match claims.get(name) {
         Some(Value::String(text)) => Ok(text),
@@ -127,8 +127,10 @@ impl Issuer {
             "username": user.name, "uid": user.uid, "groups": user.groups, "extra": extra,
         });
         let value = cel::Value::from_json(&user_info, &USER);
-        let value = value
-            .map_err(|_| "failed to convert the user for the user validation rules".to_owned())?;
+        let value = value.map_err(|_| {
+            "failed to convert the user info to a CEL value for the user validation rules"
+                .to_owned()
+        })?;
         check_rules(&self.user_rules, "user", &value)
     }
 }

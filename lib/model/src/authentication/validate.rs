@@ -235,7 +235,8 @@ fn audiences(audiences: &[String], policy: &str, path: &str, errors: &mut Errors
     errors.push(FieldError::invalid(path, policy, detail));
 }
 
-/// Validates `claimValidationRules`. Returns the required claim values and the compiled expressions.
+/// Validates an issuer's `claimValidationRules`. Returns two lists: the `(claim, required value)` pairs, and the
+/// compiled rules that use a CEL expression.
 fn claim_rules(
     rules: Vec<ClaimRule>,
     path: &str,
@@ -395,7 +396,8 @@ fn extra(extra: Vec<Extra>, path: &str, errors: &mut Errors) -> Vec<(String, Pro
     compiled
 }
 
-/// Validates the key of an extra mapping, which must be a lowercase, domain-prefixed path.
+/// Validates the key of an entry in `claimMappings.extra`. It must be a lowercase, domain-prefixed path such as
+/// `example.com/team`.
 fn extra_key(key: &str, path: &str, errors: &mut Errors) {
     for problem in name::domain_path(key) {
         errors.push(FieldError::invalid(path, key, problem));

@@ -9,8 +9,8 @@ use crate::quantity::Quantity;
 /// The default mode of files in projected volumes: 0644.
 const FILE_MODE: i64 = 420;
 
-/// Applies the defaults of a Pod. In addition to the pod template defaults, resource requests default to the limits,
-/// host ports default to the container ports if `hostNetwork` is set, and service links are enabled.
+/// Applies the defaults of a Pod, which extend the pod template defaults. Resource requests default to the limits. With
+/// `hostNetwork`, host ports default to the container ports. `enableServiceLinks` defaults to true.
 pub fn pod(object: &mut Value) {
     let spec = child(object, "spec");
     default(spec, "enableServiceLinks", true);
@@ -42,7 +42,8 @@ pub fn pod(object: &mut Value) {
     self::spec(spec);
 }
 
-/// Defaults pod-level resource requests to the sum of the container requests, or else to the pod-level limit.
+/// Defaults each pod-level resource request to the sum of the containers' requests. If no container requests the
+/// resource, the default is the pod-level limit.
 fn default_pod_level_requests(spec: &mut Map<String, Value>) {
     let containers: Vec<Value> = each(Some(spec), "containers")
         .map(|it| it.clone())
@@ -164,7 +165,8 @@ fn probe(probe: &mut Map<String, Value>) {
         ("successThreshold", 1),
         ("failureThreshold", 3),
     ] {
-        // These fields are plain integers in Go, so zero means unset.
+        // Replace a zero with the default too. These probe fields are non-pointer integers in Kubernetes' Go types, so
+        // zero means unset.
         if probe.get(field).and_then(Value::as_i64).unwrap_or(0) == 0 {
             probe.insert(field.to_owned(), value.into());
         }

@@ -17,22 +17,23 @@ use crate::kinds::Kind;
 use crate::schema::Schema;
 use crate::schema::tree::{Container, Field, Shape, tree};
 
-/// Maximum number of stored list items to search for an item that has moved. This bounds the number of comparisons per
-/// item.
+/// When an updated object is compared with the stored object, a list item may have moved to another position. At most
+/// this many stored items are searched for it, which bounds the comparisons per item.
 const MAX_MOVED_ITEM_SEARCH: usize = 64;
 
-/// The meaning of a field's zero value.
+/// Whether a field that is set to its zero value (`0`, `false`, `""` or empty) is equivalent to an absent field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Zero {
-    /// Zero differs from missing.
+    /// The zero value has its own meaning and differs from an absent field, as in `replicas: 0`.
     Significant,
-    /// Zero equals missing, and Go omits it (`omitempty`).
+    /// The zero value is equivalent to an absent field, and Go clients omit it from JSON (`omitempty`).
     Omitted,
-    /// Zero equals missing, but Go serializes it.
+    /// The zero value is equivalent to an absent field, but Go clients still write it to JSON.
     Written,
 }
 
-/// Returns the fields of the type at `index` in the type tree, each with the meaning of its zero value.
+/// Returns the fields of a built-in Kubernetes type, each with whether its zero value is equivalent to an absent field.
+/// `index` is the type's index in the table of built-in types.
 pub(crate) fn fields(index: usize) -> impl Iterator<Item = (&'static Field, Zero)> {
     static ALL: OnceLock<Vec<Vec<Zero>>> = OnceLock::new();
     let zeros = ALL.get_or_init(read)[index].iter().copied();
@@ -80,9 +81,9 @@ pub(crate) fn is_zero(field: &Field, value: &Value) -> bool {
     }
 }
 
-/// Removes from `new` the zero values that are equivalent to a missing field. If such a field is also zero or missing
-/// in the stored object, `new` instead takes the stored object's representation (zero or missing), so that the field
-/// does not count as changed.
+/// Removes from `new` the zero values that are equivalent to an absent field, such as `readOnly: false`. If the stored
+/// object also has such a field zero or absent, `new` gets the same form as the stored object. The field then does not
+/// count as changed.
 pub fn normalize(kind: &Kind, new: &mut Value, stored: Option<&Value>) {
     if let (Schema::Type(index), Value::Object(map)) = (kind.schema(), new) {
         normalize_struct(index, map, stored);
@@ -91,7 +92,8 @@ pub fn normalize(kind: &Kind, new: &mut Value, stored: Option<&Value>) {
 
 fn normalize_struct(index: usize, new: &mut Map<String, Value>, stored: Option<&Value>) {
     for (field, zero) in fields(index) {
-        // `Some(Null)` if the stored object has this struct but not the field.
+        // Look up the field in the stored object. The result is `Some(Null)` if only the field is missing there, and
+        // `None` if the enclosing struct is missing too.
         let before = stored.map(|stored| &stored[field.name]);
         if let Shape::Struct(inner) | Shape::Or(inner, _) = field.shape {
             if field.inline {
@@ -119,7 +121,8 @@ fn normalize_nested(container: Container, index: usize, new: &mut Value, stored:
     match (container, new) {
         (_, Value::Array(items)) => {
             for (position, item) in items.iter_mut().enumerate() {
-                // Match items by name, because they may have moved within the list.
+                // Find the stored list item with the same name, trying the same position first. The update may have
+                // reordered the list.
                 let all = stored.and_then(Value::as_array).into_iter().flatten();
                 let mut candidates = stored
                     .and_then(|it| it.get(position))

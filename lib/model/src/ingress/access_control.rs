@@ -2,9 +2,9 @@
 //! annotations, so serving an Ingress that has such an annotation would expose its backends without the intended
 //! protection.
 
-/// Words that identify ingress controllers. An annotation is assumed to configure an ingress controller if its prefix
-/// contains one of these words. ingress-nginx and other controllers allow a custom annotation prefix, but such a prefix
-/// usually still contains one of the words.
+/// Words that identify an ingress controller in the prefix of an annotation, such as `nginx` in
+/// `nginx.ingress.kubernetes.io/`. Some controllers allow a custom annotation prefix, but such a prefix usually still
+/// contains one of these words.
 const CONTROLLERS: [&str; 16] = [
     "ingress",
     "nginx",
@@ -24,8 +24,8 @@ const CONTROLLERS: [&str; 16] = [
     "kubernetes.azure.com",
 ];
 
-/// Words that identify an access-control annotation by its name. The list also covers annotations with free-form
-/// configuration, which can contain access-control settings.
+/// An ingress controller's annotation is assumed to control access if its name contains one of these words. Words such
+/// as `snippet` are included because free-form configuration can contain access-control settings.
 const WORDS: [&str; 31] = [
     "acl",
     "auth",
@@ -60,8 +60,8 @@ const WORDS: [&str; 31] = [
     "cidrs",
 ];
 
-/// Substrings that mark an annotation's name as access control. Separators are removed from the name before it is
-/// searched.
+/// An ingress controller's annotation is also assumed to control access if its name, with separators such as `-`
+/// removed, contains one of these substrings.
 const FRAGMENTS: [&str; 19] = [
     "allowlist",
     "whitelist",
@@ -84,7 +84,8 @@ const FRAGMENTS: [&str; 19] = [
     "useprivateip",
 ];
 
-/// Names that contain one of `WORDS` or `FRAGMENTS` but do not restrict clients.
+/// Annotation names, without separators, that look like access control but do not restrict which clients can connect.
+/// They are exceptions to `WORDS` and `FRAGMENTS`.
 const UNRELATED: [&str; 7] = [
     "limitwhitelist",
     "limitallowlist",
@@ -95,8 +96,8 @@ const UNRELATED: [&str; 7] = [
     "contentsecuritypolicy",
 ];
 
-/// Returns true if the annotation restricts access to an Ingress when the Ingress is served by the controller that
-/// defines the annotation.
+/// Returns true if this annotation tells another ingress controller, such as ingress-nginx, to restrict access to the
+/// Ingress.
 pub fn is_access_control(name: &str, value: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let value = value.trim().to_ascii_lowercase();
@@ -119,7 +120,8 @@ pub fn is_access_control(name: &str, value: &str) -> bool {
             !items().any(|it| ["web", "websecure", "http", "https"].contains(&it))
         }
         _ if UNRELATED.iter().any(|it| compact.contains(it)) => false,
-        // cert-manager's HTTP-01 solver sets an allow list that admits all addresses.
+        // An allow list that contains `0.0.0.0/0` admits every client, so it is not a restriction. cert-manager's
+        // HTTP-01 solver sets such a list.
         _ if is_allow_list(&compact) && items().any(|it| it == "0.0.0.0/0") => false,
         _ => {
             key.split(['-', '.', '_']).any(|word| WORDS.contains(&word))

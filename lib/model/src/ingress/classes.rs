@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::CONTROLLER;
 
-/// Annotation on the Namespace `kube-system` that records, as JSON, the IngressClasses that used to belong to
-/// controllers other than the built-in gateway. Admission control updates the annotation in the same transaction that
-/// changes or deletes the IngressClass.
+/// Annotation on the Namespace `kube-system` that lists, as JSON, the IngressClasses that once belonged to a
+/// third-party ingress controller. It keeps the built-in gateway from taking over their Ingresses. Admission control
+/// updates it in the same transaction that changes or deletes the IngressClass.
 pub const FORMER_CLASSES_ANNOTATION: &str = "trireme.dev/former-ingress-classes";
 
 /// An existing IngressClass.
@@ -41,8 +41,8 @@ pub struct Classes {
 pub enum Assignment<'a> {
     BuiltIn,
     Other,
-    /// The Ingress used to belong to another controller, but the IngressClass that assigned it to that controller has
-    /// been deleted or is no longer the default class.
+    /// The Ingress belonged to a third-party controller through an IngressClass that has since been deleted or is no
+    /// longer the default. The built-in gateway does not serve such an Ingress.
     Orphaned {
         class: &'a str,
         controller: &'a str,
@@ -85,8 +85,8 @@ impl Classes {
 /// Returns the message that explains why the built-in gateway does not serve an orphaned Ingress and how to fix it.
 pub fn orphaned_message(class: &str, controller: &str) -> String {
     format!(
-        "the built-in gateway does not serve this Ingress, which belonged to controller {controller} through \
-         IngressClass {class:?}. Reinstall that controller, or set spec.ingressClassName to a class whose \
+        "the built-in gateway does not serve this Ingress, because controller {controller} previously served it \
+         through IngressClass {class:?}. Reinstall that controller, or set spec.ingressClassName to a class whose \
          controller is {CONTROLLER}"
     )
 }

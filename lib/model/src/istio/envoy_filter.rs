@@ -1,8 +1,8 @@
-//! EnvoyFilter, limited to the patches used in Istio's rate limiting task.
+//! Istio's EnvoyFilter resource, limited to the patches that Istio's rate limiting documentation uses.
 //!
-//! Validation accepts only patches that add the cluster of a rate limit service, the HTTP filters
-//! `envoy.filters.http.local_ratelimit` and `envoy.filters.http.ratelimit`, or the settings and descriptors of these
-//! filters on routes and virtual hosts. See `validate::istio`.
+//! Validation (`validate::istio`) accepts three types of patch. The first adds the Envoy cluster of a rate limit
+//! service. The second adds the HTTP filter `envoy.filters.http.local_ratelimit` or `envoy.filters.http.ratelimit`. The
+//! third adds the settings and descriptors of those filters to routes and virtual hosts.
 
 use serde_json::{Map, Value};
 

@@ -1,7 +1,8 @@
 //! CEL expressions in Telemetry resources. Istio accepts all of CEL; Trireme supports only the subset that its proxies
 //! can evaluate without a CEL interpreter.
 
-/// The attributes that a metric label can use, in addition to string literals and headers.
+/// The CEL attributes that a Telemetry resource can use as the value of a metric label. String literals and header
+/// lookups are also allowed.
 const ATTRIBUTES: [&str; 15] = [
     "request.host",
     "request.method",
@@ -70,8 +71,8 @@ pub(crate) fn check_label(text: &str) -> Result<(), String> {
 )]
 pub struct UnsupportedFilter(String);
 
-/// Parses an access log filter into disjunctive normal form. The filter matches if, in at least one of the inner lists,
-/// all comparisons are true.
+/// Parses an access log filter such as `a && b || c` into an OR of ANDs. Each inner list holds comparisons that must
+/// all be true. The filter matches if any inner list does.
 pub fn log_filter(text: &str) -> Result<Vec<Vec<LogCondition>>, UnsupportedFilter> {
     let parse_one = |text: &str| {
         let text = text.trim();

@@ -38,7 +38,8 @@ message! {
         pub private_key: String,
         pub ca_certificates: String,
         pub ca_crl: String,
-        /// The name of a Secret in the namespace of the gateway pods.
+        /// Name of the Secret with the server's TLS certificate and key. The Secret is in the namespace of the gateway
+        /// pods.
         pub credential_name: String,
         pub credential_names: Vec<String>,
         pub ca_cert_credential_name: String,

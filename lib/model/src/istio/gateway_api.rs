@@ -77,8 +77,8 @@ message! {
         pub selector: Value,
     }
 
-    /// A value with a type. It represents a Gateway address or a path match. With `name` set, it represents a header
-    /// match or a query parameter match.
+    /// A Gateway API `type` and `value` pair. This one struct represents a Gateway address, a path match, a header
+    /// match or a query parameter match. Only header and query parameter matches set `name`.
     pub struct TypedValue {
         pub r#type: String,
         pub name: String,
@@ -153,7 +153,7 @@ message! {
         pub denominator: u32,
     }
 
-    /// The target of a redirect. A URL rewrite uses only `hostname` and `path`.
+    /// The settings of a `RequestRedirect` or `URLRewrite` route filter. A URL rewrite uses only `hostname` and `path`.
     pub struct Location {
         pub scheme: String,
         pub hostname: String,

@@ -1,10 +1,10 @@
-//! Host ownership: the annotations that configure it, and the record of when an object claimed each of its hosts.
+//! Host ownership, which determines the namespace that may route a hostname. This module defines its annotations, and
+//! records when an object first listed each hostname.
 //!
-//! An object, such as an Ingress or a VirtualService, claims a hostname by listing it. Claims are ordered by store
-//! revision. By default, the revision of a claim is the revision at which its object was created. A claim has a
-//! different revision in two cases: a later update added the host to the object, or another object in the same
-//! namespace had claimed the host earlier. Admission control records the revisions of such claims in
-//! [`CLAIMS_ANNOTATION`].
+//! An object such as an Ingress or a VirtualService claims a hostname by listing it. Claims are ordered by store
+//! revision. A claim normally has the revision at which its object was created. There are two exceptions. A host that a
+//! later update added has the revision of that update. A host that another object in the same namespace had already
+//! claimed has the revision of that earlier claim. Admission control records these exceptions in [`CLAIMS_ANNOTATION`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,31 +14,33 @@ use serde_json::Value;
 use crate::kinds::{self, INGRESS_CLASS_ANNOTATION, Kind};
 use crate::meta;
 
-/// The Namespace whose annotations hold cluster-wide settings, such as those for host ownership. The settings are
-/// protected because this Namespace cannot be deleted, and neither the `edit` role nor the `admin` role may change a
-/// Namespace.
+/// The Namespace whose annotations hold cluster-wide settings, such as the rules for which namespace owns a hostname.
+/// It is a safe place for them: it cannot be deleted, and the `edit` and `admin` roles may not change a Namespace.
 pub const SETTINGS_NAMESPACE: &str = "kube-system";
-/// Annotation on [`SETTINGS_NAMESPACE`] that selects the mode: [`ENFORCE`] or [`REPORT`]. A cluster that was created by
-/// an earlier release does not have this annotation, and runs in [`REPORT`] mode.
+/// Annotation on [`SETTINGS_NAMESPACE`] that selects whether the ownership of hostnames by namespaces is enforced
+/// ([`ENFORCE`]) or violations are only reported ([`REPORT`]). A cluster that was created by an earlier release lacks
+/// this annotation and only reports.
 pub const MODE_ANNOTATION: &str = "mesh.trireme.io/host-ownership";
 pub const ENFORCE: &str = "Enforce";
 pub const REPORT: &str = "Report";
 /// Annotation on [`SETTINGS_NAMESPACE`] with which an administrator assigns hosts to namespaces, as
 /// `HOST=NAMESPACE,...`.
 pub const OWNERS_ANNOTATION: &str = "mesh.trireme.io/host-owners";
-/// Annotation on a Service or another object that owns hosts. Lists the namespaces that may also use the hosts, or `*`.
+/// Annotation with which a Service, or another object that owns hostnames, shares them with other namespaces. Its value
+/// lists those namespaces, or is `*` for all.
 pub const GRANT_ANNOTATION: &str = "mesh.trireme.io/share-hosts-with";
-/// Annotation that holds a JSON list of [`Record`]s. Only admission writes it.
+/// Annotation that records the store revision at which an object claimed each hostname, as a JSON list of [`Record`]s.
+/// Only admission control writes it.
 pub const CLAIMS_ANNOTATION: &str = "mesh.trireme.io/host-claims";
 /// Annotation that holds the store revision at which the object was created. The annotation is never stored. The server
 /// sets it only on the in-memory copy of the object from which it generates proxy configuration.
 pub const CREATE_REVISION_ANNOTATION: &str = "mesh.trireme.io/create-revision";
 
-/// Maximum number of claims per object. A VirtualService has one claim for each pair of host and gateway, so the object
-/// size limit alone does not keep the number of claims small.
+/// Maximum number of hostname claims that one object can make. A VirtualService makes one claim for each combination of
+/// host and gateway, so the object size limit alone does not keep this number small.
 pub const MAX_CLAIMS: usize = 4096;
 
-/// The kinds whose objects claim hosts.
+/// The kinds whose objects claim a hostname for their namespace by listing it.
 pub const CLAIMING_KINDS: [&Kind; 8] = [
     kinds::INGRESS,
     kinds::VIRTUAL_SERVICE,
@@ -50,13 +52,15 @@ pub const CLAIMING_KINDS: [&Kind; 8] = [
     kinds::TLS_ROUTE,
 ];
 
-/// A claim on a host for a specific gateway or listener. Attaching the object to another gateway creates a new claim.
+/// An object's claim to route a hostname on one specific gateway or listener. If the object is attached to another
+/// gateway, that is a separate claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Claim {
     pub host: String,
-    /// The scope of the claim: the class of an Ingress, `namespace/name` of a route's Gateway, a digest that identifies
-    /// the proxies of a Gateway, or `.` for a ServiceEntry that is not exported.
+    /// Where the hostname is claimed. For an Ingress, this is its class. For a route, it is the Gateway's
+    /// `namespace/name`. For a Gateway, it is a digest that identifies the Gateway's proxies. For a ServiceEntry that
+    /// is not exported, it is `.`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub target: String,
     /// `PORT/PROTOCOL` of a Gateway's server or listener.
@@ -64,19 +68,21 @@ pub struct Claim {
     pub listener: String,
 }
 
-/// A claim whose revision differs from the object's create revision.
+/// A hostname claim and the store revision at which it was made. It is recorded only if that is not the revision at
+/// which the claiming object was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     #[serde(flatten)]
     pub claim: Claim,
-    /// The store revision of the claim, or `None` if the object's last write added the claim. In that case the revision
-    /// is the object's resourceVersion, which is not yet known during admission. The next write of the object fills in
-    /// the revision.
+    /// The store revision at which the hostname was claimed. `None` means that the object's latest write added the
+    /// claim, so the revision is the object's `resourceVersion`. Admission cannot store that value, because it is not
+    /// yet known. The object's next write fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
 
-/// Returns the revision of each recorded claim of an object.
+/// Parses an object's `mesh.trireme.io/host-claims` annotation into a map from each hostname claim to the store
+/// revision at which it was made.
 pub fn recorded_claims(annotation: Option<&str>, resource_version: &str) -> BTreeMap<Claim, u64> {
     let records: Vec<Record> = annotation
         .and_then(|it| serde_json::from_str(it).ok())
@@ -106,7 +112,8 @@ pub fn ingress_class(ingress: &Value) -> Option<&str> {
     class.or_else(|| meta::annotation(ingress, INGRESS_CLASS_ANNOTATION))
 }
 
-/// Returns the claims of an object in its stored form, or `None` if it has more than [`MAX_CLAIMS`].
+/// Returns the hostnames that an object such as an Ingress or a VirtualService claims, each with its gateway or
+/// listener. `object` must be in its stored form. Returns `None` if there are more than [`MAX_CLAIMS`] claims.
 pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
     let (spec, namespace) = (&object["spec"], meta::namespace(object));
     let mut all = BTreeSet::new();
@@ -120,7 +127,8 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         });
         (count <= MAX_CLAIMS).then_some(())
     };
-    // The proxy selector is repeated in every claim, so store only its FNV-1a digest.
+    // Every hostname claim of a Gateway identifies the Gateway's proxies. To keep the claims small, store an FNV-1a
+    // digest of the proxy selector instead of the selector itself.
     let digest = |value: String| {
         let hash = value.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
@@ -208,7 +216,9 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
 
 /// An entry of [`OWNERS_ANNOTATION`] that cannot be parsed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not HOST=NAMESPACE, such as shop.example.com=shop or *.example.com=web")]
+#[error(
+    "invalid host owner entry {0:?}: expected HOST=NAMESPACE, such as shop.example.com=shop or *.example.com=web"
+)]
 pub struct InvalidOwner(String);
 
 /// Parses the value of [`OWNERS_ANNOTATION`] into a map from each host to the namespaces that it is assigned to.

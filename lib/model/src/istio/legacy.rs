@@ -49,8 +49,8 @@ pub fn normalize(kind: &str, object: &mut Value) -> Vec<String> {
     warnings
 }
 
-/// Converts protobuf's snake_case field names to camelCase. Use this only for kinds that have no map fields, because it
-/// treats every JSON key as a field name.
+/// Recursively renames JSON keys from protobuf's snake_case to camelCase. Use this only for Istio kinds that have no
+/// map fields, because it would also rename user-defined map keys.
 fn camel_case(value: &mut Value, path: &str, warnings: &mut Vec<String>) {
     for (index, item) in value.as_array_mut().into_iter().flatten().enumerate() {
         camel_case(item, &format!("{path}[{index}]"), warnings);
@@ -168,7 +168,8 @@ fn http_route(route: &mut Value, path: &str, warnings: &mut Vec<String>) {
     }
 }
 
-/// Wraps a plain number in a `Percent` message.
+/// Converts a deprecated plain number in `field`, such as `50`, to Istio's `Percent` form, `{value: 50}`, and adds a
+/// warning.
 fn percentage(owner: &mut Map<String, Value>, path: &str, field: &str, warnings: &mut Vec<String>) {
     if let Some(value) = owner.get_mut(field)
         && value.is_number()

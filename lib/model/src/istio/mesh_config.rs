@@ -23,8 +23,8 @@ const SECRET_TTL: &str = "SECRET_TTL";
 /// The valid range of workload certificate lifetimes. Below the minimum, a busy proxy may fail to renew its certificate
 /// in time. The maximum is Istio's limit of 90 days.
 const LIFETIMES_SECONDS: std::ops::RangeInclusive<u64> = 10..=90 * 24 * 3600;
-/// Options whose behavior is always enabled in Trireme. Setting one of them to true therefore causes no
-/// unsupported-field warning.
+/// Istio MeshConfig options whose behavior is always enabled in Trireme. They are not read, but setting one to true
+/// does not cause the warning that other unsupported fields cause.
 const ALWAYS_ENABLED: [&str; 2] = [
     "enableTracing",
     "defaultConfig.holdApplicationUntilProxyStarts",
@@ -40,7 +40,7 @@ pub struct MeshConfig {
     pub trust_domain: String,
     /// Whether sidecars use mTLS with each other unless a rule specifies otherwise. Defaults to true.
     pub enable_auto_mtls: Option<bool>,
-    /// Defaults to `ALLOW_ANY`.
+    /// Whether sidecars may send traffic to hosts that are unknown to the mesh. Defaults to `ALLOW_ANY`.
     pub outbound_traffic_policy: Option<OutboundTrafficPolicy>,
     pub connect_timeout: Option<Duration>,
     /// How long a listener waits for the first byte before it treats the connection as plain TCP. Zero disables the
@@ -93,7 +93,8 @@ pub struct Topology {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ForwardClientCertDetails {
-    /// Same as [`ForwardClientCertDetails::SanitizeSet`].
+    /// No mode is specified for the `X-Forwarded-Client-Cert` header. This behaves like
+    /// [`ForwardClientCertDetails::SanitizeSet`].
     #[default]
     Undefined,
     Sanitize,
@@ -235,10 +236,10 @@ impl MeshConfig {
     }
 }
 
-/// Collects the paths of unsupported fields, which are the fields that the deserializer ignores. Each field is tested
-/// by deserializing it once with a boolean value and once with a string value. No supported field accepts both types,
-/// so a field that accepts both is unsupported. `wrap` builds a configuration that contains only the given value at
-/// `path`.
+/// Collects the paths of the MeshConfig fields that Trireme does not support, and that its deserializer therefore
+/// ignores. To test a field, it is deserialized once as a boolean and once as a string. No supported field accepts
+/// both, so a field that does is being ignored. `wrap` builds a MeshConfig document that contains only the given value
+/// at `path`.
 fn collect_unsupported(
     value: &Value,
     path: &str,

@@ -60,7 +60,8 @@ message! {
         pub name: String,
     }
 
-    /// A rule matches if any source, any operation and all conditions match.
+    /// A rule of an AuthorizationPolicy. A request matches the rule if it matches any source in `from`, any operation
+    /// in `to`, and every condition in `when`.
     pub struct AuthorizationRule {
         pub from: Vec<RuleFrom>,
         pub to: Vec<RuleTo>,
@@ -158,9 +159,8 @@ message! {
     }
 }
 
-/// A policy that can target workloads. The policy applies to the workloads that match its label selector, or to the
-/// workloads of the Gateways that it references. If the policy has neither a selector nor a reference, it applies to
-/// the whole namespace.
+/// An Istio policy that selects the workloads that it applies to. It selects them either by label or by referring to
+/// their Gateway. A policy with neither a selector nor a reference applies to its whole namespace.
 pub trait Targeted {
     /// Returns the selector's labels, or `None` if there are none.
     fn labels(&self) -> Option<&BTreeMap<String, String>>;

@@ -56,7 +56,8 @@ struct StringMatchFields {
 
 impl From<StringMatchFields> for StringMatch {
     fn from(fields: StringMatchFields) -> StringMatch {
-        // Validation allows at most one of the fields.
+        // Validation ensures that at most one of `exact`, `prefix` and `regex` is set, so the order of these match arms
+        // does not matter.
         match (fields.exact, fields.prefix, fields.regex) {
             (Some(exact), _, _) => StringMatch::Exact(exact),
             (_, Some(prefix), _) => StringMatch::Prefix(prefix),

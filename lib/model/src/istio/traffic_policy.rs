@@ -52,7 +52,8 @@ message! {
         pub warmup: Option<Warmup>,
     }
 
-    /// Consistent hashing, with one hash key and at most one algorithm. The default algorithm is ring hash.
+    /// Settings for consistent hash load balancing. They specify one hash key: a header, a cookie, the source IP or a
+    /// query parameter. At most one algorithm, `ring_hash` or `maglev`, is set. The default is ring hash.
     pub struct ConsistentHash {
         pub http_header_name: Option<String>,
         pub http_cookie: Option<HttpCookie>,
@@ -144,8 +145,8 @@ message! {
         pub interval: Option<Duration>,
     }
 
-    /// HTTP connection pool settings. A limit of zero means Istio's default, 2^32−1, or no limit for
-    /// `max_requests_per_connection`.
+    /// HTTP connection pool settings of a DestinationRule. A limit of zero selects Istio's default, which is 2^32−1.
+    /// The exception is `max_requests_per_connection`, for which zero means unlimited.
     pub struct HttpSettings {
         pub http1_max_pending_requests: i32,
         pub http2_max_requests: i32,
@@ -171,9 +172,10 @@ message! {
         pub consecutive_5xx_errors: Option<u32>,
         /// The time between ejection sweeps. Defaults to 10 s.
         pub interval: Option<Duration>,
-        /// Defaults to 30 s.
+        /// How long an unhealthy endpoint is ejected from load balancing the first time. Defaults to 30 s.
         pub base_ejection_time: Option<Duration>,
-        /// Zero means the default, 10 %.
+        /// Maximum percentage of a service's endpoints that outlier detection can eject. Zero selects the default of 10
+        /// %.
         pub max_ejection_percent: i32,
         pub min_health_percent: i32,
         pub outlier_detection_http_error_codes: Vec<u32>,

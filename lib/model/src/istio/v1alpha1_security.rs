@@ -6,7 +6,7 @@ use super::{AuthorizationCondition, JwtHeader, JwtRule, Object};
 
 pub const AUTHENTICATION_GROUP: &str = "authentication.istio.io";
 pub const RBAC_GROUP: &str = "rbac.istio.io";
-/// The required name of singleton resources, of which there is one per namespace or per mesh.
+/// The name that an Istio 1.4 resource must have if only one can exist per namespace or per mesh, such as a MeshPolicy.
 pub const SINGLETON_NAME: &str = "default";
 
 /// An authentication Policy, or the MeshPolicy if it has no namespace.
@@ -36,7 +36,8 @@ message! {
         pub name: String,
     }
 
-    /// A peer authentication method. `- mtls:` without a value is stored as an empty object.
+    /// An entry of an authentication Policy's `peers` list. The YAML entry `- mtls:`, which has no value, is stored as
+    /// an empty object.
     pub struct Peer {
         pub mtls: PeerTls,
     }
@@ -136,7 +137,7 @@ choice! {
 
     pub enum Enforcement {
         Enforced = "ENFORCED",
-        /// Decisions are only counted in metrics and are not enforced.
+        /// Dry-run mode: Istio RBAC decisions are counted in metrics, but no request is denied.
         Permissive = "PERMISSIVE",
     }
 }

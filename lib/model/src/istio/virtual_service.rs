@@ -41,7 +41,8 @@ message! {
 
     pub struct Delegate {
         pub name: String,
-        /// Defaults to the namespace of the delegating VirtualService.
+        /// Namespace of the VirtualService that the route delegates to. Defaults to the namespace of the VirtualService
+        /// that contains the route.
         pub namespace: String,
     }
 
@@ -56,7 +57,8 @@ message! {
         pub remove: Vec<String>,
     }
 
-    /// A request matches if all of the set fields match.
+    /// The match conditions of an HTTP route in a VirtualService. A request matches if it satisfies every field that is
+    /// set.
     pub struct HttpMatchRequest {
         pub name: String,
         pub uri: Option<StringMatch>,
@@ -66,7 +68,7 @@ message! {
         pub headers: BTreeMap<String, StringMatch>,
         pub without_headers: BTreeMap<String, StringMatch>,
         pub query_params: BTreeMap<String, StringMatch>,
-        /// Zero matches any port.
+        /// The destination port that the request must be addressed to. Zero matches any port.
         pub port: u32,
         pub source_labels: BTreeMap<String, String>,
         pub source_namespace: String,
@@ -206,7 +208,8 @@ choice! {
     }
 
     pub enum UnmatchedPreflights {
-        /// Same as `Forward`.
+        /// No policy is specified for CORS preflight requests from disallowed origins. They are forwarded upstream, as
+        /// with `Forward`.
         Unspecified = "UNSPECIFIED",
         Forward = "FORWARD",
         Ignore = "IGNORE",

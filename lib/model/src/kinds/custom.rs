@@ -50,7 +50,7 @@ impl ParsedCrd {
     }
 }
 
-/// The data shared by all versions of a custom kind.
+/// The parts of a CRD, such as its names and scope, that all API versions of the custom kind share.
 struct Common {
     definition: String,
     group: String,
@@ -64,7 +64,7 @@ struct Common {
     storage: String,
     /// All versions in discovery order, including those that are not served.
     versions: Vec<Version>,
-    /// The index of the storage version.
+    /// Index in `versions` of the version in which objects are stored.
     stored: usize,
     /// The conversion webhook, or `None` if converting between versions only changes `apiVersion`.
     webhook: Option<Value>,
@@ -77,11 +77,12 @@ struct Version {
     package: String,
     served: bool,
     subresources: &'static [Subresource],
-    /// The OpenAPI schema as JSON text. Most kinds never need it, so it is parsed on first use.
+    /// This version's OpenAPI schema as JSON text. It is parsed into `schema` only on first use, because the schemas of
+    /// most CRD versions are never needed.
     raw_schema: Box<str>,
     schema: OnceLock<Structural>,
     columns: Vec<PrinterColumn>,
-    /// The paths that field selectors can use.
+    /// The paths of the fields that can be used in field selectors for this version (the CRD's `selectableFields`).
     fields: Vec<String>,
     scale: Option<Scale>,
     /// The warning returned to clients of a deprecated version.
@@ -161,8 +162,8 @@ impl Custom {
         self.common.webhook.as_ref()
     }
 
-    /// Returns true if all stored objects were written with the current version and schema, so that pruning and
-    /// defaulting would not change them.
+    /// Returns true if the CRD has only one version and its spec has never changed. All of its objects were then stored
+    /// with the current schema, so pruning and defaulting them again would change nothing.
     pub fn has_single_revision(&self) -> bool {
         self.common.single_revision
     }
@@ -268,7 +269,8 @@ impl Rules for Custom {
     }
 }
 
-/// Returns warnings about the names of newly added finalizers.
+/// Returns API warnings for the finalizers that this write adds to a custom resource, if their names are invalid or
+/// have no domain prefix.
 fn finalizer_warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
     let before = old.map(meta::finalizers).unwrap_or_default();
     let mut added = meta::finalizers(new);

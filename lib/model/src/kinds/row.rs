@@ -20,7 +20,8 @@ pub(super) const READ: &[&str] = &["get"];
 pub(super) const GET_LIST: &[&str] = &["get", "list"];
 pub(super) const READ_WRITE: &[&str] = &["get", "patch", "update"];
 
-/// The body type of a subresource, where it differs from the parent kind.
+/// The group, version and kind of a subresource's body. Used when the body is not the parent object, such as the
+/// `Scale` of a Deployment.
 #[derive(Debug)]
 pub struct Type {
     pub group: &'static str,
@@ -78,7 +79,8 @@ pub(super) const fn typed_subresource(
     }
 }
 
-/// A built-in kind in one API version. The getters of [`super::Kind`] document the fields.
+/// The static metadata of a built-in kind in one API version: names, scope, verbs and storage prefix. The getters of
+/// [`super::Kind`] document the fields.
 pub struct Row {
     pub group: &'static str,
     pub version: &'static str,
@@ -91,13 +93,15 @@ pub struct Row {
     pub verbs: &'static [&'static str],
     pub subresources: &'static [Subresource],
     pub storage: &'static str,
-    /// The row of the kind's storage version, or `None` if this row is the storage version.
+    /// The registry entry (`Row`) of the API version in which this kind is stored. `None` if this entry is itself the
+    /// storage version.
     pub stored: Option<&'static Row>,
     pub package: &'static str,
     pub rules: &'static dyn Rules,
 }
 
-/// Returns the default row of a core kind: namespaced, with all verbs.
+/// Returns a registry entry (`Row`) for a kind in the core API group. By default, the kind is namespaced and supports
+/// all verbs.
 pub(super) const fn core(
     kind: &'static str,
     plural: &'static str,
@@ -123,7 +127,8 @@ pub(super) const fn core(
     }
 }
 
-/// Returns the default row of a kind in a named group: namespaced, with all verbs.
+/// Returns a registry entry (`Row`) for a kind in a named API group. By default, the kind is namespaced and supports
+/// all verbs.
 pub(super) const fn grouped(
     group: &'static str,
     package: &'static str,
@@ -140,7 +145,8 @@ pub(super) const fn grouped(
     }
 }
 
-/// Returns the row of a review kind, which is create-only and never stored.
+/// Returns the registry entry (`Row`) of a review kind, such as TokenReview. A review kind supports only `create` and
+/// is never stored.
 pub(super) const fn review(
     group: &'static str,
     package: &'static str,

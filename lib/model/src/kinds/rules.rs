@@ -12,26 +12,26 @@ use crate::validate::{FieldFormats, name};
 /// A list of validation errors, each with its field path.
 pub type Errors = Vec<FieldError>;
 
-/// The permissions that Kubernetes' default roles `view`, `edit` and `admin` have for a kind, as resources and
-/// subresources (`pods/log`). `edit` includes `view`, and `admin` includes `edit`.
+/// The permissions that Kubernetes' default ClusterRoles `view`, `edit` and `admin` have for a kind. Each field lists
+/// resources and subresources, such as `pods/log`. The `edit` role includes `view`, and `admin` includes `edit`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Grants {
-    /// Resources that `view` can read.
+    /// Resources that the default `view` ClusterRole can read.
     pub view: &'static [&'static str],
-    /// Additional resources that `edit` can read.
+    /// Resources that the default `edit` ClusterRole can read, in addition to those that the `view` role can read.
     pub edit_reads: &'static [&'static str],
-    /// Resources that `edit` can write.
+    /// Resources that the default `edit` ClusterRole can write.
     pub edit: &'static [&'static str],
-    /// Resources that `edit` can only create.
+    /// Resources for which the default `edit` ClusterRole has only the `create` verb.
     pub edit_creates: &'static [&'static str],
-    /// Resources that `admin` can read and write.
+    /// Resources that the default `admin` ClusterRole can read and write.
     pub admin: &'static [&'static str],
 }
 
 /// Kind-specific defaulting, strategy, validation, table output and permissions. Objects have normally passed the
 /// schema check, but the methods return well-formed results for any input.
 pub trait Rules: Send + Sync {
-    // Defaults.
+    // The following method applies the kind's field defaults.
 
     /// Fills in the defaults. Must be idempotent.
     fn default(&self, _object: &mut Value) {}
@@ -68,7 +68,8 @@ pub trait Rules: Send + Sync {
         false
     }
 
-    /// Prepares a new object for storage, except for its status.
+    /// Sets the server-controlled fields of a new object before it is stored. The status is set separately, by
+    /// `initial_status`.
     fn prepare_create(&self, _object: &mut Value) {}
 
     /// Returns the status of a new object of a kind with a status subresource. `None` leaves the status absent until it
@@ -104,7 +105,7 @@ pub trait Rules: Send + Sync {
     /// Converts an object from the storage version to this version.
     fn to_served(&self, _object: &mut Value) {}
 
-    // Validation.
+    // The following methods validate objects of the kind.
 
     /// Returns the required formats of individual fields, including status fields.
     fn field_formats(&self) -> FieldFormats {
@@ -122,14 +123,15 @@ pub trait Rules: Send + Sync {
     /// Performs the validation that applies only on create.
     fn validate_create(&self, _object: &Value, _errors: &mut Errors) {}
 
-    /// Performs the validation that applies only to writes through this non-storage version. The object has already
-    /// been converted to the storage version.
+    /// Performs the validation that applies only when a client writes through this API version, which is not the
+    /// storage version. The object has already been converted to the storage version.
     fn validate_in_version(&self, _new: &Value, _old: Option<&Value>, _errors: &mut Errors) {}
 
     /// Validates that an update changes no immutable fields.
     fn validate_update(&self, _new: &Value, _old: &Value, _errors: &mut Errors) {}
 
-    /// Validates an object and, if `old` is given, the update. Returns warnings about the change.
+    /// Validates the object `new`. If `old` is given, also validates the update from `old` to `new`. Returns warnings
+    /// about the change.
     fn validate_with_warnings(
         &self,
         new: &Value,
@@ -162,7 +164,7 @@ pub trait Rules: Send + Sync {
         Vec::new()
     }
 
-    // Table output and field selectors.
+    // The following methods define the kind's `kubectl get` table and its field selectors.
 
     fn columns(&self) -> Vec<Column<'_>> {
         vec![Column::NAME, Column::CREATED_AT]
@@ -203,7 +205,7 @@ pub trait Rules: Send + Sync {
         None
     }
 
-    // Field ownership.
+    // The following method supports field ownership tracking (`metadata.managedFields`).
 
     /// Returns the empty object of this kind. Its fields are considered to exist before any write, so no field manager
     /// owns them.
@@ -211,7 +213,7 @@ pub trait Rules: Send + Sync {
         json!({"metadata": {}, "spec": {}, "status": {}})
     }
 
-    // RBAC.
+    // Returns the permissions that the default RBAC roles `view`, `edit` and `admin` have for this kind.
 
     fn grants(&self) -> Grants {
         Grants::default()

@@ -8,7 +8,8 @@ use super::custom::{InvalidCrd, ParsedCrd, priority};
 use super::{BUILT_IN, Kind};
 use crate::openapi::Documents;
 
-/// The reason that a CRD cannot be added to the table. Its kinds are not served.
+/// The reason why a CRD cannot be added to the table of served kinds. The API server does not serve the kinds of such a
+/// CRD.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KindsError {
     #[error(transparent)]
@@ -30,7 +31,7 @@ pub struct Kinds {
     by_resource: BTreeMap<String, Vec<usize>>,
     /// Indexes into `all` by kind name, across groups and versions.
     by_kind: BTreeMap<String, Vec<usize>>,
-    /// The range of `all` that each group version occupies.
+    /// For each API group version, the range of indexes in `all` that holds its kinds.
     groups: Vec<Range<usize>>,
     /// The OpenAPI documents for this table, built on first request.
     pub(crate) documents: Documents,
@@ -42,7 +43,8 @@ impl std::fmt::Debug for Kinds {
     }
 }
 
-/// The owner of each group-qualified kind and resource name, for detecting conflicts.
+/// Maps each group-qualified kind name and resource name to the CRD or built-in kind that defines it. Used to detect
+/// name conflicts.
 struct NameOwners(BTreeMap<(&'static str, String), String>);
 
 impl NameOwners {
@@ -120,7 +122,8 @@ impl Kinds {
     }
 
     fn of(mut all: Vec<Kind>) -> Kinds {
-        // Keep the groups in order of appearance, with the preferred version first in each.
+        // Sort the kinds by API group, with the groups in order of first appearance. Within a group, the preferred
+        // version comes first.
         let mut positions: BTreeMap<String, usize> = BTreeMap::new();
         for kind in &all {
             let next = positions.len();
@@ -189,7 +192,8 @@ impl Kinds {
         self.pick(self.by_kind.get(kind)?, group, version)
     }
 
-    /// Returns the first kind at these indexes that has the group and version. An empty version matches any.
+    /// Returns the first kind that matches `group` and `version`, among the entries of `self.all` at `positions`. An
+    /// empty `version` matches any version.
     fn pick(&self, positions: &[usize], group: &str, version: &str) -> Option<&Kind> {
         positions
             .iter()
@@ -206,7 +210,8 @@ impl Kinds {
         std::iter::once(kind).chain(others).cloned().collect()
     }
 
-    /// Returns the stored, watchable kinds, one per storage prefix.
+    /// Returns the kinds that are stored and support `watch`. If several kinds share a storage key prefix, only one of
+    /// them is returned.
     pub fn watchable(&self) -> Vec<Kind> {
         let is_representative = |kind: &Kind| {
             let stored = kind.stored();

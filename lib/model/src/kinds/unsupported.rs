@@ -3,7 +3,8 @@
 
 use super::Kinds;
 
-/// The unsupported resources: group, resource (empty for the whole group) and alternative.
+/// The Kubernetes resources that Trireme does not serve, as (group, resource, suggested alternative). An empty resource
+/// stands for the whole group.
 const UNSUPPORTED: &[(&str, &str, &str)] = &[
     (
         "resource.k8s.io",
@@ -18,7 +19,7 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     (
         "internal.apiserver.k8s.io",
         "",
-        "servers negotiate the storage format automatically; see trireme status",
+        "servers negotiate the storage format automatically; run `trireme status` to see the cluster version",
     ),
     (
         "coordination.k8s.io",
@@ -28,7 +29,8 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     (
         "policy",
         "podsecuritypolicies",
-        "use Pod Security Admission: the namespace labels pod-security.kubernetes.io/enforce, warn and audit",
+        "use Pod Security Admission instead: set the namespace label pod-security.kubernetes.io/enforce, warn or \
+         audit",
     ),
     (
         "gateway.networking.k8s.io",
@@ -50,8 +52,8 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
 /// The legacy group whose kinds have since moved to groups of their own.
 const EXTENSIONS_GROUP: &str = "extensions";
 
-/// Returns the alternative to a resource that is not served, or `None` if none is known. An empty `plural` refers to
-/// the whole group.
+/// Returns a hint about what to use instead of a resource that is not served, or `None` if there is no hint. An empty
+/// `plural` refers to the whole API group.
 pub fn alternative_for(kinds: &Kinds, group: &str, version: &str, plural: &str) -> Option<String> {
     let is_match =
         |entry: &&(&str, &str, &str)| entry.0 == group && (entry.1.is_empty() || entry.1 == plural);

@@ -6,7 +6,8 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Error, Map, Value};
 
-/// Deserializes a map, skipping the field at the given path.
+/// A serde visitor that deserializes a JSON object but skips one nested field. The slice holds the path segments of
+/// that field.
 #[derive(Clone, Copy)]
 struct SkipField<'a>(&'a [&'a str]);
 

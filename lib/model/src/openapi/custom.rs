@@ -12,7 +12,8 @@ use crate::kinds::Kind;
 
 const PRESERVE_UNKNOWN_FIELDS: &str = "x-kubernetes-preserve-unknown-fields";
 
-/// Returns the definitions of a kind and its list type, by name. References use the v2 syntax.
+/// Returns the OpenAPI definitions of a custom kind and its list type, keyed by definition name. Their `$ref` values
+/// always use the OpenAPI v2 syntax.
 pub fn definitions(kind: &Kind, spec_version: SpecVersion) -> Map<String, Value> {
     let mut object = object(kind, spec_version);
     let mut list = list_of(kind);

@@ -94,7 +94,8 @@ fn inherit_descriptions(mut schema: Value, current: &Value) -> Value {
     schema
 }
 
-/// Builds the definition of a type from its entry in the type table.
+/// Builds the OpenAPI definition of a built-in API type from its entry in the type table, which lists the fields of
+/// every built-in type.
 fn from_type_table(kinds: &Kinds, api_type: &Type) -> Value {
     let mut properties = Map::new();
     let is_object = kinds
@@ -145,7 +146,8 @@ fn from_type_table(kinds: &Kinds, api_type: &Type) -> Value {
     schema
 }
 
-/// Returns the fallback description for standard object fields and for fields that exist only in removed API versions.
+/// Returns a generic OpenAPI description for a field that has none. Covers the standard object fields and the fields
+/// that exist only in removed API versions.
 fn fallback_description(field: &str) -> &'static str {
     match field {
         "metadata" => "Standard object's metadata.",
@@ -167,7 +169,7 @@ fn json_fields(api_type: &Type) -> Vec<&Field> {
     fields.collect()
 }
 
-/// Returns the schema of a field's value, or of its elements for a list or map.
+/// Returns the OpenAPI schema of a field's value. If the field is a list or map, returns the schema of one element.
 fn schema_of(field: &Field) -> Value {
     match field.shape {
         Shape::Struct(index) | Shape::Or(index, _) => {
@@ -290,7 +292,8 @@ fn extend(kinds: &Kinds, name: &str, schema: &mut Value) {
     if reference == Some(index) || tree().types[index].fields.iter().any(inlines_reference) {
         make_optional(schema, "name");
     }
-    // Clients that merge lists locally need the default value of each list key.
+    // Publish the default of `protocol`, which is a list key for ports. Clients that merge lists locally need the
+    // default value of each list key.
     if matches!(
         name,
         "io.k8s.api.core.v1.ContainerPort" | "io.k8s.api.core.v1.ServicePort"

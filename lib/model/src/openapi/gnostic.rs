@@ -1,7 +1,8 @@
-//! Encodes the OpenAPI v2 document as gnostic's `openapi.v2.Document` protobuf (field numbers from `OpenAPIv2.proto`).
+//! Encodes the OpenAPI v2 document as gnostic's `openapi.v2.Document` protobuf message. The field numbers come from
+//! `OpenAPIv2.proto`.
 //!
-//! Only the fields that our document uses are written. Extensions and defaults are encoded as YAML strings; JSON is
-//! valid YAML.
+//! Only the fields that Trireme's OpenAPI document uses are written. gnostic stores extensions and defaults as YAML
+//! strings. This module writes them as JSON, which is valid YAML.
 
 use serde_json::{Map, Value};
 
@@ -46,7 +47,8 @@ fn entries(value: Option<&Value>) -> impl Iterator<Item = (&String, &Map<String,
     map.filter_map(|(name, value)| value.as_object().map(|value| (name, value)))
 }
 
-/// Encodes the document. Each chunk contains some of its paths and definitions.
+/// Encodes an OpenAPI v2 document as protobuf. Each item of `chunks` holds some of the document's paths and
+/// definitions.
 pub fn document(document_info: &Value, chunks: impl Iterator<Item = Value>) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes(&mut out, 1, b"2.0");

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{Document, add_entries, definitions, gnostic, hash, info, v2, v2_protobuf};
 use crate::kinds::Kinds;
 
-/// Marks the start of the definitions in an encoded v2 document.
+/// The bytes that start the `definitions` section of a JSON-encoded OpenAPI v2 document.
 const DEFINITIONS: &[u8] = b"},\"definitions\":{";
 
 /// Returns [`v2`] merged with the paths and definitions of aggregated API servers.
@@ -47,12 +47,13 @@ pub fn v2_protobuf_with(kinds: &Kinds, others: &[Value]) -> Arc<[u8]> {
     if others.is_empty() {
         return local;
     }
-    // Appending the second document is enough, because protobuf decoders merge concatenated messages.
+    // Append the encoded document of the aggregated API servers to the local one. No other merging is needed, because
+    // protobuf decoders merge concatenated messages.
     let others = gnostic::document(&info(), others.iter().map(without_built_in));
     [&local[..], &others].concat().into()
 }
 
-/// Returns an aggregated API server's paths and those of its definitions that are not built in.
+/// Returns the OpenAPI paths and definitions of an aggregated API server, without the definitions of built-in types.
 fn without_built_in(other: &Value) -> Value {
     static BUILT_IN: OnceLock<BTreeSet<String>> = OnceLock::new();
     let built_in = BUILT_IN.get_or_init(|| {

@@ -114,12 +114,12 @@ const LIST: [Parameter; 10] = [
 /// One HTTP operation on a path.
 struct Operation<'a> {
     method: &'static str,
-    /// Value of `x-kubernetes-action`.
+    /// The value of the operation's `x-kubernetes-action` OpenAPI extension, such as `get`.
     action: &'static str,
     parameters: &'static [Parameter],
-    /// Definition name of the request body.
+    /// Name of the OpenAPI definition that describes the request body, if the operation has one.
     body: Option<String>,
-    /// Definition name of the response body.
+    /// Name of the OpenAPI definition that describes the response body.
     response: String,
     /// Group, version and kind of the object that the operation acts on.
     gvk: (&'a str, &'a str, &'a str),
@@ -363,7 +363,8 @@ fn render(operation: &Operation<'_>, id: &str, spec_version: SpecVersion) -> Val
     let gvk =
         json!({"group": operation.gvk.0, "version": operation.gvk.1, "kind": operation.gvk.2});
     let is_patch = operation.method == "patch";
-    // Custom resources do not support strategic merge patch, and kubectl chooses the patch type from this list.
+    // Omit strategic merge patch from the advertised patch types of custom resources, which do not support it. kubectl
+    // chooses its patch type from the advertised types.
     let patch_types = if operation.strategic {
         &PATCH_TYPES[..]
     } else {

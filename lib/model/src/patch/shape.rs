@@ -12,7 +12,7 @@ use crate::schema::{ListType, Schema, Structural};
 pub(crate) enum Fields<'a> {
     /// No schema: maps merge field by field, and lists are replaced.
     Unknown,
-    /// The fields of the built-in type at this index.
+    /// The map has the fields of a built-in API type. The value is the type's index in the table of built-in types.
     BuiltIn(usize),
     /// A map with arbitrary keys, such as labels, whose values all have this shape.
     Entries(tree::Shape),
@@ -73,7 +73,7 @@ pub(crate) enum Patch {
     /// Items are matched by merge key and merged. The variant holds the name of the merge key and the fields of an
     /// item.
     ByKey(&'static str, Fields<'static>),
-    /// A list of scalars, to which missing values are added.
+    /// The list holds scalars. Each value in the patch is added to the list unless the list already contains it.
     Add,
 }
 
@@ -98,7 +98,8 @@ pub(crate) fn is_replaced(fields: Fields<'_>, name: &str) -> bool {
     find(fields, name).is_some_and(|field| field.patch_strategy == "replace")
 }
 
-/// Returns the server-side apply shape of a single value of a built-in type.
+/// Returns how server-side apply merges one value of a built-in type: atomically or field by field. Returns `None` if
+/// the value is not a struct.
 fn single(shape: tree::Shape) -> Option<Shape<'static>> {
     match shape {
         tree::Shape::Struct(index) if tree().types[index].atomic => Some(Shape::Atomic),
@@ -107,7 +108,7 @@ fn single(shape: tree::Shape) -> Option<Shape<'static>> {
     }
 }
 
-/// Returns the server-side apply shape of a value in a custom resource.
+/// Returns how server-side apply merges a value that has this CRD schema.
 fn custom(schema: &Structural) -> Option<Shape<'_>> {
     if schema.atomic {
         return Some(Shape::Atomic);
@@ -120,13 +121,14 @@ fn custom(schema: &Structural) -> Option<Shape<'_>> {
     }
 }
 
-/// Returns the shape of `ObjectMeta`, which custom resources share with built-in kinds.
+/// Returns how server-side apply merges `ObjectMeta`. Custom resources and built-in kinds use the same rules for it.
 fn metadata() -> Option<Shape<'static>> {
     let index = tree().index("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta")?;
     Some(Shape::Map(Fields::BuiltIn(index)))
 }
 
-/// Returns the server-side apply shape of a field, or `None` if it has no specific shape.
+/// Returns how server-side apply merges the field `name`, or `None` if the schema has no specific merge rule for that
+/// field.
 pub(crate) fn field<'a>(fields: Fields<'a>, name: &str) -> Option<Shape<'a>> {
     match fields {
         Fields::Entries(shape) => return single(shape),
@@ -154,8 +156,8 @@ fn default_key(name: &str) -> Option<&'static str> {
     (name == "protocol").then_some("TCP")
 }
 
-/// Returns the fields that a strategic merge patch uses for the named value, or for its items if the value is a list.
-/// Unlike server-side apply, strategic merge patch also merges into atomic structs.
+/// Returns the schema that a strategic merge patch uses inside the field `name`. If that field is a list, returns the
+/// schema of its items. Unlike server-side apply, strategic merge patch also merges into atomic structs.
 pub(crate) fn patched_fields(fields: Fields<'_>, name: &str) -> Fields<'static> {
     let fields_of = |shape| match shape {
         tree::Shape::Struct(index) => Fields::BuiltIn(index),

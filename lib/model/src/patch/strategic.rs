@@ -22,12 +22,14 @@ const ELEMENT_ORDER: &str = "$setElementOrder/";
 /// repeats a merge key.
 const MAX_INDEXED_BYTES: usize = 6 * 1024 * 1024;
 
-/// Counts the bytes of keys read from existing lists.
+/// Counts the bytes of merge keys that a strategic merge patch has read from the object's existing lists, to enforce
+/// `MAX_INDEXED_BYTES`.
 #[derive(Default)]
 pub(super) struct KeyBudget(Cell<usize>);
 
 impl KeyBudget {
-    /// Returns the [`identity`] of each item of an existing list.
+    /// Returns the [`identity`] (merge key value or scalar value) of each item of an existing list. Fails if the patch
+    /// has now read more than `MAX_INDEXED_BYTES` of such values.
     fn identities(&self, items: &[Value], key: Option<&str>) -> Result<Vec<String>, Status> {
         let all: Vec<String> = items.iter().map(|item| identity(item, key)).collect();
         let bytes: usize = all.iter().map(String::len).sum();
@@ -42,7 +44,8 @@ impl KeyBudget {
     }
 }
 
-/// Maps each identity to the position of its first occurrence.
+/// Maps the identity of each list item (its merge key value or scalar value) to the position where that identity first
+/// occurs.
 fn positions(identities: impl IntoIterator<Item = String>) -> BTreeMap<String, usize> {
     let mut positions = BTreeMap::new();
     for (position, identity) in identities.into_iter().enumerate() {
@@ -269,7 +272,8 @@ fn delete_primitives(
     Ok(())
 }
 
-/// Returns what identifies a list item, as JSON: its merge key, or the item itself in a list of primitives.
+/// Returns the JSON text that identifies a list item. This is the value of the item's merge key, or the item itself in
+/// a list of scalars.
 fn identity(item: &Value, key: Option<&str>) -> String {
     key.map_or(item, |key| &item[key]).to_string()
 }
@@ -295,13 +299,13 @@ fn check_order(
     Ok(())
 }
 
-/// The target order of a merged list.
+/// The order in which the items of a list must appear after a strategic merge patch.
 struct Order<'a> {
     list: &'a str,
     key: Option<&'static str>,
     /// The order from `$setElementOrder`, or else the order of the patch's own items.
     desired: &'a [Value],
-    /// The positions of the items before the patch, by identity.
+    /// The position of each list item before the patch, keyed by the item's merge key value or scalar value.
     before: BTreeMap<String, usize>,
 }
 

@@ -30,7 +30,8 @@ pub fn list(index: usize, bytes: &[u8]) -> Result<Map<String, Value>, String> {
     Ok(list)
 }
 
-/// Decodes a message of the type at `index`. Unknown fields are skipped, as protobuf requires.
+/// Decodes a protobuf message. `index` identifies its type in the table of built-in types. Unknown fields are skipped,
+/// as protobuf requires.
 pub fn message(index: usize, bytes: &[u8], depth: usize) -> Result<Map<String, Value>, String> {
     let mut map = Map::new();
     message_into(index, bytes, depth, &mut map)?;
@@ -193,7 +194,8 @@ fn single(shape: Shape, raw: Raw<'_>, depth: usize) -> Result<Value, String> {
     })
 }
 
-/// Decodes a union message, which holds either the struct at `index` or a value of the `alternative` type.
+/// Decodes a protobuf message that represents a union of two JSON types. One is a struct, identified by its `index` in
+/// the table of built-in types. The other is `alternative`.
 fn decode_union(
     index: usize,
     alternative: Alternative,
@@ -221,7 +223,7 @@ fn decode_union(
     })
 }
 
-/// Returns the string in field 1.
+/// Returns the string in field number 1 of a protobuf message, or an empty string if the field is absent.
 fn first_string(bytes: &[u8]) -> Result<String, String> {
     let mut text = String::new();
     for field in wire::fields(bytes) {

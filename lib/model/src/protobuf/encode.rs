@@ -28,7 +28,8 @@ pub fn list(index: usize, map: &Map<String, Value>) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
-/// Encodes the map as the type at `index`. Unknown fields are dropped, as they are in JSON.
+/// Encodes a JSON object as a protobuf message. `index` identifies its type in the table of built-in types. Unknown
+/// fields are dropped, as they are for JSON.
 pub fn message(index: usize, map: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let mut out = Vec::new();
     for field in &tree().types[index].fields {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 
 use super::read;
 
-/// The supported scopes. Only `PriorityClass` takes values; the others are boolean conditions on the pod.
+/// The supported ResourceQuota scopes. Only `PriorityClass` takes values. The others are boolean conditions on the pod.
 pub(crate) const SCOPES: [&str; 6] = [
     "BestEffort",
     "CrossNamespacePodAffinity",

@@ -10,7 +10,7 @@ use crate::status::FieldError;
 use crate::typed::Typed;
 use crate::validate::{items, scheduling, text};
 
-/// The plugins that take arguments.
+/// The scheduler plugins that accept arguments in a profile's `pluginConfig`.
 const CONFIGURABLE: [&str; 8] = [
     "Coscheduling",
     "DefaultPreemption",
@@ -22,7 +22,8 @@ const CONFIGURABLE: [&str; 8] = [
     "VolumeBinding",
 ];
 
-/// Maximum score in a `requestedToCapacityRatio` shape. It is scaled to the node score range of 0 to 100.
+/// Maximum score of a point in a `requestedToCapacityRatio` shape. Such scores are scaled to the node score range of 0
+/// to 100.
 const MAX_SHAPE_SCORE: i64 = 10;
 const MAX_SCORE: i64 = 100;
 

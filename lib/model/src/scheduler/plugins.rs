@@ -22,7 +22,7 @@ enum Role {
     Required,
 }
 
-/// The supported plugins.
+/// The kube-scheduler plugins that Trireme supports, each with its `Role` in scheduling.
 const SUPPORTED: [(&str, Role); 19] = [
     ("Coscheduling", Role::Required),
     ("DefaultBinder", Role::Required),
@@ -48,8 +48,8 @@ const SUPPORTED: [(&str, Role); 19] = [
 /// Upstream plugins that are not implemented. A profile may disable them, which has no effect.
 const UNIMPLEMENTED: [&str; 3] = ["NodeDeclaredFeatures", "NodeVolumeLimits", "VolumeZone"];
 
-/// The extension points at which a plugin can be disabled. Settings at the other extension points have no effect of
-/// their own.
+/// The scheduler extension points at which a profile can disable a plugin. Enabling or disabling a plugin at any other
+/// extension point has no effect by itself.
 const FILTER: &str = "filter";
 const POST_FILTER: &str = "postFilter";
 const SCORE: &str = "score";
@@ -76,7 +76,7 @@ fn role(name: &str) -> Option<Role> {
 /// The plugin settings of a profile.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Plugins {
-    /// Plugins whose filter or preemption is disabled.
+    /// Names of the plugins whose filter or preemption step the scheduling profile disables.
     disabled: BTreeSet<&'static str>,
     /// The weights of the score plugins.
     weights: BTreeMap<&'static str, i64>,
@@ -127,8 +127,8 @@ impl Plugins {
     }
 }
 
-/// Returns a plugin's weight at an extension point, or 0 if it is disabled there. Settings for the specific point take
-/// precedence over `multiPoint`.
+/// Returns a scheduler plugin's weight at the extension point `point`, or 0 if the plugin is disabled there. Settings
+/// for `point` take precedence over `multiPoint`.
 fn weight(plugins: &Value, point: &str, name: &str, default: i64) -> i64 {
     for point in [point, MULTI_POINT] {
         let set = &plugins[point];

@@ -11,7 +11,7 @@ fn read(file: &str) -> (Schedulers, Diagnostics) {
     }))
 }
 
-/// Parses a configuration that consists of the type header followed by `rest`.
+/// Parses a scheduler configuration that consists of the `apiVersion` and `kind` lines followed by `rest`.
 fn parse_body(rest: &str) -> (Schedulers, Diagnostics) {
     read(&format!("apiVersion: {API_VERSION}\nkind: {KIND}\n{rest}"))
 }

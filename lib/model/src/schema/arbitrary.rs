@@ -8,8 +8,8 @@ use crate::kinds::{Kind, Kinds};
 use crate::{patch, protobuf};
 
 const SEEDS: u64 = 12;
-/// Maximum number of fields per object. CRD schemas are recursive, so the generator would not terminate without a
-/// limit.
+/// Maximum number of fields in a generated test object. The schema of the CRD kind is recursive, so the generator would
+/// not terminate without a limit.
 const MAX_FIELDS: u32 = 300;
 
 struct Generator {
@@ -30,7 +30,8 @@ impl Generator {
         format!("t{}", self.next_below(1000))
     }
 
-    /// Generates a non-zero value, because protobuf does not distinguish empty from absent.
+    /// Generates a pseudo-random value of the given type. The value is never zero or empty, because protobuf does not
+    /// distinguish such values from absent ones.
     fn value(&mut self, shape: Shape) -> Value {
         match shape {
             Shape::String => self.text().into(),

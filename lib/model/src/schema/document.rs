@@ -36,8 +36,8 @@ fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
     }
 }
 
-/// Parses JSON. For a duplicate key the last value wins, and the duplicate is returned as `duplicate field
-/// "spec.replicas"` for strict validation.
+/// Parses JSON and returns the value together with a message for each duplicate key, such as `duplicate field
+/// "spec.replicas"`. Strict field validation uses these messages. The last value of a duplicate key wins.
 pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let mut path = String::new();
     let mut duplicates = Vec::new();
@@ -61,7 +61,8 @@ pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     }
 }
 
-/// Parses one YAML document. Duplicate keys are handled as in [`parse_json`].
+/// Parses one YAML document and returns the value together with messages about duplicate keys. As in [`parse_json`],
+/// the last value of a duplicate key wins.
 pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let mut path = String::new();
     let mut duplicates = Vec::new();
@@ -87,8 +88,8 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     }
 }
 
-/// Describes the first duplicate key as Go's YAML parser does. Parses the input again, because our parser reports line
-/// numbers only for errors.
+/// Returns the message that Go's YAML parser gives for the first duplicate key. The input is parsed again with
+/// duplicates treated as errors, because the parser used here reports line numbers only for errors.
 fn first_duplicate(text: &Checked<'_>) -> Option<String> {
     let node = Node {
         path: &mut String::new(),
@@ -101,9 +102,9 @@ fn first_duplicate(text: &Checked<'_>) -> Option<String> {
     Some(format!("line {}: {detail}", error.location()?.line()))
 }
 
-/// Parses a multi-document YAML file, skipping empty documents. Each entry has the 1-based document number and the
-/// result as from [`parse_yaml`]. Parsing stops at the first invalid document. If the file exceeds a limit, that error
-/// is the only entry.
+/// Parses a multi-document YAML file, skipping empty documents. Each returned entry holds the 1-based document number
+/// and the result that [`parse_yaml`] would give for the document. Parsing stops at the first invalid document. If the
+/// file exceeds a parser limit, that error is the only entry.
 pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>), Status>)> {
     let text = match decode_text(bytes) {
         Ok(text) => text,
@@ -141,7 +142,8 @@ fn parse_error(context: &str, error: &dyn std::fmt::Display) -> Status {
     ))
 }
 
-/// Deserializes one value, tracking its path for duplicate key reports.
+/// A serde visitor that deserializes one JSON or YAML value. It tracks the field path so that duplicate keys can be
+/// reported with their location.
 struct Node<'a> {
     path: &'a mut String,
     duplicates: &'a mut Vec<String>,

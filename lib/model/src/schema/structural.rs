@@ -1,7 +1,8 @@
-//! Structural schemas: the reference-free OpenAPI v3 schemas that CRDs define for custom resources.
+//! Structural schemas: the OpenAPI v3 schemas without `$ref` that CRDs define for custom resources.
 //!
-//! Schemas are not validated here; that happens when the CRD is written. Separate passes prune unknown fields, drop
-//! nulls, apply defaults and validate, with the same messages as Kubernetes.
+//! This module processes custom resources in separate passes: it prunes unknown fields, drops nulls, applies defaults
+//! and validates values. The messages are the same as in Kubernetes. The schema itself is validated elsewhere, when the
+//! CRD is written.
 
 mod check;
 mod constraints;
@@ -88,7 +89,8 @@ pub struct Structural {
     pub(crate) keys: Vec<String>,
     /// True for `x-kubernetes-map-type: atomic`: the map has a single field manager.
     pub(crate) atomic: bool,
-    /// True for a Kubernetes object with its own type and metadata: the custom resource itself or an embedded resource.
+    /// True if the schema describes a Kubernetes object with its own `apiVersion`, `kind` and `metadata`. Such an
+    /// object is either the custom resource itself or an embedded resource.
     pub(crate) is_resource: bool,
     pub(crate) preserves_unknown: bool,
     pub(crate) nullable: bool,
@@ -142,7 +144,7 @@ impl Structural {
             additional = Some(Box::new(any));
         }
         let mut keys = strings(map, "x-kubernetes-list-map-keys");
-        // Server-side apply writes an item's keys in sorted order.
+        // Sort the list map keys, because server-side apply writes the keys of a list item in sorted order.
         keys.sort();
         Structural {
             schema_type: SchemaType::read(map),

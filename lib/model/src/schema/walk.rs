@@ -9,7 +9,8 @@ use super::tree::{Alternative, Container, Field, Shape, tree};
 use crate::meta::{micro_timestamp, timestamp};
 use crate::quantity::Quantity;
 
-/// Checks and normalizes an object. Returns the paths of the pruned unknown fields, or the Go decoder's error message.
+/// Checks and normalizes an object against the built-in type at index `root`. Returns the paths of the unknown fields
+/// that were pruned. On failure, returns the message that Go's JSON decoder would give.
 pub fn walk(root: usize, object: &mut Value) -> Result<Vec<String>, String> {
     let mut walk = Walk {
         path: Vec::new(),
@@ -180,7 +181,7 @@ impl Walk {
         }
     }
 
-    /// Checks an element of a list or map. Null becomes the zero value.
+    /// Checks an element of a list or map against its type. A null element is replaced by the type's Go zero value.
     fn element(&mut self, owner: usize, shape: Shape, value: &mut Value) -> Result<(), String> {
         if value.is_null() {
             *value = match shape {

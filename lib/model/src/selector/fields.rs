@@ -16,7 +16,7 @@ pub struct FieldRequirement {
     pub value: String,
 }
 
-/// A conjunction of terms; without terms it matches everything.
+/// A field selector. It matches an object if all of its requirements match, so an empty selector matches every object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector {
     requirements: Vec<FieldRequirement>,
@@ -46,7 +46,8 @@ impl FieldSelector {
             };
             let value = unescape(value)?;
             let field = kind.rules().field_name(field);
-            // Kubernetes uses a different message for kinds that have their own field label conversion.
+            // Kubernetes has two messages for an unsupported field: one for kinds that define their own selectable
+            // fields, and one for all other kinds.
             let error = match kind.rules().fields() {
                 Some(fields) if fields.contains(&field) => None,
                 Some(_) => Some(format!("field label not supported: {field}")),

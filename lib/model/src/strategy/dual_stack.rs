@@ -26,10 +26,11 @@ fn other_family(family: &str) -> &'static str {
     if family == "IPv4" { "IPv6" } else { "IPv4" }
 }
 
-/// Defaults `ipFamilyPolicy` and `ipFamilies` of a new or updated Service, and drops the secondary family on a
-/// downgrade to single-stack. `cluster_families` lists the cluster's IP families, primary first.
+/// Defaults `ipFamilyPolicy` and `ipFamilies` of a new or updated Service. Drops the secondary IP family on a downgrade
+/// to single-stack. `cluster_families` lists the cluster's IP families, primary first.
 ///
-/// Returns false if the fields are invalid regardless of the cluster's families; validation reports that later.
+/// Returns `Ok(false)` if the Service's IP family fields would be invalid in any cluster. Service validation reports
+/// those errors later.
 pub fn init_ip_families(
     new: &mut Value,
     old: Option<&Value>,
@@ -48,7 +49,8 @@ pub fn init_ip_families(
         .is_some_and(|map| !map.is_empty());
     // A headless Service without a selector has manually managed endpoints, which may be of any IP family.
     let is_selectorless_headless = text(spec, "clusterIP") == "None" && !has_selector;
-    // An empty policy is invalid, but may have been stored while the Service was of type ExternalName.
+    // Treat an `ipFamilyPolicy` that is empty both before and after the update as unset. An empty string is invalid,
+    // but may have been stored while the Service was of type ExternalName.
     let is_still_empty = spec["ipFamilyPolicy"] == "" && before["ipFamilyPolicy"] == "";
     if spec["ipFamilyPolicy"].is_null() || is_still_empty {
         spec["ipFamilyPolicy"] = if is_selectorless_headless {
@@ -78,7 +80,8 @@ pub fn init_ip_families(
                 ));
             }
         } else if new_count > 1 {
-            // On a downgrade to SingleStack, drop the secondary entry if the client left the list unchanged.
+            // On a downgrade to SingleStack, drop the second entry of `clusterIPs` or `ipFamilies` if the client left
+            // that list unchanged.
             if spec[field] == before[field] {
                 spec[field] = json!([spec[field][0]]);
             } else {
@@ -168,7 +171,8 @@ mod tests {
     const BOTH: &[&str] = &["IPv4", "IPv6"];
     const ONE: &[&str] = &["IPv4"];
 
-    /// Returns the resulting policy and families, or the first error.
+    /// Defaults a Service spec with `init_ip_families`. Returns the resulting `ipFamilyPolicy` and `ipFamilies` as
+    /// text, or the first error.
     fn outcome(spec: Value, old: Option<Value>, cluster_families: &[&str]) -> String {
         let old = old.map(|old| json!({"spec": old}));
         let mut new = json!({"spec": spec});

@@ -20,7 +20,8 @@ fn has_node_ports(kind: &str) -> bool {
     matches!(kind, "NodePort" | "LoadBalancer")
 }
 
-/// Returns true if a field still has its stored value, meaning that the request did not set it on purpose.
+/// Returns true if a field of the Service spec still has its stored value. Such a field is assumed not to have been set
+/// deliberately by the update.
 fn is_unchanged(new: &Map<String, Value>, old: &Value, field: &str) -> bool {
     new.get(field) == old.get(field)
 }

@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::selector::LabelSelector;
 
-/// Maximum number of addresses or ports listed before `+ n more...`.
+/// Maximum number of addresses or ports that a table cell lists. The rest are summarized as `+ n more...`.
 const MAX_LISTED: usize = 3;
 
 pub(crate) fn list<'a>(object: &'a Value, field: &str) -> &'a [Value] {
@@ -47,7 +47,8 @@ pub(crate) fn replicas(spec: &Value) -> i64 {
     spec["replicas"].as_i64().unwrap_or(1)
 }
 
-/// Returns the names and the images of a pod template's containers.
+/// Returns two table cells for a workload's pod template: the comma-separated container names and the comma-separated
+/// images.
 pub(crate) fn containers(spec: &Value) -> [Value; 2] {
     let containers = list(&spec["template"]["spec"], "containers");
     ["name", "image"].map(|field| {
@@ -74,7 +75,8 @@ pub(crate) fn label_map(labels: &Value) -> String {
     or(&pairs.join(","), "<none>").to_string()
 }
 
-/// Joins the first few items and appends the number of omitted ones.
+/// Joins up to `MAX_LISTED` items with commas and appends the number of omitted items. Returns `placeholder` if there
+/// are no items.
 pub(crate) fn abridged(all: &[String], placeholder: &str) -> String {
     if all.len() > MAX_LISTED {
         let (displayed, rest) = all.split_at(MAX_LISTED);

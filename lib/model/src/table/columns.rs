@@ -8,7 +8,7 @@ pub struct Column<'a> {
     pub name: &'a str,
     /// OpenAPI type of the cells: `string`, `integer` or `date`.
     pub cell_type: &'a str,
-    /// The OpenAPI format of the cells. `name` marks the column that identifies the object.
+    /// The OpenAPI format of the column's cells. The format `name` marks the column that holds the object's name.
     pub format: &'a str,
     pub description: &'a str,
     /// The column's priority: 0 is always shown, and 1 only with `-o wide`.

@@ -2,8 +2,8 @@
 
 /// Formats a duration: `45s`, `3m5s`, `25m`, `4h10m`, `30h`, `5d3h`, `90d`, `2y40d`.
 ///
-/// The smaller unit is shown only while the count of the larger unit is low. Negative durations of less than two
-/// seconds count as zero, to tolerate clock skew.
+/// A second unit is shown only while the first number is small, as in `3m5s` but not `25m`. Negative durations of less
+/// than two seconds count as zero, to tolerate clock skew.
 pub fn human_duration(duration: jiff::SignedDuration) -> String {
     let seconds = duration.as_secs();
     if seconds < -1 {

@@ -54,7 +54,7 @@ fn termination(terminated: &Value) -> String {
     }
 }
 
-/// Restarts of a group of containers.
+/// The total restart count of several containers of a pod, and the most recent termination time among them.
 #[derive(Default)]
 struct Restarts {
     count: i64,
@@ -210,7 +210,8 @@ pub(crate) fn cells(pod: &Value, now: jiff::Timestamp) -> Vec<Value> {
     ]
 }
 
-/// Returns the `Completed` row condition for a terminated pod.
+/// Returns the `Completed` condition that the table row of a succeeded or failed pod carries. Returns `None` for other
+/// pods.
 pub(crate) fn row_conditions(pod: &Value) -> Option<Value> {
     let (reason, message) = match string(&pod["status"], "phase") {
         "Succeeded" => ("Succeeded", "The pod has completed successfully."),

@@ -22,7 +22,8 @@ const MAX_TIMEOUT_SECONDS: i64 = 30;
 /// Maximum number of match conditions of a webhook or policy.
 const MAX_MATCH_CONDITIONS: usize = 64;
 
-/// Validates the webhooks of a configuration. Unchanged match conditions are not validated again.
+/// Validates the `webhooks` of a validating or mutating webhook configuration. Match conditions that are unchanged from
+/// `old` are not validated again.
 pub(crate) fn webhooks(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     for (index, webhook) in items(&object["webhooks"]).iter().enumerate() {
@@ -175,7 +176,7 @@ fn conditions(
     }
 }
 
-/// The environment and the expected result type of a CEL expression.
+/// The context in which a CEL expression is compiled: the names that it may use and the type that it must return.
 struct Expression<'a> {
     declarations: Declarations,
     variables: &'a VariableTypes,

@@ -14,7 +14,8 @@ const ACCESS_MODES: [&str; 4] = [
 ];
 const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
 
-/// Validates the `accessModes` of a claim or volume.
+/// Validates the `accessModes` of a PersistentVolumeClaim or PersistentVolume. `detail` is the error detail for an
+/// empty list.
 pub fn access_modes(spec: &Value, path: &str, detail: &str, errors: &mut Errors) {
     let path = format!("{path}.accessModes");
     let modes = items(&spec["accessModes"]);
@@ -34,7 +35,8 @@ pub fn access_modes(spec: &Value, path: &str, detail: &str, errors: &mut Errors)
     }
 }
 
-/// Validates the `volumeMode` and the class names of a claim or volume.
+/// Validates `volumeMode`, `storageClassName` and `volumeAttributesClassName` of a PersistentVolumeClaim or
+/// PersistentVolume.
 pub fn mode_and_class(spec: &Value, path: &str, errors: &mut Errors) {
     if let Some(mode) = spec["volumeMode"].as_str()
         && !VOLUME_MODES.contains(&mode)
@@ -101,7 +103,8 @@ fn sources(spec: &Value, path: &str, errors: &mut Errors) {
     errors.push(FieldError::invalid(path, json!({}), detail));
 }
 
-/// Validates a data source reference: a claim, a snapshot, or a volume populator's resource.
+/// Validates the `dataSource` or `dataSourceRef` of a PersistentVolumeClaim. It can refer to another claim, a volume
+/// snapshot or a volume populator's resource.
 fn source(source: &Value, path: &str, errors: &mut Errors) {
     if source.is_null() {
         return;

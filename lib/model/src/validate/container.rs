@@ -14,7 +14,8 @@ use crate::status::FieldError;
 
 pub use restart::may_restart;
 
-/// Validates all containers of the pod spec at `path`. `volumes` holds the names that they may mount.
+/// Validates all containers of the pod spec at `path`. `volumes` holds the names of the pod's volumes, which the
+/// containers may mount.
 pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
     let mut names: BTreeSet<String> = BTreeSet::new();
     let mut host_ports: BTreeSet<String> = BTreeSet::new();

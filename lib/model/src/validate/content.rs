@@ -27,7 +27,7 @@ pub(crate) fn check_key(key: &str, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Rejects changes to the data or to `immutable` once `immutable` is set.
+/// If the stored ConfigMap or Secret has `immutable: true`, rejects changes to that flag and to the data `fields`.
 pub(crate) fn immutable(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
     if old["immutable"].as_bool() != Some(true) {
         return;

@@ -18,7 +18,7 @@ use super::{Errors, items, name, one_of, text, webhook};
 use crate::meta;
 use crate::status::FieldError;
 
-/// The annotation that a CRD in a protected Kubernetes group requires.
+/// The approval annotation that a CRD must have if its API group is under `k8s.io` or `kubernetes.io`.
 const APPROVAL: &str = "api-approved.kubernetes.io";
 const DEPRECATION_MAX_BYTES: usize = 256;
 /// The supported ConversionReview versions.
@@ -137,8 +137,8 @@ fn versions(versions: &[Value], errors: &mut Errors) {
         deprecation(version, &path, errors);
         all.push((path, version, status(version)));
     }
-    // Validate each part (such as the schema or the subresources) once if it is identical in all versions, and
-    // otherwise per version.
+    // If a field such as the schema or the subresources is identical in all CRD versions, validate it once. Otherwise
+    // validate it separately for each version.
     let any_status = versions.iter().any(status);
     let distinct_parts = |field: &str, common: &str| -> Vec<(String, &Value, bool)> {
         match all.first() {
@@ -272,8 +272,8 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
         let detail = "must have at least one stored version";
         return errors.push(FieldError::invalid(PATH, json!([]), detail));
     }
-    // Check at most two of the versions that are marked `storage: true`. A CRD with more than one storage version is
-    // reported as a separate error.
+    // Check that `status.storedVersions` includes the storage version. Only the first two versions with `storage: true`
+    // are checked, because a CRD with more than one is reported as a separate error.
     for version in versions.iter().filter(|it| it["storage"] == true).take(2) {
         if !stored.contains(&version["name"]) {
             let detail = format!("must have the storage version {}", text(version, "name"));
@@ -298,7 +298,8 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Checks the immutable fields. `scope` and `names.kind` become immutable once the CRD is established.
+/// Rejects changes to a CRD's immutable fields. `group` and `names.plural` are always immutable. `scope` and
+/// `names.kind` become immutable once the CRD is established.
 pub(crate) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     let established = items(&old["status"]["conditions"])
         .iter()
@@ -334,7 +335,8 @@ fn is_protected(group: &str) -> bool {
     })
 }
 
-/// Returns the status, reason and message of the API approval condition, or `None` if the CRD's group is not protected.
+/// Returns the status, reason and message of the CRD condition that reports on the `api-approved.kubernetes.io`
+/// annotation. Returns `None` if the CRD's group is not under `k8s.io` or `kubernetes.io`.
 pub fn approval(object: &Value) -> Option<(&'static str, &'static str, String)> {
     if !is_protected(text(&object["spec"], "group")) {
         return None;
@@ -363,7 +365,7 @@ pub fn approval(object: &Value) -> Option<(&'static str, &'static str, String)> 
     })
 }
 
-/// Checks that a CRD in a protected group has a valid approval annotation.
+/// Checks that a CRD in a group under `k8s.io` or `kubernetes.io` has a valid `api-approved.kubernetes.io` annotation.
 pub(crate) fn check_approval(new: &Value, old: Option<&Value>, errors: &mut Errors) {
     let reason = |object: &Value| approval(object).map(|(_, reason, _)| reason);
     let path = format!("metadata.annotations[{APPROVAL}]");

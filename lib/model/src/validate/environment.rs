@@ -19,7 +19,8 @@ const ENVIRONMENT_FIELDS: [&str; 9] = [
     "status.podIPs",
 ];
 
-/// Resources that an environment variable or a downward API file can reference.
+/// The container requests and limits that a `resourceFieldRef` can select, in an environment variable or a downward API
+/// file.
 const RESOURCE_FIELDS: [&str; 6] = [
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -39,7 +40,7 @@ const SOURCES: FieldFormats = &[
     ("envFrom[].secretRef.name", FieldFormat::SUBDOMAIN),
 ];
 
-/// The allowed divisors for CPU.
+/// The values that the `divisor` of a `resourceFieldRef` may have for a CPU resource.
 const CPU_UNITS: [&str; 2] = ["1m", "1"];
 const BYTE_UNITS: [&str; 13] = [
     "1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei",
@@ -190,8 +191,8 @@ fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates a `fieldRef`. `metadata.labels['key']` and `metadata.annotations['key']` are allowed in addition to
-/// `supported`.
+/// Validates a downward API `fieldRef`. Its `fieldPath` must be in `supported`, or have the form
+/// `metadata.labels['key']` or `metadata.annotations['key']`.
 pub fn field_reference(reference: &Value, path: &str, supported: &[&str], errors: &mut Errors) {
     if text(reference, "apiVersion").is_empty() {
         errors.push(FieldError::required(format!("{path}.apiVersion"), ""));

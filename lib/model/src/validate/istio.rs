@@ -1,8 +1,9 @@
 //! Validation of Istio kinds, with the same messages as Istio and a field path for each error.
 //!
-//! The constraints in the type table ([`rules`]) are checked first: enums, durations, and required and mutually
-//! exclusive fields. If the object satisfies these constraints, it is decoded and the kind-specific checks collect
-//! errors and warnings in one pass. Based on `pkg/config/validation` of Istio 1.2x.
+//! Validation has two steps. First, [`rules`] checks the constraints that each type's schema declares: enums,
+//! durations, required fields and mutually exclusive fields. If the object satisfies these constraints, it is decoded,
+//! and the kind-specific checks collect errors and warnings in one pass. The checks are based on
+//! `pkg/config/validation` of Istio 1.2x.
 
 pub(crate) mod authorization_policy;
 pub(crate) mod destination_rule;
@@ -58,7 +59,7 @@ impl Report {
         self.errors.push(FieldError::forbidden(path, detail));
     }
 
-    /// Records the error from a single-value check, if it failed.
+    /// If `result` is an error, records it as an "Invalid value" error for `value` at the field `path`.
     fn check(
         &mut self,
         path: &str,
@@ -75,8 +76,8 @@ impl Report {
     }
 }
 
-/// Validates an object whose type has the OpenAPI name `definition`: first against the constraints in the type table,
-/// then by calling `check` on the decoded object.
+/// Validates an Istio object whose type has the OpenAPI name `definition`. First checks the constraints that the type's
+/// schema declares. Then decodes the object and calls `check` on it.
 ///
 /// An object that satisfies the constraints should always decode. If decoding fails anyway, the failure is reported as
 /// a validation error.

@@ -51,7 +51,8 @@ pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
 /// Validates `generateName`.
 fn check_generate_name(kind: &Kind, object: &Value, errors: &mut Errors) {
     let generate_name = meta::generate_name(object);
-    // A trailing dash is allowed, because a random suffix is appended.
+    // Replace a trailing dash in `generateName` before validating it. The dash is allowed, because a random suffix is
+    // appended to form the name.
     let checked = match generate_name.strip_suffix('-') {
         Some(stem) => format!("{stem}a"),
         None if generate_name.is_empty() => return,
@@ -125,7 +126,7 @@ fn contents(kind: &Kind, object: &Value, errors: &mut Errors) {
     let metadata = &object["metadata"];
     labels(&metadata["labels"], "metadata.labels", errors);
     annotations(&metadata["annotations"], "metadata.annotations", errors);
-    // For custom resources, invalid finalizer names only cause warnings.
+    // Skip the validation of finalizer names for custom resources, where invalid names only cause warnings.
     let finalizers: &[Value] = match kind.is_from_crd() {
         true => &[],
         false => items(&metadata["finalizers"]),

@@ -250,8 +250,8 @@ fn host_namespaces(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates user namespaces. `hostUsers: false` cannot be combined with host namespaces or block devices, and is
-/// required for `procMount: Unmasked`.
+/// Validates a pod's user namespace setting. `hostUsers: false` cannot be combined with host namespaces or block
+/// devices. `procMount: Unmasked` requires `hostUsers: false`.
 fn user_namespace(spec: &Value, path: &str, errors: &mut Errors) {
     let has_user_namespace = spec["hostUsers"] == false;
     for field in ["hostNetwork", "hostPID", "hostIPC"] {
@@ -393,7 +393,8 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         _ => {}
     }
     tolerations(new, old, errors);
-    // Reset the mutable fields to their old values. Any remaining difference is forbidden.
+    // In a copy of the new pod spec, reset the mutable fields to their old values. If the copy still differs from the
+    // old spec, the update changed an immutable field.
     let mut masked = new.clone();
     for list in ["containers", "initContainers"] {
         for (index, container) in items(&old[list]).iter().enumerate() {

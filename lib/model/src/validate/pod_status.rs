@@ -51,7 +51,8 @@ fn claims(pod: &Value, errors: &mut Errors) {
         .iter()
         .enumerate()
     {
-        // Kubernetes reports both of the following errors on the `name` field.
+        // Use the path of the entry's `name` field for both checks below, as Kubernetes does, even though the first one
+        // checks `resourceClaimName`.
         let path = format!("status.resourceClaimStatuses[{index}].name");
         if !claim_status["resourceClaimName"].is_null() {
             FieldFormat::NON_EMPTY_SUBDOMAIN.check(

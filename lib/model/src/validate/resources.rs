@@ -14,7 +14,7 @@ fn is_standard(resource: &str) -> bool {
     matches!(resource, "cpu" | "memory" | "ephemeral-storage") || resource.starts_with("hugepages-")
 }
 
-/// The standard object count resources of a ResourceQuota.
+/// The standard ResourceQuota resource names that limit a number of objects.
 const QUOTA_OBJECT_COUNTS: [&str; 9] = [
     "configmaps",
     "persistentvolumeclaims",
@@ -26,7 +26,7 @@ const QUOTA_OBJECT_COUNTS: [&str; 9] = [
     "services.loadbalancers",
     "services.nodeports",
 ];
-/// The standard request and limit resources of a ResourceQuota.
+/// The standard ResourceQuota resource names that limit the sum of requests or limits.
 const QUOTA_REQUESTS_AND_LIMITS: [&str; 7] = [
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -44,7 +44,8 @@ fn is_quota_resource(resource: &str) -> bool {
         || QUOTA_REQUESTS_AND_LIMITS.contains(&resource)
 }
 
-/// Checks that a resource name is standard or fully qualified. Returns true if it is valid.
+/// Checks that a resource name is either a standard one, such as `cpu`, or has a domain prefix. Returns true if the
+/// name is valid.
 pub fn resource_name(resource: &str, path: &str, errors: &mut Errors) -> bool {
     let messages = name::qualified(resource);
     let before = errors.len();
@@ -216,7 +217,8 @@ fn amounts(list: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates a plain resource list, such as a node's capacity.
+/// Validates a map of resource names to quantities, such as a node's capacity. Names must be qualified names, and
+/// quantities must not be negative.
 pub fn list(list: &Value, path: &str, errors: &mut Errors) {
     for (resource, value) in list.as_object().into_iter().flatten() {
         let path = format!("{path}[{resource}]");

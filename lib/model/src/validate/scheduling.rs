@@ -274,7 +274,8 @@ fn pod_term(term: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates `matchLabelKeys` and `mismatchLabelKeys`, which add the pod's own labels to a selector.
+/// Validates `matchLabelKeys` and `mismatchLabelKeys`. These fields name pod labels whose values are added to the
+/// term's `labelSelector`, so they require that selector.
 fn label_keys(term: &Value, path: &str, errors: &mut Errors) {
     let keys = [
         ("matchLabelKeys[]", FieldFormat::QUALIFIED),

@@ -300,8 +300,8 @@ pub fn ingress(entry: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates a Service update. Cluster IPs are immutable except for changes to or from ExternalName, but a secondary IP
-/// may be added or removed.
+/// Validates a Service update. Cluster IPs are immutable, with two exceptions. The type may change to or from
+/// ExternalName, and a secondary cluster IP may be added or removed.
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let (new, old) = (&new["spec"], &old["spec"]);
     if text(old, "type") == "ExternalName" || text(new, "type") == "ExternalName" {

@@ -1,5 +1,5 @@
-//! Tests for cross-field status validation. Each error is reported on the field that causes it, unless the stored
-//! object already has the same error.
+//! Tests for status validation that involves several fields. They check that each error names the field that causes it.
+//! They also check that an update is not rejected for an error that the stored object already has.
 
 use serde_json::{Value, json};
 

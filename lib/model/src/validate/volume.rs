@@ -19,7 +19,7 @@ const FILE_FIELDS: [&str; 5] = [
     "metadata.uid",
 ];
 
-/// Maximum file mode.
+/// Maximum permission mode of a file in a volume.
 const MAX_MODE: i64 = 0o777;
 /// Maximum length of a CSI driver name.
 const DRIVER_MAX_BYTES: usize = 63;
@@ -144,7 +144,7 @@ fn mode(value: &Value, path: &str, field: &str, errors: &mut Errors) {
     }
 }
 
-/// Checks that a source's `path` is set and has no `..` segment.
+/// Checks that the `path` field of a volume source, such as `hostPath`, is set and has no `..` segment.
 pub fn absolute_path(source: &Value, path: &str, errors: &mut Errors) {
     let input = text(source, "path");
     if input.is_empty() {
@@ -281,7 +281,7 @@ fn downward(source: &Value, path: &str, errors: &mut Errors) {
 }
 
 fn projected(source: &Value, path: &str, errors: &mut Errors) {
-    /// Minimum token lifetime: ten minutes, as for a TokenRequest.
+    /// Minimum lifetime of a projected service account token: ten minutes, as for a TokenRequest.
     const TOKEN_MIN_SECONDS: i64 = 600;
     let mut files: BTreeSet<String> = BTreeSet::new();
     for (index, projection) in items(&source["sources"]).iter().enumerate() {

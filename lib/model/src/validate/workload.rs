@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use super::{Errors, metadata, not_negative, pod, text};
 use crate::status::FieldError;
 
-/// Returns the empty workload object: the structure that exists before any write and that no field manager owns.
+/// Returns the skeleton of an empty workload object, for server-side apply. Its fields are treated as existing before
+/// any write, so no field manager owns them.
 pub(crate) fn empty_object() -> Value {
     json!({
         "metadata": {},
@@ -69,7 +70,8 @@ pub fn template_for(spec: &Value, is_selected: impl Fn(&Value) -> bool, errors: 
     }
 }
 
-/// Validates the `template` field below `path`, regardless of any selector. An empty `path` means the object itself.
+/// Validates the pod template in the `template` field of `spec`, without comparing its labels to a selector. `path` is
+/// the field path of `spec`, and is empty if `template` is a top-level field.
 pub fn template_of(spec: &Value, path: &str, errors: &mut Errors) {
     let (template, path) = (&spec["template"], format!("{path}.template"));
     let path = path.trim_start_matches('.').to_owned();

@@ -1,4 +1,4 @@
-//! Caps on the CPU time and the memory of one thread.
+//! Test helpers that measure the CPU time and memory that one thread uses, and fail a test that exceeds a limit.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -59,8 +59,8 @@ pub fn cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (result, now() - start)
 }
 
-/// The unit of CPU time limits: the CPU time that it takes to parse 1.5 MiB of ordinary JSON, but at least 50 ms.
-/// Because the limits are multiples of this unit, they are higher on a slow machine or in an unoptimized build.
+/// The unit in which tests state their CPU time limits. It is the CPU time that it takes to parse 1.5 MiB of ordinary
+/// JSON, but at least 50 ms. The limits therefore scale up on a slow machine or in an unoptimized build.
 static UNIT: LazyLock<Duration> = LazyLock::new(|| {
     let json = format!(
         "[{}1]",

@@ -157,7 +157,8 @@ fn protobuf_is_bounded() {
         let meta = [field(1, version.as_bytes()), field(2, kind.as_bytes())].concat();
         [b"k8s\0".to_vec(), field(1, &meta), field(2, raw)].concat()
     };
-    // Builds `spec.versions[0].schema.openAPIV3Schema.not.not...`, whose depth is five messages plus `levels`.
+    // Builds a protobuf CRD with the nested schema `spec.versions[0].schema.openAPIV3Schema.not.not...`. Its nesting
+    // depth is five messages plus one for each of the `levels` `not` fields.
     let crd = |levels: usize, innermost: Vec<u8>| {
         let schema = (0..levels).fold(innermost, |inner, _| field(28, &inner));
         let raw = field(2, &field(7, &field(4, &field(1, &schema))));

@@ -15,7 +15,8 @@ fn messages(errors: &[FieldError]) -> String {
     errors.iter().take(5).map(message).collect()
 }
 
-/// Returns the validation errors of a policy with these variables and expressions.
+/// Builds a ValidatingAdmissionPolicy with these CEL variables and validation expressions, and returns its validation
+/// errors.
 #[track_caller]
 fn policy(variables: Value, expressions: &[String]) -> String {
     let kind = kinds::VALIDATING_ADMISSION_POLICY;
@@ -93,7 +94,8 @@ fn check(schema: Value, spec: Value, old: Option<Value>) -> Vec<FieldError> {
 fn cel_evaluation_is_metered() {
     let strings = |rule: &str| json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-validations": [{"rule": rule}]});
     let cubic = "self.all(a, self.all(b, self.all(c, true)))";
-    // The Kubernetes cost model counts only the length of a regular expression, not the cost of compiling it.
+    // This rule compiles a regular expression for each list item. It must hit the cost limit, although the Kubernetes
+    // cost model counts only a pattern's length and not its compilation.
     let compiling = "self.all(pattern, !'a'.matches(pattern))";
     for (rule, item) in [(cubic, "a"), (compiling, "(b{100}){100}")] {
         assert_eq!(check(strings(rule), list(10, |_| json!(item)), None), []);

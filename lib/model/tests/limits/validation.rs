@@ -88,7 +88,7 @@ fn find_lists(index: usize, path: &Path, visited: &mut BTreeSet<usize>, lists: &
     }
 }
 
-/// Returns a small list item that is unique for each `number`.
+/// Returns a small test value of type `shape` for use as a list item. Each `number` gives a different value.
 fn item(shape: Shape, number: usize) -> Value {
     match shape {
         Shape::Struct(index) => {

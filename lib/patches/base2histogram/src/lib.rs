@@ -1,9 +1,9 @@
-//! Minimal replacement for `base2histogram`: the subset that openraft uses.
+//! Minimal replacement for the `base2histogram` crate, limited to the API that openraft uses.
 //!
 //! openraft records its batch sizes in these histograms. On first use, the original crate fills lookup tables for
 //! sixteen bucket widths. The tables take 26 MB in every server, although openraft uses only one table. This
-//! replacement computes a value's bucket instead of looking it up. It has four buckets per power of two, the same as
-//! the table that openraft uses, so percentiles are accurate to within 25 %.
+//! replacement computes a value's bucket instead of looking it up. It has four buckets per power of two, like the table
+//! that openraft uses. Percentiles are therefore accurate to within 25 %.
 //!
 //! Time windows, other bucket widths and ASCII charts are omitted. Only openraft's `runtime-stats` feature needs them,
 //! and that feature is disabled.
@@ -13,13 +13,15 @@
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Number of bits after a value's leading bit that select its bucket.
+/// Number of bits after a value's highest set bit that select its histogram bucket. Two bits give four buckets per
+/// power of two.
 const DETAIL_BITS: u32 = 2;
 const DETAIL: u64 = 1 << DETAIL_BITS;
-/// Number of buckets: four per power of two, and one for each of the smallest values.
+/// Number of histogram buckets: one for each of the values 0 to 3, and four for each power of two from 4 upwards.
 const BUCKETS: usize = ((u64::BITS - DETAIL_BITS + 1) as usize) << DETAIL_BITS;
 
-/// Counts of values by bucket. `T` is unused; in the original crate, it is the type of a time window's metadata.
+/// A histogram that counts values in logarithmic buckets. `T` is unused. It exists for compatibility with the original
+/// `base2histogram` crate, where it is the type of a time window's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
@@ -37,7 +39,7 @@ impl<T> Default for Histogram<T> {
 fn bucket(value: u64) -> usize {
     let magnitude = value.checked_ilog2().unwrap_or(0);
     let index = match magnitude.checked_sub(DETAIL_BITS) {
-        // Each of the smallest values has its own bucket.
+        // Each of the values 0 to 3 has its own bucket.
         None => value,
         Some(shift) => (u64::from(shift) << DETAIL_BITS) + (value >> shift),
     };
@@ -160,7 +162,7 @@ impl<T> AsciiChart<T> {
 
     /// Adds a histogram to the chart.
     #[must_use]
-    // The method must have the same name as in the original crate.
+    // The method must be named `add` to match the API of the original `base2histogram` crate.
     #[allow(clippy::should_implement_trait)]
     pub fn add(mut self, name: &str, histogram: Histogram<T>) -> Self {
         self.series.push((name.to_owned(), histogram));

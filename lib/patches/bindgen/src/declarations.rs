@@ -64,8 +64,8 @@ impl<'a> Parser<'a> {
         Ok(output)
     }
 
-    /// Translates a function: `extern MACRO type name(parameters);`. The macro is for Windows DLL linkage. Some
-    /// declarations omit both the macro and `extern`.
+    /// Translates a C function declaration of the form `extern MACRO type name(parameters);` to Rust. The macro
+    /// controls Windows DLL linkage and is skipped. Some declarations omit both the macro and `extern`.
     fn function(&mut self) -> ParseResult<String> {
         self.consume_if("extern");
         if self
@@ -84,7 +84,8 @@ impl<'a> Parser<'a> {
         ))
     }
 
-    /// Translates a parameter list: `(type, type name, type (*name)(parameters))`.
+    /// Translates a C parameter list to Rust. A parameter can be unnamed (`type`), named (`type name`) or a function
+    /// pointer (`type (*name)(parameters)`).
     fn parameters(&mut self) -> ParseResult<String> {
         self.expect_token("(")?;
         let mut output = Vec::new();
@@ -110,7 +111,8 @@ impl<'a> Parser<'a> {
                 kind = format!("{} {kind}", pointer(constant));
             }
             if kind == VOID {
-                // `void` means no parameters, and is only valid on its own.
+                // In C, the parameter list `(void)` means that there are no parameters. `void` is rejected if it is not
+                // the only entry.
                 self.expect_token(")")?;
                 return if output.is_empty() {
                     Ok(String::new())

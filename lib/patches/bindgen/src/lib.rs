@@ -16,8 +16,8 @@ mod tokens;
 use std::io;
 use std::path::Path;
 
-/// Configures the generator. Only the header path has an effect; all other options are fixed to the values that
-/// librocksdb-sys sets.
+/// Configures the generation of bindings, like `bindgen::Builder`. Only the header path has an effect. All other
+/// options are fixed to the values that librocksdb-sys sets.
 #[derive(Default)]
 pub struct Builder {
     header: String,
@@ -29,22 +29,22 @@ impl Builder {
         self
     }
 
-    /// No-op: types never derive `Debug`.
+    /// Does nothing, and exists for compatibility with `bindgen`. The generated types never derive `Debug`.
     pub fn derive_debug(self, _: bool) -> Builder {
         self
     }
 
-    /// No-op: types from other headers are never generated.
+    /// Does nothing, and exists for compatibility with `bindgen`. Types from other headers are never generated.
     pub fn blocklist_type(self, _: impl AsRef<str>) -> Builder {
         self
     }
 
-    /// No-op: C types always come from the `libc` crate.
+    /// Does nothing, and exists for compatibility with `bindgen`. C types always come from the `libc` crate.
     pub fn ctypes_prefix(self, _: impl Into<String>) -> Builder {
         self
     }
 
-    /// No-op: `size_t` is always `usize`.
+    /// Does nothing, and exists for compatibility with `bindgen`. `size_t` is always translated to `usize`.
     pub fn size_t_is_usize(self, _: bool) -> Builder {
         self
     }

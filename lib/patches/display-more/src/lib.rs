@@ -13,7 +13,7 @@ use std::fmt::{self, Display, Formatter};
 /// Default maximum number of list elements to display. Longer lists show their first elements and their last element.
 const DEFAULT_LIMIT: usize = 5;
 
-/// Displays the value, or `None`.
+/// A `Display` adapter for an `Option`. It prints the contained value, or the text `None`.
 pub struct DisplayOption<'a, T>(&'a Option<T>);
 
 impl<T: Display> Display for DisplayOption<'_, T> {

@@ -1,8 +1,9 @@
-//! Stub for `rust-criu`: lets libcontainer compile without checkpoint support.
+//! Stub for the `rust-criu` crate. The stub lets libcontainer compile without checkpoint support.
 //!
-//! libcontainer can checkpoint a container with CRIU, which the node agent never requests. The original crate talks to
-//! CRIU in protobuf and pulls in a protobuf compiler. Here [`Criu::new`] fails, so libcontainer's `checkpoint` fails
-//! before it touches the container. All other methods are statically unreachable, because [`Criu`] is uninhabited.
+//! libcontainer can checkpoint a container with CRIU, but the node agent never requests a checkpoint. The original
+//! crate talks to CRIU in protobuf and pulls in a protobuf compiler. In this stub, [`Criu::new`] always fails, so
+//! libcontainer's `checkpoint` fails before it touches the container. No other method can be called, because [`Criu`]
+//! is an enum without variants.
 
 #![forbid(unsafe_code)]
 
@@ -20,13 +21,13 @@ impl std::fmt::Display for CriuError {
 
 impl std::error::Error for CriuError {}
 
-/// Cgroup handling mode; unused.
+/// CRIU's mode for handling cgroups. The stub ignores it, and defines it only so that libcontainer compiles.
 #[derive(Clone, Copy, Debug)]
 pub enum CgMode {
     DEFAULT,
 }
 
-/// A connection to CRIU. This type is uninhabited.
+/// Stands in for a connection to CRIU. The enum has no variants, so no value of this type can exist.
 pub enum Criu {}
 
 /// Defines the checkpoint option setters that libcontainer calls.

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::iter;
 use trireme_model::quantity::Quantity;
 
-/// Downward API values that are not in the Pod object yet.
+/// Values that the downward API can expose but that the Pod object does not contain yet, such as the pod's IP
+/// addresses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DownwardValues {
     pub node_name: String,

@@ -16,9 +16,10 @@ pub(crate) enum PodMessage {
     Deleted,
     /// A ConfigMap or Secret that the pod references changed.
     ReferenceChanged,
-    /// Either the mesh label of the pod's namespace changed, or the pod's enrollment state in the node proxy changed.
+    /// The pod's mesh configuration changed: either the mesh label of its namespace, or its enrollment state in this
+    /// node's mesh proxy.
     MeshChanged,
-    /// The result of an asynchronous action.
+    /// The result of an action that was run asynchronously for the pod.
     Report(Box<Report>),
     /// A watch event for the mirror pod of this static pod.
     Mirror(MirrorEvent),
@@ -48,7 +49,7 @@ pub(crate) enum MirrorEvent {
 #[derive(Clone, Debug)]
 pub(crate) struct Sandboxed {
     pub sandbox: Arc<PodSandbox>,
-    /// `None` for `hostNetwork` pods.
+    /// Path of the pod's network namespace, or `None` for a `hostNetwork` pod.
     pub netns: Option<PathBuf>,
     pub addresses: Addresses,
 }

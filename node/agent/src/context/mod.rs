@@ -1,4 +1,5 @@
-//! The state that every subsystem may use ([`NodeContext`]), the index of this node's pods, and cached API objects.
+//! State that the node agent's subsystems share: the configuration and API client ([`NodeContext`]), the index of this
+//! node's pods, and cached API objects.
 
 pub(crate) mod downward_api;
 pub(crate) mod events;

@@ -11,7 +11,8 @@ use tokio::task::JoinHandle;
 use trireme_client::{Change, Client, Informer, InformerOptions};
 use trireme_model::kinds;
 
-/// Capacity of the change notification channel. Watches block when it is full.
+/// Capacity of the channel that reports changed ConfigMaps and Secrets. The watch tasks block while the channel is
+/// full.
 const CHANGE_CHANNEL_CAPACITY: usize = 256;
 /// Time to wait for a watch's initial list before falling back to a direct GET.
 const INITIAL_LIST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -72,7 +73,8 @@ pub(crate) struct ObjectCache {
 }
 
 impl ObjectCache {
-    /// Returns the cache and a channel that reports changed objects.
+    /// Creates an empty cache. Also returns a channel that receives the identity of each watched ConfigMap or Secret
+    /// that changes.
     pub fn new(client: Client) -> (Self, mpsc::Receiver<Reference>) {
         let (changes, receiver) = mpsc::channel(CHANGE_CHANNEL_CAPACITY);
         let references = ObjectCache {
@@ -252,7 +254,8 @@ fn volume_references(volume: &Volume, add: &mut impl FnMut(ReferenceKind, &str))
     }
 }
 
-/// Returns the decoded content of a ConfigMap or Secret by key.
+/// Returns the decoded entries of a ConfigMap or Secret, as a map from key to bytes. Includes a ConfigMap's
+/// `binaryData`.
 pub(crate) fn content(kind: ReferenceKind, object: &Value) -> BTreeMap<String, Vec<u8>> {
     let mut found = data(kind, object);
     if kind == ReferenceKind::ConfigMap {
@@ -323,7 +326,8 @@ mod tests {
         let map = json!({"data": {"a": "x"}, "binaryData": {"b": "AP8="}});
         assert_eq!(content(ReferenceKind::ConfigMap, &map)["b"], [0, 255]);
         assert_eq!(content(ReferenceKind::ConfigMap, &map)["a"], b"x");
-        // A NUL byte in an environment variable would prevent the container from starting.
+        // `binaryData` is excluded from environment variables, because a NUL byte in a variable would prevent the
+        // container from starting.
         let variables = data(ReferenceKind::ConfigMap, &map);
         assert_eq!(variables.into_keys().collect::<Vec<_>>(), ["a"]);
     }

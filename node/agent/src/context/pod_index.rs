@@ -1,4 +1,5 @@
-//! The index of this node's pods: each pod's latest state and the mailbox of its worker.
+//! The index of this node's pods. For each pod, it holds the latest state and the channel for sending messages to the
+//! pod's worker task.
 
 use super::mailbox::PodMessage;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -78,7 +79,8 @@ impl PodIndex {
     }
 }
 
-/// Write access to a [`PodIndex`]. Only the pod dispatcher has it.
+/// Write access to the index of this node's pods ([`PodIndex`]). Only the pod dispatcher holds this handle. Other
+/// subsystems can only read the index.
 #[derive(Default)]
 pub(crate) struct PodIndexWriter(Arc<PodIndex>);
 

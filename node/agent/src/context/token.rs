@@ -15,7 +15,7 @@ const RENEW_PERCENT: i64 = 80;
 /// The maximum age of a token before it is renewed, regardless of the token's lifetime.
 const MAX_TOKEN_AGE_SECONDS: i64 = 24 * 3600;
 
-/// Pod UID, volume name and path.
+/// Identifies a cached token by pod UID, projected volume name and the token's file path in that volume.
 type Key = (String, String, String);
 
 struct Token {
@@ -57,7 +57,8 @@ impl Tokens {
         token.map(|(text, _)| text)
     }
 
-    /// Like `get`, but also returns the token's expiry time.
+    /// Returns a service account token for a projected volume together with its expiry time. Renews the token first if
+    /// renewal is due, like `get`.
     pub async fn get_with_expiry(
         &self,
         pod: &Pod,

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use trireme_container::{Device, Hook, Mount, MountSource, Propagation};
 use trireme_proto::deviceplugin::ContainerAllocateResponse;
 
-/// Container edits from a device plugin's `Allocate` response. Checkpointed with the pod and applied at every container
-/// start.
+/// The environment variables, mounts and device nodes to add to a container, from a device plugin's `Allocate`
+/// response. They are checkpointed with the pod and applied at every container start.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ContainerEdits {
@@ -18,10 +18,11 @@ pub(crate) struct ContainerEdits {
     pub nodes: Vec<Device>,
     /// The names of CDI devices. The `cdi` module resolves them at each container start.
     pub named: Vec<String>,
-    /// OCI hooks. Only CDI devices supply hooks and supplementary groups.
+    /// OCI hooks to run for the container. Hooks and supplementary `groups` come only from CDI devices, never directly
+    /// from a device plugin's response.
     pub hooks: Vec<Hook>,
     pub groups: Vec<u32>,
-    /// Annotations for the container record.
+    /// Annotations that the device plugin asks the runtime to record for the container.
     pub annotations: BTreeMap<String, String>,
 }
 

@@ -56,7 +56,8 @@ fn read(file: &Path) -> Result<Value, String> {
     Ok(document.map_err(|status| status.message)?.0)
 }
 
-/// Resolves the CDI device names and adds their container edits. `data` is the node's data directory.
+/// Looks up the CDI device names in `resolved.named` in the spec files of `directories`, and adds each device's
+/// container edits to `resolved`. `data` is the node's data directory.
 pub(crate) fn resolve(
     resolved: &mut ContainerEdits,
     directories: &[impl AsRef<Path>],
@@ -102,7 +103,8 @@ pub(crate) fn resolve(
         if let Some((other, ..)) = found.next().filter(|it| it.0.parent() == path.parent()) {
             return Err(failed(format!("also defined in {}", other.display())));
         }
-        // Apply the spec-level edits once per file.
+        // Apply the device's own `containerEdits`. The top-level `containerEdits` of its CDI spec file are applied
+        // first, but only once per file.
         for owner in used
             .insert(path)
             .then_some(content)
@@ -173,7 +175,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
         }
         resolved.hooks.push(hook);
     }
-    // Never add the root group.
+    // Add the CDI device's supplementary groups to the container, except for the root group (GID 0).
     let groups = edits.additional_gids.into_iter().flatten();
     resolved.groups.extend(groups.filter(|group| *group != 0));
     Ok(())

@@ -1,9 +1,9 @@
-//! Minimal single-method gRPC server for device plugin registration.
+//! Minimal gRPC server for the single method of device plugin registration.
 //!
-//! Plugins written in Go send the socket path as `:authority`. A path is not a valid authority, so hyper rejects the
-//! request, as RFC 9113 requires, whereas the kubelet accepts it. The registration socket serves only one method, so
-//! the request headers are not needed. This server skips them without decoding them, and implements only the few other
-//! parts of HTTP/2 that a call requires.
+//! Plugins written in Go send the socket path as `:authority`. The kubelet accepts this. However, a path is not a valid
+//! authority, so hyper rejects the request, as RFC 9113 requires. This server therefore skips the request headers
+//! without decoding them. They are not needed, because there is only one method. The server implements only the few
+//! other parts of HTTP/2 that a call requires.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// The HTTP/2 client connection preface.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
-/// The default `SETTINGS_MAX_FRAME_SIZE`.
+/// Maximum payload size of an HTTP/2 frame. This is the protocol's default for `SETTINGS_MAX_FRAME_SIZE`.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024;
 /// Size limit of a request message. A registration request contains only a few short strings.
 const MESSAGE_MAX_BYTES: usize = 16 * 1024;
@@ -64,14 +64,15 @@ async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
     Ok(Some(Frame {
         kind,
         flags,
-        // The first bit is reserved.
+        // Clear the highest bit of the stream identifier, which HTTP/2 reserves.
         stream: u32::from_be_bytes(stream) & (u32::MAX >> 1),
         payload,
     }))
 }
 
 fn put(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-    // No payload written here exceeds the maximum frame size.
+    // The length fits in the frame header's 24 bits, because this server never writes a payload above the maximum
+    // HTTP/2 frame size.
     let [_, a, b, c] = u32::try_from(payload.len()).unwrap_or(0).to_be_bytes();
     out.extend_from_slice(&[a, b, c, kind, flags]);
     out.extend_from_slice(&stream.to_be_bytes());
@@ -105,7 +106,7 @@ fn put_field(out: &mut Vec<u8>, name: &str, value: &str) {
 
 /// Returns the header block that starts every response.
 fn head() -> Vec<u8> {
-    // `:status: 200`, by its index in the static table.
+    // 0x88 is the HPACK encoding of `:status: 200`, which is entry 8 of the static table.
     let mut head = vec![0x88];
     put_field(&mut head, "content-type", "application/grpc");
     head
@@ -182,7 +183,7 @@ where
     let mut out = Vec::new();
     put(&mut out, SETTINGS, 0, 0, &[]);
     io.write_all(&out).await?;
-    // Data received so far, by stream ID.
+    // Maps the ID of each open HTTP/2 stream to the request bytes received on it so far.
     let mut calls: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
     while let Some(frame) = read(io).await? {
         out.clear();
@@ -263,7 +264,8 @@ mod tests {
     /// Encodes a call as a Go client does, with the socket path as `:authority`.
     fn call(message: &[u8]) -> Vec<u8> {
         let mut head = vec![0x83, 0x86];
-        // `:authority`, by its index in the static table, with incremental indexing.
+        // 0x41 starts an HPACK literal header with incremental indexing. The header's name is `:authority`, entry 1 of
+        // the static table.
         head.push(0x41);
         put_string(&mut head, "/var/lib/kubelet/device-plugins/kubelet.sock");
         let mut out = PREFACE.to_vec();
@@ -333,7 +335,8 @@ mod tests {
     fn long_strings_use_multibyte_length() {
         let mut out = Vec::new();
         put_string(&mut out, &"x".repeat(1337));
-        // The length is 1337. The first byte holds 127, and the remainder, 1210 = 9 * 128 + 58, follows in two bytes.
+        // HPACK encodes the length 1337 in three bytes. The first byte holds 127. The remainder, 1210 = 9 * 128 + 58,
+        // follows in two bytes with the low 7 bits first.
         assert_eq!(out[..3], [127, 58 | 0x80, 9]);
         assert_eq!(out.len(), 3 + 1337);
     }

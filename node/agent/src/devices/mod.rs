@@ -57,10 +57,11 @@ struct Allocation {
     given: ContainerEdits,
 }
 
-/// A pod's allocations by container name and resource name.
+/// The devices that are allocated to one pod, keyed first by container name and then by resource name.
 type Allocations = BTreeMap<String, BTreeMap<String, Allocation>>;
 
-/// A plugin and its registration number. The newest registration for a resource wins.
+/// A device plugin and the sequence number of its registration. If several plugins register the same resource, the
+/// newest registration is used.
 struct RegisteredPlugin {
     number: u64,
     plugin: Plugin,
@@ -72,11 +73,11 @@ struct State {
     /// Plugins by resource name.
     plugins: BTreeMap<String, RegisteredPlugin>,
     registrations: u64,
-    /// Allocations by pod UID.
+    /// The device allocations of each pod, keyed by pod UID.
     allocations: BTreeMap<String, Allocations>,
 }
 
-/// All devices of this node.
+/// Tracks the devices that device plugins advertise on this node, and their allocation to pods.
 pub(crate) struct Devices {
     data: PathBuf,
     state: Mutex<State>,
@@ -84,7 +85,8 @@ pub(crate) struct Devices {
     updates: watch::Sender<u64>,
 }
 
-/// Returns the path of the checkpoint that lists the resources whose plugins are expected to register again.
+/// Returns the path of the file that lists the registered device plugin resources. After a restart, the agent expects
+/// the plugins of those resources to register again.
 fn resources_checkpoint(data: &Path) -> PathBuf {
     data.join("devices.json")
 }
@@ -223,7 +225,8 @@ impl Devices {
                 }
             }
         };
-        // Ignore a timeout here. The caller's allocation then fails, and the device ledger reports the cause.
+        // A timeout is not handled here. If the plugin has not registered, the caller's next step, allocating the
+        // devices, fails with an error that states the cause.
         let _ = tokio::time::timeout(PLUGIN_REGISTRATION_TIMEOUT, registered).await;
     }
 
@@ -241,7 +244,8 @@ impl Devices {
         let mut state = self.state();
         state.ledger.release(uid);
         if state.allocations.remove(uid).is_some() {
-            // A leftover file is harmless: after a restart, the agent sees that the pod has terminated.
+            // Ignore a failure to delete the allocation checkpoint. A leftover file is harmless, because after a
+            // restart the agent sees that the pod has terminated.
             let _ = std::fs::remove_file(directory.devices());
         }
     }
@@ -282,8 +286,8 @@ impl Devices {
         self.state().ledger.has_resource(resource)
     }
 
-    /// Returns the capacity and allocatable device count of each resource. Both are zero for an expired resource, whose
-    /// plugin did not register again in time.
+    /// Returns the capacity and the allocatable device count of each device plugin resource. Both counts are zero for a
+    /// resource whose plugin did not register again in time.
     pub fn device_counts(&self, now: Timestamp) -> DeviceCounts {
         let state = self.state();
         let expired = state.ledger.expired(now);
@@ -294,7 +298,8 @@ impl Devices {
         DeviceCounts { all, expired }
     }
 
-    /// Removes expired resources after their zero capacity has been reported to the API server.
+    /// Removes resources whose device plugins did not register again in time. Called after the node status has reported
+    /// zero capacity for them.
     fn remove_resources(&self, resources: &[String]) {
         let mut state = self.state();
         for resource in resources {
@@ -329,7 +334,8 @@ impl Devices {
         Ok(number)
     }
 
-    /// Stores a plugin's device list. Returns false if a newer registration has replaced the plugin.
+    /// Stores the device list that a plugin sent for `resource`. `number` identifies the plugin's registration. Returns
+    /// false, and stores nothing, if a newer registration has replaced it.
     fn update_devices(&self, resource: &str, number: u64, devices: BTreeMap<String, bool>) -> bool {
         let mut state = self.state();
         if !state.is_newest(resource, number) {

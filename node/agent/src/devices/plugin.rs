@@ -76,7 +76,8 @@ impl Plugin {
         timeouts: Timeouts,
     ) -> Result<Plugin, String> {
         let failed = |cause: String| format!("failed to dial device plugin: {cause}");
-        // Some servers accept only a host name as `:authority`.
+        // Send `localhost` as the HTTP/2 `:authority` instead of the socket path, because some gRPC servers accept only
+        // a host name there.
         let endpoint = Endpoint::from_shared(format!("unix:{socket}"))
             .map_err(|error| failed(error_chain(&error)))?
             .origin(Uri::from_static("http://localhost"));
@@ -128,8 +129,9 @@ impl Plugin {
         Ok(DeviceStream(stream.await?))
     }
 
-    /// Calls `GetPreferredAllocation` to ask the plugin which of the `free` devices it prefers. The container gets the
-    /// `reusable` devices in any case, and the plugin chooses the rest. The result is advisory.
+    /// Calls `GetPreferredAllocation` to ask the device plugin which of the `free` devices it prefers. The container
+    /// always gets the `reusable` devices, which the pod's init containers had, and the plugin chooses the rest. The
+    /// result is advisory.
     pub async fn preferred_allocation(
         &self,
         reusable: &DeviceIds,
@@ -157,8 +159,9 @@ impl Plugin {
         Ok(first.map(|first| first.device_ids).unwrap_or_default())
     }
 
-    /// Calls `Allocate` and returns the container edits. `data` is the node's data directory. The error for an empty
-    /// response uses the kubelet's wording.
+    /// Calls the device plugin's `Allocate` method. Returns the environment variables, mounts and device nodes to add
+    /// to the container. `data` is the node's data directory. The error for an empty response uses the kubelet's
+    /// wording.
     pub async fn allocate(
         &self,
         devices: &DeviceIds,

@@ -25,8 +25,8 @@ const DIRECTORY: &str = "device-plugins";
 const SOCKET: &str = "kubelet.sock";
 /// The supported device plugin API version.
 const VERSION: &str = "v1beta1";
-/// Limit on concurrent connections. Each plugin makes only one call, but some plugins keep their connection open
-/// afterwards.
+/// Limit on concurrent connections to the device plugin registration socket. Each plugin makes only one call, but some
+/// plugins keep their connection open afterwards.
 const MAX_CONNECTIONS: usize = 256;
 /// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -95,7 +95,7 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
         let Ok(permit) = slots.clone().try_acquire_owned() else {
             tracing::warn!(
                 limit = MAX_CONNECTIONS,
-                "too many device plugin connections; rejecting one"
+                "too many device plugin connections; rejecting a new connection"
             );
             continue;
         };

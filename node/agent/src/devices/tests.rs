@@ -23,12 +23,13 @@ use trireme_proto::deviceplugin::device_plugin_server::{DevicePlugin, DevicePlug
 use trireme_proto::deviceplugin::*;
 
 const DONGLE: &str = "example.com/dongle";
-/// Timeouts for a responsive plugin, long enough for a loaded machine.
+/// Device plugin timeouts for tests in which the plugin responds. They are long enough for a heavily loaded machine.
 const LONG_TIMEOUTS: Timeouts = Timeouts {
     connect: Duration::from_secs(30),
     call: Duration::from_secs(30),
 };
-/// Timeouts for a plugin that hangs. Only the call timeout is short.
+/// Device plugin timeouts for tests in which the plugin hangs. The call timeout is short so that such tests finish
+/// quickly.
 const SHORT_CALL_TIMEOUT: Timeouts = Timeouts {
     connect: Duration::from_secs(30),
     call: Duration::from_millis(50),

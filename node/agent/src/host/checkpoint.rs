@@ -47,9 +47,9 @@ impl PodDirectory {
         self.root.join("volumes")
     }
 
-    /// Returns the directory that records the location of each PVC volume of the pod. This directory is separate from
-    /// the `volumes` directory, because `volumes` is deleted recursively with the pod, whereas the data on a PVC must
-    /// outlive the pod.
+    /// Returns the directory that records the location of each PersistentVolumeClaim volume of the pod. It is separate
+    /// from the pod's `volumes` directory. That directory is deleted recursively with the pod, whereas the data of a
+    /// claim must outlive the pod.
     pub fn claims(&self) -> PathBuf {
         self.root.join("claims")
     }
@@ -84,7 +84,8 @@ impl PodDirectory {
         self.root.join("etc")
     }
 
-    /// Returns the current log file of a container attempt.
+    /// Returns the path of the current log file for one run of a container. `attempt` numbers the runs, and increases
+    /// with each restart.
     pub fn log(&self, container: &str, attempt: u32) -> PathBuf {
         self.root
             .join("logs")
@@ -101,8 +102,8 @@ impl PodDirectory {
             .join("termination-log")
     }
 
-    /// Removes the logs of a container's older attempts. Besides the log of the current attempt, only the log of the
-    /// previous attempt is kept, for `kubectl logs --previous`.
+    /// Removes the logs of an earlier run (attempt) of a restarted container. Only the logs of the current and the
+    /// previous run are kept. The previous one is needed for `kubectl logs --previous`.
     pub fn prune(&self, container: &str, attempt: u32) {
         let Some(old) = attempt.checked_sub(2) else {
             return;
@@ -144,7 +145,8 @@ fn max_log_files() -> u32 {
     trireme_container::LogSpec::at("").max_files
 }
 
-/// A pod that the agent recorded on disk before it restarted: the pod's UID and, if readable, the pod's checkpoint.
+/// A pod that the agent found on disk at startup. The first element is the pod's UID. The second is its checkpointed
+/// Pod object and runtime state, or `None` if they are unreadable.
 pub(crate) type Record = (String, Option<(Pod, PodRuntime)>);
 
 /// Loads the checkpoint of every pod directory.

@@ -1,6 +1,7 @@
-//! Container IDs in the runtime.
+//! Builds and parses the IDs by which the container runtime identifies this node's containers.
 
-/// Returns the runtime ID of a container attempt. IDs are never reused on a node.
+/// Returns the ID under which the container runtime knows one run of a container. `attempt` increases with each
+/// restart, so IDs are never reused on a node.
 pub(crate) fn container_id(uid: &str, container: &str, attempt: u32) -> String {
     // The ID has at most 36 (UID) + 63 (container name) + 10 (attempt) + 2 (separators) bytes, which is within the
     // runtime's limit of 120.

@@ -45,7 +45,8 @@ impl Formatter {
         }
     }
 
-    /// Appends one line. Returns false once the byte limit is reached.
+    /// Formats one CRI log line and appends it to `out`, unless the request's options filter it out. Returns false once
+    /// the request's `limitBytes` is reached.
     pub fn push(&mut self, line: &[u8], out: &mut Vec<u8>) -> bool {
         let Some((time, stream, is_full_line, text)) = parse_line(line) else {
             return true;
@@ -87,7 +88,7 @@ impl Formatter {
     }
 }
 
-/// Returns the files of a log, oldest first.
+/// Returns the paths of a container's rotated log files and of its current log file, oldest first.
 fn files(path: &Path) -> Vec<PathBuf> {
     let mut found = VecDeque::from([path.to_path_buf()]);
     for number in 1.. {
@@ -129,7 +130,8 @@ fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
     Ok((0, if length > 0 { found + 1 } else { 0 }))
 }
 
-/// Opens the log files to read, each with its starting offset.
+/// Opens a container's rotated and current log files, oldest first. If `tail_lines` is set, skips everything before the
+/// last `tail_lines` lines. Returns each file with the offset at which reading starts.
 pub(crate) fn open_files(
     path: &Path,
     tail_lines: Option<usize>,

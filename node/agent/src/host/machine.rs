@@ -99,7 +99,8 @@ pub(crate) fn load() -> Option<HostUsage> {
 }
 
 fn parse_load(stat: &str, meminfo: &str) -> Option<HostUsage> {
-    /// The unit of `/proc/stat` times (`USER_HZ`), independent of the kernel's tick rate.
+    /// Nanoseconds per unit of CPU time in `/proc/stat`. The unit is 1/100 second (`USER_HZ`), regardless of the
+    /// kernel's tick rate.
     const TICK_NS: u64 = 10_000_000;
     let field = |name: &str| stat.lines().find_map(|line| line.strip_prefix(name));
     let times: Vec<u64> = field("cpu ")?
@@ -124,7 +125,7 @@ fn parse_load(stat: &str, meminfo: &str) -> Option<HostUsage> {
     })
 }
 
-/// Returns the current number of tasks and `pid_max`.
+/// Returns the number of processes and threads on the host, and the kernel's limit on that number (`pid_max`).
 pub(crate) fn processes() -> Option<(u64, u64)> {
     let pid_max: u64 = read_trimmed("/proc/sys/kernel/pid_max").parse().ok()?;
     let load = read_trimmed("/proc/loadavg");

@@ -6,22 +6,23 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use trireme_image::ImageConfig;
 
-/// The image of sidecars and gateways.
+/// Reference of the built-in proxy image, which mesh sidecars and gateways run.
 const PROXY_REFERENCE: &str = "trireme.local/proxy:latest";
 /// The standalone proxy binary, expected next to this executable.
 const PROXY_BINARY: &str = "trireme-proxy";
 /// Alias of the proxy binary, so that commands from Istio's documentation work: `kubectl exec POD -c istio-proxy --
 /// pilot-agent request GET stats`.
 const PILOT_AGENT_ALIAS: &str = "pilot-agent";
-/// Tools for inspecting a proxy's certificates. Each is included if the host has it.
+/// Host programs that are copied into the proxy image so that users can inspect a proxy's certificates. A program is
+/// skipped if the host does not have it.
 const TOOLS: [&str; 5] = ["sh", "cat", "grep", "ls", "openssl"];
-/// Symlinks in the proxy image. Each pair is a conventional certificate path and its target, the file to which an
-/// injected sidecar proxy writes the certificate.
+/// Symlinks in the proxy image, as (link, target). The link is the path at which users conventionally look for a
+/// certificate. The target is the file to which an injected sidecar proxy writes it.
 const CERTIFICATES: [(&str, &str); 2] = [
     ("/etc/certs/cert-chain.pem", "/dev/shm/cert-chain.pem"),
     ("/etc/certs/root-cert.pem", "/dev/shm/root-cert.pem"),
 ];
-/// This executable, which serves as the proxy if the standalone binary is missing.
+/// Path of the running executable. It is used as the mesh proxy if the standalone `trireme-proxy` binary is missing.
 const SELF_EXE: &str = "/proc/self/exe";
 /// The user that the proxy runs as. Its traffic is exempt from interception.
 const PROXY_USER: (&str, u32) = ("istio-proxy", trireme_network::intercept::PROXY_USER);
@@ -35,10 +36,10 @@ pub(crate) fn proxy_binary(executable: &Path) -> PathBuf {
         .unwrap_or_else(|| SELF_EXE.into())
 }
 
-/// Builds the image `trireme.local/proxy`. The image contains the `trireme-proxy` binary from the directory of
-/// `executable` or, if that binary is missing, the running executable. The image also contains the host's shared
-/// libraries that the chosen binary needs. Both binaries take the same `args` in a pod spec: `proxy sidecar` or `proxy
-/// router`.
+/// Builds the image `trireme.local/proxy` for mesh sidecars and gateways. The image contains the `trireme-proxy` binary
+/// from the directory of `executable`. If that binary is missing, it contains the running executable instead. The
+/// host's shared libraries that the chosen binary needs are also included. With either binary, a pod spec uses the
+/// `args` `proxy sidecar` or `proxy router`.
 ///
 /// # Errors
 /// Fails if the binary or one of its libraries cannot be read.

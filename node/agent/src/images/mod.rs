@@ -41,7 +41,7 @@ fn no_such_builtin(image: &str, available: &[Image]) -> String {
     )
 }
 
-/// The node's images.
+/// Manages this node's container images: it holds the image store and limits the number of concurrent pulls.
 pub(crate) struct Images {
     store: ImageStore,
     pulls: Semaphore,
@@ -96,8 +96,8 @@ impl Images {
         &self.store
     }
 
-    /// Ensures that an image is present. Calls `pulling` when a pull starts and `report_progress` while a slow pull
-    /// runs.
+    /// Ensures that an image is on this node, pulling it if `policy` requires. Calls the `pulling` callback when a pull
+    /// starts. Calls `report_progress` repeatedly during a slow pull.
     pub async fn ensure(
         &self,
         image: &str,

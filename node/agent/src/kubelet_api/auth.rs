@@ -1,6 +1,6 @@
-//! Kubelet API authentication and authorization for bearer tokens, through TokenReview and SubjectAccessReview. Tokens
-//! give read access to metrics, stats, pods and configuration as RBAC allows. API servers and administrators have full
-//! access through their client certificates.
+//! Authenticates and authorizes bearer tokens on the kubelet API, through TokenReview and SubjectAccessReview. Subject
+//! to RBAC, a token can read metrics, stats, pods and configuration. API servers and administrators use client
+//! certificates instead, which give full access.
 
 use super::status_error;
 use crate::context::NodeContext;
@@ -28,7 +28,7 @@ enum Decision {
     Forbidden(String),
 }
 
-/// Cache of decisions by token and subresource.
+/// Authorizes kubelet API requests that carry a bearer token. Caches each decision by token and `nodes` subresource.
 #[derive(Default)]
 pub(crate) struct TokenAuthorizer {
     cache: Mutex<BTreeMap<(String, &'static str), (Instant, Decision)>>,

@@ -25,7 +25,8 @@ use trireme_node_lifecycle::Instance;
 
 /// Number of chunks buffered for the client. A slow client applies backpressure to the reader.
 const MAX_BUFFERED_CHUNKS: usize = 16;
-/// An unterminated line that exceeds this size is discarded.
+/// Maximum length of a log line. If more than this many bytes are buffered without a newline, the buffered bytes are
+/// discarded.
 const LINE_MAX_BYTES: usize = 256 * 1024;
 /// With `follow`, the file is polled at this interval even without an inotify event.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,7 +95,8 @@ fn attempt_of(id: Option<&String>) -> Option<u32> {
     container_id::parse(id).map(|(_, _, attempt)| attempt)
 }
 
-/// Selects the container attempt whose log is requested. Errors use the kubelet's messages.
+/// Returns the attempt number of the container run whose log is requested. If `previous` is true, selects the run that
+/// the container's `lastState` describes. Errors use the kubelet's messages.
 fn select_attempt(
     snapshot: &PodSnapshot,
     pod: &str,
@@ -206,7 +208,7 @@ fn start_reader(
     Ok(chunks)
 }
 
-/// Reads complete lines from one log file and buffers the remainder.
+/// Reads a log file line by line. An incomplete last line is buffered in `rest` until more data arrives.
 struct Lines {
     file: File,
     rest: Vec<u8>,
@@ -363,7 +365,7 @@ impl DirectoryWatch {
             return;
         };
         let mut buffer = [0; 4096];
-        // Drain the descriptor. The individual events do not matter.
+        // Read and discard all pending inotify events. The caller only needs to know that the directory changed.
         while rustix::io::read(ready.get_inner(), &mut buffer).is_ok_and(|count| count > 0) {}
         ready.clear_ready();
     }

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use trireme_container::Stats;
 use trireme_metrics::{Encoder, Labels, MetricType};
 
-/// A metrics page whose samples share one timestamp.
+/// A Prometheus text response that is being built. All of its samples have the timestamp `at_ms`.
 struct Page {
     text: String,
     at_ms: i64,
@@ -60,7 +60,8 @@ impl Page {
 const CPU: &str = "Cumulative CPU time consumed, in core-seconds.";
 const MEMORY: &str = "Current working set, in bytes.";
 
-/// Returns every container with the kubelet's labels.
+/// Returns the usage of every container, paired with the metric labels that the kubelet uses: `container`, `namespace`
+/// and `pod`.
 fn containers(usage: &UsageSnapshot) -> impl Iterator<Item = (Labels, &ContainerUsage)> {
     usage.pods.iter().flat_map(|pod| {
         pod.containers.iter().map(move |container| {
@@ -78,8 +79,8 @@ fn seconds(cpu_ns: u64) -> f64 {
     cpu_ns as f64 / 1e9
 }
 
-/// Renders `/metrics`: the agent's own metrics and the resource usage of containers. Container usage is included for
-/// compatibility with the first Trireme release, in which `/metrics` is the only path that serves container usage.
+/// Renders `/metrics`, which holds the agent's own metrics and the resource usage of containers. Container usage is
+/// included for compatibility, because the first Trireme release served it only on this path.
 pub(crate) fn agent(usage: &UsageSnapshot) -> String {
     let mut page = Page::new(usage.at);
     let containers = usage
@@ -161,7 +162,8 @@ pub(crate) fn resource(usage: &UsageSnapshot) -> String {
     page.text
 }
 
-/// A cgroup, described by the values of cAdvisor's metric labels.
+/// Identifies the machine, a pod or a container in `/metrics/cadvisor`. The fields supply the values of cAdvisor's
+/// metric labels.
 struct Row<'a> {
     container: &'a str,
     id: &'a str,
@@ -171,7 +173,7 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    /// Returns the row's labels plus `more`, sorted by name.
+    /// Returns the cAdvisor metric labels of this cgroup plus the labels in `more`, sorted by name.
     fn labels(&self, more: &[(&str, &str)]) -> Labels {
         let pod_field =
             |field: fn(&PodUsage) -> &String| self.pod.map_or("", |pod| field(pod).as_str());
@@ -189,8 +191,8 @@ impl Row<'_> {
     }
 }
 
-/// Renders `/metrics/cadvisor`, which dashboards use. It has one row for the machine and one for each pod and
-/// container.
+/// Renders `/metrics/cadvisor`, which monitoring dashboards use. It reports usage for the whole machine, for each pod
+/// and for each container.
 pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
     let mut page = Page::new(usage.at);
     let mut rows: Vec<(Row<'_>, Stats)> = Vec::new();

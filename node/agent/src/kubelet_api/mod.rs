@@ -42,8 +42,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The groups in a client certificate that grant full access. The API server user names in `USERS` also grant full
-/// access.
+/// A client certificate with one of these groups (`O`) has full access to the kubelet API. So does a certificate whose
+/// common name is one of the API server names in `USERS`.
 const GROUPS: &[&str] = &["system:masters"];
 const USERS: &[&str] = &[
     "system:kube-apiserver",
@@ -69,7 +69,7 @@ pub(crate) fn tls(config: &AgentConfig) -> Result<Arc<rustls::ServerConfig>, Age
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut server_config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| failed("failed to select protocol versions", &error))?
+        .map_err(|error| failed("failed to select TLS protocol versions", &error))?
         .with_client_cert_verifier(config.trust.clone())
         .with_cert_resolver(config.identity.clone());
     server_config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -142,7 +142,7 @@ pub(crate) async fn serve(
         let Ok(permit) = slots.clone().try_acquire_owned() else {
             tracing::warn!(
                 limit = MAX_CONNECTIONS,
-                "too many kubelet API connections; rejecting one"
+                "too many kubelet API connections; rejecting a new connection"
             );
             continue;
         };

@@ -14,7 +14,8 @@ use tokio_util::io::ReaderStream;
 pub(super) const DIRECTORY: &str = "/var/log";
 /// Maximum number of entries in a directory listing.
 const MAX_ENTRIES: usize = 10_000;
-/// Characters to percent-encode. The remaining ones are safe in both URLs and HTML.
+/// The characters to percent-encode in the file names of a directory listing. The characters that stay unencoded are
+/// safe in both URLs and HTML.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
 /// Serves a file below `root`, or a listing if the path is a directory.

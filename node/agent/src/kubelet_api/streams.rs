@@ -62,7 +62,8 @@ fn failed(error: impl std::fmt::Display) -> BackendError {
     BackendError(error.to_string())
 }
 
-/// Forwards resize events to a terminal until the client disconnects.
+/// Spawns a task that applies the client's resize events to a container's terminal until the client disconnects.
+/// Returns the sender for those events, or `None` if there is no terminal.
 fn resize(terminal: Option<Terminal>) -> Option<mpsc::Sender<TerminalSize>> {
     let terminal = terminal?;
     let (sender, mut sizes) = mpsc::channel::<TerminalSize>(RESIZE_QUEUE_CAPACITY);
@@ -167,7 +168,8 @@ impl ExecBackend for Attach {
             stdout: stdout.map(|stream| Box::into_pin(stream) as _),
             stderr: stderr.map(|stream| Box::into_pin(stream) as _),
             resize: resize(terminal),
-            // Always report 0 for an attach session. The container's exit code is in its status.
+            // Always report the exit code 0 when an attach session ends. Clients can read the container's real exit
+            // code from the pod status.
             exit: Box::pin(async move {
                 handle.ended().await;
                 Ok(0)
@@ -275,7 +277,8 @@ pub(crate) fn port_forward<B>(
     ))
 }
 
-/// Tunnels one connection to a port on the pod IP, the address that other pods use.
+/// Tunnels one connection to a port of a pod. Connects to the pod IP, which other pods also use, and not to the pod's
+/// loopback address.
 pub(crate) async fn tunnel<B>(
     server: &Server,
     request: Request<B>,

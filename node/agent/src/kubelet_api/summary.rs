@@ -8,7 +8,7 @@ use trireme_container::Stats;
 use trireme_model::meta::micro_timestamp;
 
 pub(crate) fn summary(context: &NodeContext, usage: &UsageSnapshot) -> Value {
-    // Clients compute rates from these timestamps, so whole seconds would be too coarse.
+    // Format timestamps with microseconds. Clients compute usage rates from them, so whole seconds would be too coarse.
     let now = micro_timestamp(usage.at);
     let started = |at: Option<Timestamp>| at.map(micro_timestamp);
     let cpu = |used: u64, rate: u64| json!({"time": now, "usageNanoCores": rate, "usageCoreNanoSeconds": used});

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 use trireme_container::Runtime;
 use trireme_container::{Cgroup, Stats};
 
-/// Minimum window for computing a CPU usage rate.
+/// Minimum time between the two CPU samples from which a usage rate is computed.
 const MIN_RATE_WINDOW: SignedDuration = SignedDuration::from_millis(500);
 
 struct Sample {
@@ -44,7 +44,7 @@ pub(crate) struct PodUsage {
     pub stats: Stats,
     pub rate_nano: u64,
     pub containers: Vec<ContainerUsage>,
-    /// Empty for `hostNetwork` pods.
+    /// Traffic counters of the pod's network interfaces. Empty for a `hostNetwork` pod.
     pub interfaces: Vec<Interface>,
 }
 

@@ -67,7 +67,7 @@ mod tests {
         let sidecar = json!([{"name": "istio-proxy", "args": ["proxy", "sidecar"], "restartPolicy": "Always"}]);
         let injected = json!({"initContainers": sidecar, "containers": app});
         assert!(is_intercepted(&pod(status.clone(), injected.clone())));
-        // Neither the container name nor the annotation is sufficient alone.
+        // A pod is intercepted only if it has both the `istio-proxy` container and the injector's status annotation.
         assert!(!is_intercepted(&pod(json!({}), injected)));
         assert!(!is_intercepted(&pod(
             status.clone(),

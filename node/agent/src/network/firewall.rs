@@ -34,7 +34,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 for chain in updated {
                     tracing::info!(
                         chain,
-                        "added rules for pod traffic to a host firewall chain that drops by default"
+                        "added rules that accept pod traffic to a host firewall chain whose default policy is drop"
                     );
                 }
             }

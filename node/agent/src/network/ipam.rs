@@ -64,8 +64,8 @@ impl NodeNetwork {
         Ok(Addresses { first, second })
     }
 
-    /// Returns the address pool for a CIDR. If the cached pool belongs to another CIDR, builds a new pool from the
-    /// addresses of the existing pod networks.
+    /// Returns the pod IP pool for the CIDR `range`. If no pool for that CIDR is cached, builds one in which the
+    /// addresses of existing pods are marked as allocated.
     fn pool_of<'a, A: Address>(
         &self,
         cached: &'a mut Option<AddressPool<A>>,

@@ -34,7 +34,8 @@ impl Ipv6Cidrs {
     }
 }
 
-/// Returns the comma-separated IPv6 CIDRs from the Node object, or `None` in an IPv4-only cluster.
+/// Returns three comma-separated IPv6 CIDRs from the Node object: the node's pod CIDR, the cluster's pod CIDR and the
+/// Service CIDR. Returns `None` in an IPv4-only cluster.
 fn cidrs_from_node(node: &Node) -> Option<String> {
     let pod_cidr = node.spec.as_ref()?.pod_cidrs.as_ref()?;
     let pod_cidr = pod_cidr.iter().find(|range| range.contains(':'))?;

@@ -36,7 +36,7 @@ pub(crate) struct NodeNetwork {
     /// The pool of IPv4 pod addresses. In a dual-stack cluster, the offset of a pod's IPv4 address within the pool also
     /// determines the pod's IPv6 address.
     pool: Mutex<Option<AddressPool>>,
-    /// Used only in IPv6-only clusters.
+    /// The pool of IPv6 pod addresses. It is used only in IPv6-only clusters.
     ipv6_pool: Mutex<Option<AddressPool<Ipv6Addr>>>,
     /// The node's IPv4 pod CIDR. It is checkpointed, so it is known even while the API server is unreachable.
     ipv4_pod_cidr: watch::Sender<Option<Cidr>>,
@@ -47,7 +47,7 @@ pub(crate) struct NodeNetwork {
 }
 
 impl NodeNetwork {
-    /// Starts from the CIDRs and pods that a previous agent process recorded.
+    /// Creates the node's network state from the pod CIDRs and the pods that a previous agent process checkpointed.
     pub fn new(
         context: Arc<NodeContext>,
         pod_network: PodNetwork,

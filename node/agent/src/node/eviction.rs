@@ -21,7 +21,7 @@ use crate::pod::running_containers::running;
 use crate::volumes;
 use trireme_container::Runtime;
 
-/// The delay after a disk usage scan is at least this multiple of the scan's duration.
+/// The delay between scans of the pods' disk usage is at least this multiple of the previous scan's duration.
 const SCAN_BACKOFF_FACTOR: u32 = 20;
 /// Maximum wait for an evicted pod to stop before another pod is evicted.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -91,8 +91,8 @@ async fn evict_over_storage_limit(manager: &Arc<EvictionManager>) {
     }
 }
 
-/// Evicts one pod if an eviction threshold is met. If no pod can be evicted to relieve the shortage for an eviction
-/// signal, tries the next signal whose threshold is met.
+/// Evicts one pod if a node-pressure eviction threshold is met. The thresholds that are met, such as memory or disk,
+/// are tried in order until one of them leads to an eviction.
 async fn relieve_pressure(manager: &Arc<EvictionManager>) {
     let observations = observe_signals(&manager.context.config.data);
     for shortage in manager.context.config.eviction.shortages(&observations) {
@@ -102,7 +102,8 @@ async fn relieve_pressure(manager: &Arc<EvictionManager>) {
     }
 }
 
-/// Evicts a pod to relieve a shortage, unless image garbage collection suffices. Returns true if a pod was evicted.
+/// Tries to free a node resource that is below its eviction threshold. For disk space and inodes, removes unused images
+/// first. If the resource is still short, evicts an eligible pod. Returns true if a pod was evicted.
 async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool {
     let thresholds = &manager.context.config.eviction;
     let data = &manager.context.config.data;
@@ -142,7 +143,7 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         .send(PodMessage::report(Report::Evicted(outcome)))
         .await;
     let mut snapshot = handle.snapshot.clone();
-    // The wait also ends when the pod's worker exits.
+    // Wait until the evicted pod's containers have stopped. The wait also ends if the pod's worker task exits.
     let stopped = snapshot
         .wait_for(|snapshot| snapshot.runtime.outcome.is_some() && !snapshot.runtime.any_alive());
     let _ = tokio::time::timeout(TERMINATION_TIMEOUT, stopped).await;

@@ -81,7 +81,7 @@ pub(crate) async fn run(gc: Arc<ImageGc>, shutdown: CancellationToken) {
         }
         if remove_unused_images(&gc).await == Some(0) {
             let message = format!(
-                "Disk usage is over {HIGH_THRESHOLD_PERCENT}% and no image can be removed: all are in use"
+                "Disk usage is over {HIGH_THRESHOLD_PERCENT}% and no image can be removed: all images are in use"
             );
             let reason = "FreeDiskSpaceFailed";
             let name = &gc.context.config.name;

@@ -30,14 +30,15 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Lease renewal interval. A node is considered lost after 10 s without a heartbeat, so with this interval the node
 /// survives four consecutive failed renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// If a Lease renewal takes longer than this delay, a second request is sent to another API server. This delay plus
-/// `LEASE_RENEW_INTERVAL` equals half of the lease duration.
+/// If a renewal of the node's Lease takes longer than this delay, a second request is sent in parallel to another API
+/// server. The value is chosen so that this delay plus `LEASE_RENEW_INTERVAL` is half of the lease duration.
 const LEASE_HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// The Lease's `leaseDurationSeconds`.
 pub(crate) const LEASE_DURATION_S: u64 = 10;
 /// Interval for recomputing the node status.
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval for writing an unchanged status: the kubelet's `nodeStatusReportFrequency`.
+/// Interval in seconds at which the node status is written even if it has not changed, like the kubelet's
+/// `nodeStatusReportFrequency`.
 const STATUS_REPORT_S: i64 = 300;
 /// Delay before retrying a failed registration or status update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -63,7 +64,8 @@ struct Pressures {
     pid: bool,
 }
 
-/// Returns the pressure conditions, which follow the eviction thresholds.
+/// Returns whether the node has memory, disk or PID pressure. A pressure condition is true when the corresponding
+/// eviction threshold is met.
 fn pressures(reporter: &StatusReporter) -> Pressures {
     let shortages = reporter
         .context
@@ -263,8 +265,8 @@ fn labels(reporter: &StatusReporter, machine: &Machine) -> Value {
     labels
 }
 
-/// Returns the Node annotation with this node's volume directory. The provisioner copies the path into each
-/// PersistentVolume, so that the volume stays valid if the agent's data directory changes.
+/// Returns the Node annotation that holds this node's directory for local-path volumes. The provisioner copies the path
+/// into each PersistentVolume, so that the volume stays valid if the agent's data directory changes.
 fn annotations(reporter: &StatusReporter) -> Value {
     let directory = reporter.context.config.data.join("volumes");
     let directory = std::path::absolute(&directory).unwrap_or(directory);
@@ -543,9 +545,9 @@ fn is_marked_unknown(node: &Node) -> bool {
     })
 }
 
-/// Returns the changes to `status.allocatable` that make each extended resource, such as `example.com/dongle`, equal to
-/// its value in `status.capacity`. For a resource that was removed from `status.capacity`, the returned value is null,
-/// which removes the resource from `status.allocatable`.
+/// Returns the entries to patch into a Node's `status.allocatable`, so that each extended resource (such as
+/// `example.com/dongle`) has the same amount as in `status.capacity`. A resource that is no longer in `status.capacity`
+/// maps to null, which removes it.
 fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
     let Some(status) = &node.status else {
         return BTreeMap::new();
@@ -612,8 +614,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_renewal_is_hedged_and_not_cancelled() {
-        // Each test case consists of: the response times of the first and the second API server in seconds; whether the
-        // node fails over to the second server; and the number of seconds until the renewal completes.
+        // Each test case has three elements. The first holds the response times of the first and the second API server,
+        // in seconds. The second is true if the node must fail over to the second server. The third is the expected
+        // duration of the renewal, in seconds.
         for (delays, moves, expected) in
             [([1, 1], false, 1), ([60, 1], true, 4), ([5, 60], true, 5)]
         {

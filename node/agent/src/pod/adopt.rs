@@ -19,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLLS: u32 = 3000;
 
 impl Worker {
-    /// Reconciles the checkpoint with the containers and the sandbox that exist.
+    /// Takes over a pod after an agent restart. Reconciles the pod's checkpointed state with the containers and the
+    /// sandbox that actually exist in the runtime.
     pub async fn adopt(&mut self, inventory: &Inventory) {
         let uid = self.uid.clone();
         let found: BTreeMap<(String, u32), ContainerStatus> = inventory
@@ -35,7 +36,8 @@ impl Worker {
         let any_live = found.values().any(is_live);
         self.adopt_sandbox(inventory, any_live).await;
         if !any_live && self.sandbox.is_none() {
-            // A reboot also removes the mounts of the pod's volumes, so report the volumes as lost.
+            // The pod has no live container and no sandbox, as after a reboot. A reboot also removes the mounts of the
+            // pod's volumes, so report them as lost.
             self.observe(Report::VolumesLost);
         }
         volumes::csi::expand::watch_claims(&self.manager.volumes, &self.pod);
@@ -103,7 +105,7 @@ impl Worker {
             _ if any_live => {
                 tracing::error!(
                     uid = self.uid,
-                    "the pod sandbox is missing although containers are running"
+                    "the pod sandbox is missing although the pod's containers are running"
                 );
                 self.set_sandbox(None);
                 self.observe(Report::SandboxLost);
@@ -115,7 +117,7 @@ impl Worker {
                     tracing::warn!(
                         uid = self.uid,
                         error,
-                        "failed to remove the remains of a pod sandbox"
+                        "failed to clean up a leftover pod sandbox"
                     );
                 }
             }
@@ -197,7 +199,8 @@ impl Worker {
     }
 }
 
-/// Returns the start report for a container that has already exited.
+/// Returns the report about a container's start, for a container that exited before the agent adopted it. The report is
+/// `StartFailed` if the container could not be started, and `Started` otherwise.
 fn start_report_for_exited(name: &str, attempt: u32, id: &str, exit: &Exit) -> Report {
     match &exit.error {
         Some(ContainerError::Start { message }) => Report::StartFailed {

@@ -17,10 +17,12 @@ use trireme_image::Image;
 use trireme_model::quantity::Quantity;
 use trireme_node_lifecycle::{StartFailure, qos};
 
-/// The CFS period. `CPU_QUOTA_MIN_US` is the smallest quota that the kernel accepts.
+/// The CFS period for CPU limits, in microseconds. `CPU_QUOTA_MIN_US` is the smallest CFS quota that the kernel
+/// accepts.
 const CPU_PERIOD_US: i128 = 100_000;
 const CPU_QUOTA_MIN_US: i128 = 1_000;
-/// CPU shares per CPU. `CPU_SHARES_MIN` is the kernel's minimum.
+/// The cgroup CPU shares that correspond to a request of one CPU. `CPU_SHARES_MIN` is the smallest value that the
+/// kernel accepts.
 const CPU_SHARES: i128 = 1024;
 const CPU_SHARES_MIN: i128 = 2;
 /// `PATH` for a container whose image does not set one.
@@ -230,9 +232,9 @@ fn volume_mounts(
             (MountSource::Layers { layers, sub_path }, true)
         } else if volumes::claim::is_claim(volume) {
             let found = volumes::claim::resolved(directory, &volume.name).ok_or_else(missing)?;
-            // The container lists a block volume in `volumeMounts`, which is an error. This can happen only for an
-            // ephemeral container. All other containers were checked for this error together with the pod's volumes,
-            // and ephemeral containers are added after that check.
+            // Reject a block volume that is listed in `volumeMounts`. Only an ephemeral container can reach this check.
+            // Other containers were checked when the pod's volumes were prepared, but ephemeral containers are added
+            // later.
             if found.block {
                 let message = volumes::block::mode_mismatch(&mount.name, true);
                 return Err(StartFailure::Config(message));
@@ -257,7 +259,8 @@ fn volume_mounts(
     Ok(mounts)
 }
 
-/// Returns the device mounts whose destinations do not conflict with the pod's own mounts.
+/// Filters the mounts that allocated devices require (`edits`). Drops each one whose destination is already used by one
+/// of the container's `existing` mounts.
 fn non_conflicting(existing: &[Mount], mut edits: Vec<Mount>) -> Vec<Mount> {
     edits.retain(|mount| {
         let mut existing = existing.iter();

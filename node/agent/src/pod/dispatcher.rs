@@ -180,7 +180,7 @@ impl Dispatcher {
                 None => {
                     tracing::warn!(
                         uid,
-                        "removing a pod directory without a readable checkpoint"
+                        "removing a pod directory because it has no readable checkpoint"
                     );
                     let directory = PodDirectory::new(&manager.context.config.data, &uid);
                     manager.device_manager.devices.release(&uid, &directory);
@@ -239,7 +239,7 @@ impl Dispatcher {
         }
         let deleting = pod.metadata.deletion_timestamp.is_some();
         if is_terminal(pod.status.as_ref()) && !deleting {
-            return; // The pod terminated earlier and has no state on this node, so it needs no worker.
+            return; // The pod has already terminated and has no state on this node, so no worker task is started for it.
         }
         let now = trireme_client::now();
         let mut runtime =
@@ -257,8 +257,8 @@ impl Dispatcher {
             .and_then(|s| s.start_time.as_ref().map(|t| t.0));
         runtime.start_time = reported.or(runtime.start_time);
         let manager = self.manager.clone();
-        // Hold the lock until the worker is in the pod index, because only pods in the index count against the node's
-        // capacity.
+        // Hold the allocation lock from admission until the pod is in the node's pod index. Only pods in the index
+        // count against the node's capacity, so the same capacity could otherwise be granted twice.
         let _allocation = manager.allocation_lock.lock().await;
         if !deleting && let Err(outcome) = self.admit(&pod) {
             self.reject(&pod, &mut runtime, outcome);
@@ -319,7 +319,8 @@ impl Dispatcher {
         }
     }
 
-    /// Removes the volumes and the directory of an unknown pod.
+    /// Spawns a task that removes the volumes and the directory of a pod that has no worker, for example because the
+    /// pod's checkpoint is unreadable.
     fn clean_up_pod(&mut self, uid: String) {
         let (manager, shutdown) = (self.manager.clone(), self.shutdown.clone());
         self.background.spawn(async move {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use trireme_node_lifecycle::env_file;
 
-/// Size limit of an env file, the same as for a ConfigMap.
+/// Size limit of a file that a `fileKeyRef` environment variable reads. It equals the size limit of a ConfigMap.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
 /// Expands `$(NAME)` references. `$$` is an escaped `$`, and references to unknown variables stay unchanged.
@@ -18,7 +18,8 @@ pub(crate) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String
     expand_with(text, variables, |_| {})
 }
 
-/// Like [`expand`], but fails with the kubelet's message if a variable is unset or empty.
+/// Expands `$(NAME)` references, like [`expand`]. Fails with the kubelet's message if a referenced variable is unset or
+/// empty.
 pub(crate) fn expand_strictly(
     text: &str,
     variables: &BTreeMap<String, String>,

@@ -1,4 +1,5 @@
-//! Executes a pod's planned actions. Each runs in its own task and reports its result to the worker.
+//! Executes the actions that were planned for a pod, such as preparing volumes or starting a container. Each action
+//! runs in its own task and reports its result to the pod's worker.
 
 use crate::context::downward_api::DownwardValues;
 use crate::context::mailbox::{PodMessage, Sandboxed};
@@ -45,11 +46,12 @@ pub(crate) fn downward_values(worker: &Worker) -> DownwardValues {
     }
 }
 
-/// The worker state that an action's task needs.
+/// A copy of the pod worker's state, for a task that runs one action such as a container start.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub manager: Arc<PodManager>,
-    /// The pod with its allocated resources.
+    /// A copy of the pod in which the requested resources are replaced by those that the node has allocated. They
+    /// differ while a resize is pending.
     pub pod: Arc<Pod>,
     pub uid: String,
     pub directory: PodDirectory,
@@ -82,7 +84,7 @@ impl Context {
     }
 }
 
-/// Starts one action of a plan.
+/// Starts one of the actions that were planned for the pod, such as allocating devices or preparing volumes.
 pub(crate) fn start_action(worker: &mut Worker, action: Action) {
     let context = Context::of(worker);
     match action {
@@ -287,7 +289,8 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                 context.report(Report::Resized(Box::new(result))).await;
             });
         }
-        // These actions only update the runtime state, or are handled by the worker itself.
+        // Nothing needs to be started for these actions. They either only update the pod's recorded runtime state, or
+        // the pod worker handles them itself.
         Action::Stop { .. }
         | Action::Terminate { .. }
         | Action::BackOffReported { .. }

@@ -21,12 +21,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const INVALID_FILE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Size limit of a manifest, the same as for an API object.
 const MAX_BYTES: u64 = 1536 * 1024;
-/// Capacity of the channel to the dispatcher. Reading pauses while it is full.
+/// Capacity of the channel that carries static pod manifest changes to the pod dispatcher. Polling of the manifests
+/// pauses while the channel is full.
 const CHANNEL_CAPACITY: usize = 16;
 
 /// A change found in the manifest directory.
 pub(crate) enum ManifestEvent {
-    /// A file defines this pod.
+    /// A manifest file defines this static pod. Sent when the file is first loaded and when it changes.
     Pod(Box<Pod>),
     /// No file defines the pod with this UID any more.
     Removed(String),
@@ -56,7 +57,8 @@ pub(crate) fn spawn_watcher(
     receiver
 }
 
-/// File metadata that changes with every write.
+/// The inode, size and modification time of a manifest file. They are compared between polls to detect that the file
+/// was written.
 #[derive(PartialEq)]
 struct FileStamp {
     inode: u64,
@@ -70,9 +72,9 @@ struct File {
     stamp: Option<FileStamp>,
     /// UID, namespace and name of the pod that the file defines.
     pod: Option<[String; 3]>,
-    /// True if the current content was read and is a valid pod.
+    /// True if the manifest file's current content has been read and defines a valid pod.
     is_loaded: bool,
-    /// The time at which the content became invalid.
+    /// The time at which the manifest file's content became invalid, or `None` while it is valid.
     invalid_since: Option<Instant>,
     /// The last error reported for the file.
     last_error: String,
@@ -87,13 +89,13 @@ struct Watcher {
     problem: String,
 }
 
-/// Error: the dispatcher has dropped the receiver.
+/// The error that ends the manifest watcher when the pod dispatcher has dropped the receiver of its events.
 struct ChannelClosed;
 
 impl Watcher {
     async fn run(mut self) -> Result<(), ChannelClosed> {
-        // On the first poll, read the files immediately instead of waiting for two polls to see the same metadata, so
-        // that adopted static pods resume without delay.
+        // On the first poll, read the manifests immediately. Later polls wait until a file's metadata has stopped
+        // changing, but that wait would delay the static pods that survived an agent restart.
         self.poll_directory(true).await?;
         let uids = self.files.values().filter_map(|file| file.pod.as_ref());
         let uids = uids.map(|[uid, ..]| uid.clone()).collect();
@@ -112,7 +114,8 @@ impl Watcher {
         let stamps = match stamps(&self.directory) {
             Ok(stamps) => stamps,
             Err(error) => {
-                // The state of the files is unknown, so leave their pods unchanged.
+                // The manifest directory could not be read, so the state of its files is unknown. Leave the static pods
+                // unchanged.
                 let problem = error.to_string();
                 if self.problem != problem {
                     let directory = self.directory.display();
@@ -137,8 +140,8 @@ impl Watcher {
             let is_unchanged = file.stamp.as_ref() == Some(&stamp);
             file.stamp = Some(stamp);
             file.is_loaded &= is_unchanged;
-            // Load an invalid file again even if it is unchanged. The file may have been rejected for a conflict with
-            // another file, and that conflict may have been resolved since.
+            // An invalid manifest is loaded again even if it is unchanged. It may have been rejected because another
+            // file defined a pod with the same name, and that conflict may have been resolved since.
             if (is_unchanged || is_first) && !file.is_loaded {
                 self.load(&path).await?;
             }

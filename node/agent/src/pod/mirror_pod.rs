@@ -1,5 +1,5 @@
-//! Mirror pods: represent static pods in the API server. A mirror pod carries its static pod's status and is recreated
-//! if it is deleted.
+//! Mirror pods are the API objects that represent static pods. A mirror pod carries its static pod's status. If the
+//! mirror pod is deleted, the node recreates it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,7 +126,8 @@ impl MirrorSyncer {
         }
     }
 
-    /// Returns true if the mirror pod matches the manifest's hash and is not being deleted.
+    /// Returns true if the mirror pod was created from the current version of the static pod's manifest, judging by its
+    /// hash, and is not being deleted.
     fn is_current(&self, mirrored: &Value) -> bool {
         let hash = meta::annotation(&self.pod, mirror_pod::HASH);
         meta::annotation(mirrored, mirror_pod::MIRROR) == hash
@@ -157,7 +158,8 @@ impl MirrorSyncer {
                 self.cached = Some(Arc::new(object));
                 Ok(())
             }
-            // The mirror pod may have been deleted or replaced. The retry looks it up again.
+            // The status patch may have failed because the mirror pod was deleted or replaced. The cached mirror pod
+            // stays cleared, so the retry looks it up again.
             Err(error) => Err(error.to_string()),
         }
     }
@@ -190,7 +192,10 @@ impl MirrorSyncer {
             return Ok(existing);
         }
         if !mirror_pod::is_mirror(&existing) {
-            return Err("a regular pod with the same name exists".to_owned());
+            return Err(
+                "a pod that is not a mirror pod already has the same name as the static pod"
+                    .to_owned(),
+            );
         }
         self.cached = Some(existing);
         Err("an outdated mirror pod with the same name exists".to_owned())

@@ -18,8 +18,8 @@ use crate::pod::execute::Context;
 
 /// Interval for retrying deferred resizes even if no capacity was released, as in the kubelet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(180);
-/// Timeout for a pod worker to record an allocation. Workers respond within milliseconds, so a timeout means that the
-/// worker has exited.
+/// How long to wait for a pod worker to record the resources that were granted for a resize. Workers respond within
+/// milliseconds, so a timeout means that the worker has exited.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Admits the pending resizes that fit on the node, until `shutdown`.
@@ -91,7 +91,8 @@ async fn admit_pending(manager: &PodManager) {
     }
 }
 
-/// Applies the allocated resources to the named containers and, if `last` is set, to the pod cgroup.
+/// Updates the cgroup limits of the listed `containers` to the resources that were granted for a resize. `last` marks
+/// the final step of the resize, in which the pod's cgroup also gets its final limits.
 pub(crate) async fn apply_resize(
     context: Context,
     containers: Vec<(String, u32)>,
@@ -206,7 +207,7 @@ fn check_memory_limit(
 
 /// Returns, for each resource, the larger of the two limits. The result is sufficient both before and after a resize.
 fn max_limits(one: &Limits, other: &Limits) -> Limits {
-    // An unset limit means unlimited, so it is larger than any other limit.
+    // `None` means unlimited, so the larger of two limits is `None` if either of them is.
     let larger = |one: Option<u64>, other: Option<u64>| Some(one?.max(other?));
     let quota = larger(one.cpu_quota_us, other.cpu_quota_us);
     Limits {

@@ -17,7 +17,7 @@ pub(crate) struct RunningContainer {
     pub pid: u32,
     pub cgroup: String,
     pub pod_cgroup: String,
-    /// `None` if the cgroup stats could not be read.
+    /// The container's current resource usage, or `None` if its cgroup statistics could not be read.
     pub stats: Option<Stats>,
 }
 

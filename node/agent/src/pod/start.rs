@@ -24,7 +24,8 @@ use trireme_node_lifecycle::{
 const SERVICE_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kubelet's size limit for a termination message.
 const MESSAGE_MAX_BYTES: u64 = 4096;
-/// The kubelet's limits on the log tail used for `FallbackToLogsOnError`.
+/// The maximum bytes and lines that are taken from the end of a container's log as its termination message, under the
+/// `FallbackToLogsOnError` policy. The values match the kubelet.
 const LOG_TAIL_MAX_BYTES: u64 = 2048;
 const LOG_TAIL_MAX_LINES: usize = 80;
 
@@ -115,7 +116,7 @@ async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -
         .await
 }
 
-/// Starts a container attempt and reports the result.
+/// Creates and starts one run of a container, numbered `attempt`. Reports success or failure to the pod's worker.
 pub(crate) async fn start(context: &Context, spec: &Container, attempt: u32) {
     let id = container_id(&context.uid, &spec.name, attempt);
     match try_start(context, spec, attempt, &id).await {
@@ -210,7 +211,8 @@ async fn try_start(
     let started_at_instant = std::time::Instant::now();
     let mut started = manager.runtime.create_and_start(&runtime_spec).await;
     if let Err(ContainerError::Exists { .. }) = started {
-        // Remove the remains of an interrupted earlier start.
+        // A container with this ID remains from an earlier start that was interrupted. Delete it and start the
+        // container again.
         manager
             .runtime
             .delete(id)
@@ -311,7 +313,8 @@ pub(crate) fn watch_exit(worker: &mut Worker, container: &str, attempt: u32) {
 struct TerminationMessage {
     /// The file mounted at `terminationMessagePath`.
     file: PathBuf,
-    /// The log to fall back to if the container failed and the file is empty.
+    /// Path of the container log whose last lines become the termination message if the container failed and wrote no
+    /// message. Set only for the `FallbackToLogsOnError` policy.
     log: Option<PathBuf>,
 }
 

@@ -1,4 +1,5 @@
-//! Static pods in the dispatcher: starts and stops them as manifests change, and matches them to their mirror pods.
+//! The pod dispatcher's handling of static pods. It starts and stops them as their manifests change, and matches them
+//! to their mirror pods in the API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::pod::execute::later;
 use crate::pod::manifests::ManifestEvent;
 use crate::pod::mirror_pod;
 
-/// Namespace and name.
+/// The namespace and name of a static pod, which its mirror pod also has.
 type Name = (String, String);
 
 #[derive(Default)]
@@ -80,7 +81,8 @@ impl Dispatcher {
                 && existing.metadata.deletion_timestamp.is_none()
         });
         match unchanged {
-            // The pod was adopted from the previous agent, and its manifest is unchanged.
+            // The static pod is already running with an unchanged manifest, because the previous agent process started
+            // it. Send the pod to its worker to confirm that it still exists.
             Some(existing) => self.send(&running, PodMessage::Pod(existing)).await,
             None => drop(self.statics.waiting.insert(name, pod)),
         }

@@ -15,9 +15,9 @@ use trireme_model::{ambient, kinds, resize};
 pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long the write of a `Pending` status is delayed. Most pods are running before the delay ends, so their `Pending`
-/// status is never written. This saves one API request per pod, and other status writes do not have to wait behind a
-/// status that is already obsolete. The delay is too short for users to notice.
+/// How long the agent waits before it writes a pod status whose phase is `Pending`. Most pods are running before the
+/// delay ends, so their `Pending` status is never written. This saves one API request per pod, and other status writes
+/// do not have to wait behind a status that is already obsolete. The delay is too short for users to notice.
 const PENDING_STATUS_DELAY: Duration = Duration::from_millis(200);
 
 /// When the image of a ready pod changes, the pod is briefly unready. The write of that unready status is delayed by
@@ -38,7 +38,7 @@ const NODE_OWNED_FIELDS: &[&str] = &[
     "ephemeralContainerStatuses",
 ];
 
-/// A version counter and the status to report.
+/// A pod status to write to the API server, with a counter that is incremented each time the status changes.
 type VersionedStatus = (u64, Arc<PodStatus>);
 
 /// Writes one pod's status.
@@ -60,7 +60,8 @@ pub(crate) fn revision(version: &str) -> u64 {
 }
 
 impl StatusWriter {
-    /// Starts the writer, with the pod's status in the API server as the baseline.
+    /// Starts the task that writes a pod's status to the API server. The first patch is computed against the status in
+    /// `pod`.
     pub fn start(client: Client, pod: &Arc<Pod>) -> Self {
         let (desired, desired_receiver) = watch::channel(VersionedStatus::default());
         let (written_sender, written) = watch::channel(0);
@@ -83,7 +84,8 @@ impl StatusWriter {
         }
     }
 
-    /// Updates the baseline with the latest Pod object from the API server.
+    /// Passes the latest Pod object from the API server to the status writer, which computes its next patch against
+    /// that object's status.
     pub fn observe(&self, pod: &Arc<Pod>) {
         self.base.send_replace(pod.clone());
     }
@@ -100,7 +102,8 @@ impl StatusWriter {
         });
     }
 
-    /// Completes when the API server has the latest status or the pod does not exist.
+    /// Returns a future that completes once the most recently queued status has been written to the API server, or the
+    /// pod is found not to exist.
     pub fn flushed(&self) -> impl Future<Output = ()> + Send + 'static {
         let desired = self.desired.borrow().0;
         let mut written = self.written.clone();
@@ -143,7 +146,7 @@ struct Task {
     uid: String,
     /// The latest known Pod object in the API server.
     baseline: Arc<Pod>,
-    /// Until this time, an unready status caused by an image change is held back.
+    /// After a ready pod's image changes, a status that reports the pod as not ready is not written until this time.
     image_change_deadline: Option<Instant>,
     base: watch::Receiver<Arc<Pod>>,
 }
@@ -162,7 +165,8 @@ impl Task {
                 self.set_baseline(base);
             }
             if let Some(until) = self.image_change_deadline.take_if(|_| !is_ready(&status)) {
-                // Whether or not the wait times out, the latest status is written next.
+                // Wait until the pod is ready again or the deadline for its image change passes. In both cases, the
+                // next iteration writes the latest status.
                 let _ =
                     tokio::time::timeout_at(until, desired.wait_for(|(_, it)| is_ready(it))).await;
                 continue;
@@ -215,7 +219,8 @@ impl Task {
             .await;
         match patched {
             Ok(object) => {
-                // If the response cannot be parsed, the watch delivers the update.
+                // Use the patched Pod as the base for the next patch. If the response cannot be parsed, the pod watch
+                // delivers the same update later.
                 if let Ok(pod) = Pod::read(object) {
                     self.set_baseline(Arc::new(pod));
                 }
@@ -280,7 +285,8 @@ fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
     let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
     let (old, new) = (list(old), list(Some(new)));
     let mut changed = Vec::new();
-    // These conditions are deleted when they no longer apply.
+    // Delete the resize conditions and the ambient mesh condition if the new status no longer has them. A strategic
+    // merge patch would otherwise keep them.
     for name in [resize::PENDING, resize::IN_PROGRESS, ambient::CONDITION] {
         let has_condition = |list: &[Value]| list.iter().any(|it| it["type"] == name);
         if has_condition(&old) && !has_condition(&new) {

@@ -23,8 +23,8 @@ use trireme_node_lifecycle::{
     Action, EventRecord, Instance, PodRuntime, Report, VolumeState, containers, decide, manifest,
 };
 
-/// Capacity of a worker's mailbox. Senders block when it is full, which cannot deadlock because the worker never waits
-/// for a sender.
+/// Capacity of the channel that carries messages to a pod worker. Senders block while it is full. This cannot deadlock,
+/// because the worker never waits for a sender.
 const MAILBOX_CAPACITY: usize = 256;
 /// Limit on the number of consecutive sync rounds without a new message. In each round, the worker plans actions and
 /// starts them. A pod normally needs at most ten rounds.
@@ -32,7 +32,7 @@ const MAX_SYNC_ROUNDS: u32 = 100;
 /// Delay before retrying a failed volume refresh.
 const REFRESH_RETRY_S: i64 = 10;
 
-/// Drives one pod.
+/// The state of the task that manages one pod on this node: it plans and runs the pod's actions and reports its status.
 pub(crate) struct Worker {
     pub manager: Arc<PodManager>,
     pub pod: Arc<Pod>,
@@ -51,15 +51,16 @@ pub(crate) struct Worker {
     mailbox: mpsc::Receiver<PodMessage>,
     snapshot: watch::Sender<PodSnapshot>,
     status: Option<StatusWriter>,
-    /// For a static pod, writes the status to the mirror pod. It is used instead of the `status` writer.
+    /// Writes the status of a static pod to its mirror pod. `None` for other pods, which use the `status` field
+    /// instead.
     mirror: Option<Mirror>,
     saved: Option<PodRuntime>,
     refreshing: bool,
     refresh_again: bool,
     refresh_at: Option<Timestamp>,
-    /// True once the API server or the manifest directory has confirmed that the pod still exists. An adopted pod may
-    /// have been replaced while the agent was down. Until the pod is confirmed, its containers keep running, but the
-    /// worker starts nothing new.
+    /// True once the API server or the manifest directory has confirmed that the pod still exists. A pod that was found
+    /// on disk after an agent restart may have been replaced while the agent was down. Until the pod is confirmed, its
+    /// containers keep running, but the worker starts nothing new.
     confirmed: bool,
     shutdown: CancellationToken,
 }
@@ -172,7 +173,8 @@ impl Worker {
                 () = wake => self.refresh_if_due(),
                 () = self.shutdown.cancelled() => return,
             }
-            // Drain the mailbox, so that one plan covers all pending messages.
+            // Handle all queued messages before planning again, so that the next set of actions accounts for all of
+            // them.
             while let Ok(message) = self.mailbox.try_recv() {
                 self.handle_message(message);
             }
@@ -212,7 +214,10 @@ impl Worker {
                 }
             }
         }
-        tracing::error!(uid = self.uid, "pod sync did not converge");
+        tracing::error!(
+            uid = self.uid,
+            "pod sync reached its iteration limit without converging"
+        );
         (
             false,
             Some(execute::later(
@@ -338,7 +343,8 @@ impl Worker {
                 self.observe(Report::TryAgain);
                 self.refresh();
             }
-            // The message only wakes the worker, which checks mesh membership on every sync.
+            // Nothing to do here. This message only wakes the worker, which checks the pod's ambient mesh membership on
+            // every sync.
             PodMessage::MeshChanged => {}
             PodMessage::Report(report) => self.handle_report(*report),
             PodMessage::Mirror(snapshot) => {

@@ -66,9 +66,9 @@ async fn default_profile(data: &Path) -> Result<String, String> {
     Ok(DEFAULT_PROFILE_NAME.to_owned())
 }
 
-/// Returns true if the profile is definitely not loaded. Returns false if the check is not possible, either because the
-/// kernel's list of profiles is unreadable or because the profile is namespaced or stacked. If a profile that could not
-/// be checked is missing, the container fails to start later.
+/// Returns true if the AppArmor profile is definitely not loaded. Returns false if that cannot be checked, which
+/// happens in two cases: the kernel's list of profiles is unreadable, or the profile is namespaced or stacked. If such
+/// a profile is in fact missing, the container fails to start later.
 fn is_missing(name: &str) -> bool {
     let is_plain = !name.starts_with(':') && !name.contains("//&");
     is_plain && std::fs::read_to_string(PROFILES).is_ok_and(|list| !is_listed(&list, name))

@@ -3,7 +3,8 @@
 use trireme_client::Client;
 use trireme_model::kinds;
 
-/// The RuntimeClass handler names that commonly refer to the default container runtime. This node has no other runtime.
+/// The RuntimeClass handler names that this node accepts. They all select the default container runtime, which is the
+/// only runtime on the node.
 pub(crate) const HANDLERS: [&str; 3] = ["", "runc", "youki"];
 
 /// Fails if the pod's RuntimeClass has an unsupported handler. Admission has already checked that the class existed

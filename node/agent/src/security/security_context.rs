@@ -63,8 +63,8 @@ pub(crate) fn identity(
         .and_then(|gid| u32::try_from(gid).ok())
         .unwrap_or(resolved.gid);
     let strict = pod_context.supplemental_groups_policy.as_deref() == Some("Strict");
-    // Add the primary group to the supplementary groups. Otherwise a process could drop its primary group by running a
-    // setgid binary. The process could then read or write files whose permissions deny access to members of that group.
+    // Add the primary group to the supplementary groups. Otherwise, a process could drop its primary group by running a
+    // setgid binary, and then access files whose permissions deny access to that group.
     let mut groups = vec![gid];
     if !strict {
         groups.extend(resolved.supplemental_gids.iter().filter(|it| **it != gid));
@@ -89,7 +89,8 @@ pub(crate) fn identity(
     })
 }
 
-/// Returns the seccomp profile: the container's, else the pod's, else unconfined.
+/// Returns a container's seccomp profile. The container's setting takes precedence over the pod's. The container is
+/// unconfined if it is privileged or if neither sets a profile.
 pub(crate) fn seccomp(pod: &PodSecurityContext, container_context: &SecurityContext) -> Seccomp {
     let profile = container_context
         .seccomp_profile

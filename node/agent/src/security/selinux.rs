@@ -15,8 +15,8 @@ use trireme_container::{PodSandbox, SeLinux};
 use trireme_node_lifecycle::lsm::labels::{self, Categories, Label, Policy};
 
 const CONFIG: &str = "/etc/selinux/config";
-/// The contexts file of an SELinux policy for containers that is installed separately from the host's main SELinux
-/// policy.
+/// Path of the file that lists the SELinux labels for containers. It exists if a container policy is installed
+/// separately from the host's main SELinux policy.
 const CONTAINER_CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
 /// Writing a label to this file succeeds only if the label is valid under the loaded SELinux policy.
 const CONTEXT_CHECK_FILE: &str = "/sys/fs/selinux/context";
@@ -42,7 +42,12 @@ pub(crate) async fn prepare(
         }
         Err(cause) => {
             static WARNED: Once = Once::new();
-            WARNED.call_once(|| tracing::warn!(cause, "SELinux is not isolating containers"));
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    cause,
+                    "containers on this node run without SELinux isolation"
+                )
+            });
             return Ok(SeLinux::default());
         }
     };
@@ -125,8 +130,11 @@ fn policy() -> Result<Policy, String> {
     let file = file.display();
     let text = text.map_err(|error| missing(format!("{file}: {error}")))?;
     let policy = Policy::read(&text);
-    let policy =
-        policy.ok_or_else(|| missing(format!("{file} has no `process` or no `file` entry")))?;
+    let policy = policy.ok_or_else(|| {
+        missing(format!(
+            "the SELinux contexts file {file} lacks the `process` entry or the `file` entry"
+        ))
+    })?;
     // Check that the labels are valid. On Debian 12, the contexts file names SELinux types that the installed policy
     // does not define.
     let labels = [&policy.process, &policy.files, &policy.layers];
@@ -144,8 +152,9 @@ fn is_valid_label(label: &Label) -> bool {
     !checked.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
 }
 
-/// Returns the pod's MCS categories, allocating them if necessary. The pod keeps its categories as long as its
-/// directory exists. Newly allocated categories differ from the categories that other pods on the node have or request.
+/// Returns the pod's SELinux Multi-Category Security (MCS) categories, allocating them if necessary. The pod keeps its
+/// categories as long as its directory exists. Newly allocated categories differ from those that other pods on the node
+/// have or request.
 fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categories, String> {
     static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
     let _guard = lock(&ALLOCATION_LOCK);

@@ -11,12 +11,13 @@ use crate::host::checkpoint::{self, PodDirectory, Record};
 
 pub(crate) struct UserNamespaces {
     ranges: Result<IdRanges, String>,
-    /// First host UID of each pod's range, by pod UID.
+    /// Maps a pod's UID to the first host user ID of the range that its user namespace maps to.
     allocated: Mutex<BTreeMap<String, u32>>,
 }
 
 impl UserNamespaces {
-    /// Restores the ranges that the previous agent allocated.
+    /// Creates the allocator of host user ID ranges for user namespaces. Restores the ranges that the previous agent
+    /// process allocated to pods.
     pub fn new(config: &AgentConfig, records: &[Record]) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let ranges = IdRanges::read(&read("/etc/subuid"), &read("/etc/subgid"), config.max_pods)
@@ -41,7 +42,8 @@ impl UserNamespaces {
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// Returns the first host UID of the pod's range, allocating the range on the first call.
+    /// Returns the first host user ID of the range for the pod's user namespace. Allocates and checkpoints the range on
+    /// the first call.
     pub fn allocate(&self, uid: &str, directory: &PodDirectory) -> Result<u32, String> {
         let mut allocated = self.allocated();
         if let Some(first) = allocated.get(uid) {

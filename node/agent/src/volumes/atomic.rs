@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Component, Path, PathBuf};
 
-/// One file.
+/// The content, mode and owner of one file in a ConfigMap, Secret, downward API or projected volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct File {
     pub bytes: Vec<u8>,
@@ -18,7 +18,7 @@ pub(crate) struct File {
     pub owner: Option<u32>,
 }
 
-/// Files by relative path.
+/// The files to write into a volume, keyed by their path relative to the volume's root.
 pub(crate) type Payload = BTreeMap<PathBuf, File>;
 
 const DATA: &str = "..data";
@@ -90,7 +90,8 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
     Ok(true)
 }
 
-/// Updates the visible symlinks: one for each top-level path component.
+/// Updates the symlinks that applications see in the volume's root. Each top-level file or directory in `payload` has a
+/// symlink to `..data/<name>`.
 fn update_links(directory: &Path, payload: &Payload) -> io::Result<()> {
     let top_level_names: BTreeSet<PathBuf> = payload
         .keys()

@@ -19,7 +19,7 @@ pub(super) fn staging_path(node: &Path, volume: &str) -> PathBuf {
     node.join(DEVICES_DIR).join("staging").join(volume)
 }
 
-/// Returns the publish path of a block volume for one pod.
+/// Returns the path at which a CSI driver publishes a raw block volume for one pod.
 pub(super) fn publish_path(pod: &PodDirectory, volume: &str) -> PathBuf {
     let volume = pod.data().join(DEVICES_DIR).join("publish").join(volume);
     volume.join(pod.uid())

@@ -28,7 +28,7 @@ pub(crate) struct ResolvedVolume {
     /// True for a raw block device.
     #[serde(default)]
     pub block: bool,
-    /// True if the files are to be relabelled with the pod's SELinux label.
+    /// True if the volume's files must be given the pod's SELinux label.
     #[serde(default)]
     pub takes_labels: bool,
 }
@@ -41,7 +41,8 @@ pub(crate) fn is_claim(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some()
 }
 
-/// Returns the volume location that was checkpointed during pod setup.
+/// Returns the location of a pod's PersistentVolumeClaim volume on this node, as checkpointed during pod setup. Returns
+/// `None` if the volume has not been set up.
 pub(crate) fn resolved(directory: &PodDirectory, volume: &str) -> Option<ResolvedVolume> {
     checkpoint::read_json(&record(directory, volume))
 }
@@ -126,7 +127,8 @@ pub(super) async fn prepare(
     blocking(move || {
         std::fs::create_dir_all(record.parent().unwrap_or(Path::new("/")))?;
         let bytes = serde_json::to_vec(&found).map_err(io::Error::other)?;
-        // Write the record durably, because the pod's containers need it when they restart after a power failure.
+        // Write the volume's resolved location to disk durably, because the pod's containers need it when they restart
+        // after a power failure.
         trireme_atomic_file::replace(&record, &bytes)
     })
     .await
@@ -186,7 +188,7 @@ fn bound_volume<'a>(
 
 #[derive(Debug)]
 enum Source {
-    /// A directory that this node creates: see [`local_path`].
+    /// The directory of a `local-path` PersistentVolume, which this node creates on first use. See [`local_path`].
     Provisioned(PathBuf),
     /// An existing local directory.
     Local(PathBuf),

@@ -14,12 +14,13 @@ pub(crate) fn all(pod: &Pod) -> impl Iterator<Item = (&str, &ImageVolumeSource)>
     super::volumes(pod).filter_map(|it| Some((it.name.as_str(), it.image.as_ref()?)))
 }
 
-/// Returns the volume's layers, once they are resolved.
+/// Returns the layer directories of a pod's image volume, or `None` if its image has not been resolved yet.
 pub(crate) fn layers(directory: &PodDirectory, volume: &str) -> Option<Vec<PathBuf>> {
     checkpoint::read_json(&record(directory, volume))
 }
 
-/// Records the volume's layers, unless they were already recorded for another container.
+/// Checkpoints the layer directories of a pod's image volume. Does nothing if they were already recorded for another
+/// container of the pod.
 pub(crate) fn record_layers(
     directory: &PodDirectory,
     volume: &str,

@@ -31,8 +31,8 @@ pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<
     (!is_exempt).then(|| host_path(directory, volume))
 }
 
-/// Relabels a file or a directory tree. The root is labelled last, so a root that already has the label shows that the
-/// whole tree has been relabelled.
+/// Sets the SELinux label of a file or directory tree. The tree's root is labelled last. If the root already has the
+/// label, the whole tree is therefore done and is skipped.
 pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     let path = path.canonicalize()?;
     if SYSTEM_DIRS.iter().any(|it| path == Path::new(it)) {
@@ -40,7 +40,8 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
             "relabelling a system directory is not allowed",
         ));
     }
-    // The buffer only has room for the expected label. If the current label does not fit, it must be a different label.
+    // Read the path's current SELinux label into a buffer that only fits the expected label. If the read fails because
+    // the buffer is too small, the label must be different.
     let mut present = vec![0; label.len() + 1];
     if let Ok(length) = rustix::fs::getxattr(&path, LABEL_ATTRIBUTE, &mut present[..]) {
         let present = &present[..length];

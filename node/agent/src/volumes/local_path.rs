@@ -30,7 +30,8 @@ pub(super) enum Error {
     Io { path: PathBuf, source: io::Error },
 }
 
-/// One node's `local-path` volume records.
+/// The files in which a node records its `local-path` volumes. They let the node distinguish a new volume from one
+/// whose directory was lost.
 pub(super) struct Records(PathBuf);
 
 impl Records {
@@ -46,7 +47,8 @@ impl Records {
         self.0.join("created").join(volume)
     }
 
-    /// Stores the node's first complete list of volumes; later lists are ignored.
+    /// Records which `local-path` volumes were already on this node when the agent first listed them. Does nothing if
+    /// such a list has been recorded before.
     pub fn record_first_list(&self, volumes: &BTreeSet<String>) -> io::Result<()> {
         if checkpoint::read_json::<BTreeSet<String>>(&self.preexisting()).is_some() {
             return Ok(());
@@ -103,8 +105,8 @@ impl Records {
 }
 
 /// Returns true if the volume was provisioned for this pod and no agent has reported a status for the pod yet. Such a
-/// volume is new even if it is recorded as preexisting. This happens if the volume was provisioned shortly before the
-/// node first listed its volumes, for example while the node was being upgraded.
+/// volume has never held data, even if the node's records list it as preexisting. That can happen if it was provisioned
+/// shortly before the node first listed its volumes, for example during an upgrade of the node.
 fn is_first_consumer(volume: &PersistentVolume, pod: &Pod) -> bool {
     let started = pod.status.as_ref().and_then(|it| it.start_time.as_ref());
     let pod_created = pod.metadata.creation_timestamp.as_ref();
@@ -116,7 +118,7 @@ fn create(path: &Path) -> io::Result<()> {
     std::fs::create_dir_all(path)?;
     // The pod may run as any user.
     std::fs::set_permissions(path, Permissions::from_mode(0o777))?;
-    // Sync the directory before its `created` record is written.
+    // Make the new volume directory durable before the node records that it was created.
     sync_parent(path)
 }
 
@@ -150,7 +152,8 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let (records, path) = (Records::of(data.path()), data.path().join("volumes/pvc-1"));
         records.record_first_list(&BTreeSet::new()).unwrap();
-        // The agent restarts before the first mount.
+        // Simulate an agent restart before the volume's first mount. The restarted agent lists the volumes again, and
+        // that second list must be ignored.
         records
             .record_first_list(&["pvc-1".to_owned()].into())
             .unwrap();

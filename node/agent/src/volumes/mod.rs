@@ -70,7 +70,8 @@ pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
     directory.volumes().join(plugin).join(&volume.name)
 }
 
-/// Returns a hostPath source with its path translated for this node.
+/// Returns a copy of a hostPath source in which a path below `/var/lib/kubelet` is mapped to this node's data
+/// directory.
 fn translate_host_path(
     directory: &PodDirectory,
     source: &HostPathVolumeSource,
@@ -274,7 +275,7 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
     let text = |error: io::Error| format!("{}: {error}", source.path);
     match kind {
         "" => {
-            // No type check. A missing path is created as a directory.
+            // An empty hostPath `type` accepts any kind of file. If the path is missing, create it as a directory.
             if missing {
                 std::fs::create_dir_all(path).map_err(text)?;
             }
@@ -361,8 +362,8 @@ pub(crate) async fn tear_down(
     }
 }
 
-/// Removes a pod's local volumes. Fails while the pod has CSI or NFS mounts or prepared ResourceClaims. The data of
-/// hostPath and PVC volumes is kept.
+/// Deletes a pod's volume directories on this node. Fails while the pod still has CSI mounts, NFS mounts or prepared
+/// ResourceClaims. The data of hostPath and PersistentVolumeClaim volumes is kept.
 pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
     if !remote::Entry::all(directory).is_empty() || dra::has_claims(directory) {
         return Err(io::Error::other(

@@ -98,7 +98,8 @@ pub(super) fn each_file(
     Ok(())
 }
 
-/// Returns `None` if the file was removed or replaced during the walk.
+/// Converts the result of opening a file during a walk of a volume. An error that means that the file was removed or
+/// replaced in the meantime becomes `Ok(None)`.
 fn unless_replaced(opened: rustix::io::Result<OwnedFd>) -> io::Result<Option<OwnedFd>> {
     match opened {
         Ok(file) => Ok(Some(file)),

@@ -10,11 +10,11 @@ use k8s_openapi::api::core::v1::{
 
 /// The file mode if `defaultMode` is not set.
 const DEFAULT_MODE: u32 = 0o644;
-/// Limit on the total size of a volume's files. A projected volume can combine several API objects, so the limit is the
-/// maximum size of one API object multiplied by a generous number of objects.
+/// Limit on the total size of the files in a ConfigMap, Secret, downward API or projected volume. It is many times the
+/// maximum size of one API object, because a projected volume can combine several objects.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024 * 1024;
 
-/// The sources of volume content.
+/// The sources from which the files of ConfigMap, Secret, downward API and projected volumes are built.
 pub(crate) struct Sources<'a> {
     pub pod: &'a Pod,
     pub references: &'a ObjectCache,
@@ -36,7 +36,7 @@ pub(crate) fn is_api_volume(volume: &Volume) -> bool {
         || volume.projected.is_some()
 }
 
-/// Returns true if the content must not be written to disk.
+/// Returns true if the volume contains a Secret or a service account token, and therefore must not be written to disk.
 pub(crate) fn is_secret(volume: &Volume) -> bool {
     let projected = volume
         .projected

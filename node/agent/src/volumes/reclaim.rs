@@ -1,9 +1,9 @@
 //! Reclaims `local-path` volumes: removes their directories when the PersistentVolumes are deleted.
 //!
-//! Each `local-path` PersistentVolume has a finalizer. As long as the Node object of the volume's node exists, only
-//! that node removes the finalizer, and it does so only after removing the directory. If the node is offline or crashes
-//! before it finishes, the PersistentVolume therefore remains in the API. The node completes the removal when it next
-//! lists its volumes.
+//! Each `local-path` PersistentVolume has a finalizer. The node that holds the volume removes the directory first and
+//! the finalizer afterwards. Nothing else removes the finalizer while that node's Node object exists. If the node is
+//! offline or crashes before it finishes, the PersistentVolume therefore remains in the API. The node completes the
+//! removal when it next lists its volumes.
 //!
 //! A directory is never removed if no PersistentVolume refers to it, because the directory may belong to an earlier
 //! cluster.
@@ -26,7 +26,8 @@ use trireme_model::{kinds, meta};
 /// Delay before retrying the removal of a directory, if the removal failed or a pod still mounts the directory.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns true if the volume is being deleted, is not in use, and still has this node's finalizer.
+/// Returns true if a `local-path` PersistentVolume is ready to be reclaimed. It must be marked for deletion and still
+/// have the `local-path` finalizer, but no longer have the `pv-protection` finalizer.
 fn is_due(volume: &Value) -> bool {
     let finalizers = meta::finalizers(volume);
     let has_finalizer = |name: &str| finalizers.iter().any(|finalizer| finalizer == name);
@@ -35,7 +36,8 @@ fn is_due(volume: &Value) -> bool {
         && !has_finalizer(VOLUME_PROTECTION)
 }
 
-/// Returns the directory to remove, or `None` if the reclaim policy retains the data.
+/// Returns the directory to remove for a deleted `local-path` PersistentVolume. Returns `None` if the volume's reclaim
+/// policy is not `Delete`.
 fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
     if volume["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
         return Ok(None);
@@ -110,7 +112,8 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
     let (_informer, mut changes) = Informer::start(client, kinds::PERSISTENT_VOLUME, options);
     let mut due: BTreeMap<String, Value> = BTreeMap::new();
     let records = Records::of(&context.config.data);
-    // The volume names in the initial list, kept until they are recorded on disk.
+    // Collects the names of the `local-path` volumes in the watch's initial list. Becomes `None` once they have been
+    // recorded on disk as preexisting volumes.
     let mut first_list = Some(BTreeSet::new());
     let mut listed = false;
     loop {
@@ -144,7 +147,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
             match records.record_first_list(names) {
                 Ok(()) => first_list = None,
                 Err(error) => {
-                    tracing::warn!(%error, "failed to record the node's existing volumes")
+                    tracing::warn!(%error, "failed to record which local-path volumes already exist on this node")
                 }
             }
         }
@@ -215,7 +218,7 @@ mod tests {
         assert!(remove(data, &path).is_err());
         assert!(path.join("below").exists());
         super::super::remove(&pod).unwrap();
-        // Removing the pod keeps the data.
+        // Removing the pod's volume directories must not delete the data of its `local-path` volume.
         assert!(path.join("below").exists());
         remove(data, &path).unwrap();
         assert!(!path.exists());

@@ -1,7 +1,8 @@
-//! Mount records for CSI and NFS volumes.
+//! Mount records for CSI and NFS volumes. A record is a file in the pod directory that tracks how far a volume's mount
+//! has progressed.
 //!
-//! A record is written to the pod directory before any mount step, and removed once the volume is fully unmounted.
-//! After a crash, the restarted agent resumes from the record.
+//! The record is written before any mount step, and removed once the volume is fully unmounted. After a crash, the
+//! restarted agent resumes from the record.
 
 use super::block;
 use super::csi::{self, MountRequest};
@@ -55,7 +56,8 @@ impl Remote {
         CsiVolume::persistent(volume, read_only).map(Remote::Driver)
     }
 
-    /// Returns the path of the pod's mount or block device.
+    /// Returns the host path at which this CSI or NFS volume is mounted for the pod. For a raw block volume, returns
+    /// the path of its device.
     pub fn target_path(&self, pod: &PodDirectory) -> PathBuf {
         match self {
             Remote::Driver(volume) if volume.block => block::publish_path(pod, &volume.name),
@@ -74,7 +76,7 @@ pub(super) fn nfs_mount_path(pod: &PodDirectory, name: &str) -> PathBuf {
     pod.volumes().join("kubernetes.io~nfs").join(name)
 }
 
-/// The progress of a mount.
+/// How far the mount of a CSI or NFS volume has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Step {
     /// Nothing has been staged or mounted yet.
@@ -88,13 +90,14 @@ pub(crate) enum Step {
 pub(crate) struct Record {
     pub remote: Remote,
     pub step: Step,
-    /// The kernel's boot ID at the time when `step` was recorded. Mounts do not survive a reboot, so a different boot
-    /// ID means that the mount is gone.
+    /// The kernel's boot ID at the time when the mount's progress (`step`) was recorded. Mounts do not survive a
+    /// reboot, so a different boot ID means that the mount is gone.
     pub boot: String,
     /// True if the volume must be attached to the node. Such a volume must not be detached until the node has unmounted
     /// it.
     pub attached: bool,
-    /// True if the driver sets `requiresRepublish`.
+    /// True if the volume's CSI driver sets `requiresRepublish`, so that `NodePublishVolume` must be called
+    /// periodically.
     pub renewed: bool,
 }
 
@@ -104,7 +107,7 @@ impl Record {
     }
 }
 
-/// A mount record and its file.
+/// The recorded mount state of one CSI or NFS volume of a pod, and the file in which that state is stored.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub record: Record,
@@ -145,12 +148,14 @@ impl Entry {
         }
     }
 
-    /// Returns true if the record has not been removed since it was read.
+    /// Returns true if the file that stores this mount record still exists. It is removed once the volume is fully
+    /// unmounted.
     pub fn exists(&self) -> bool {
         self.file.exists()
     }
 
-    /// Returns other pods' records for the same CSI volume.
+    /// Returns the mount records of other pods on this node that use the same CSI volume. `node` is the node's data
+    /// directory.
     pub fn others(&self, node: &Path) -> Vec<Record> {
         let Remote::Driver(volume) = &self.record.remote else {
             return Vec::new();
@@ -224,8 +229,9 @@ pub(super) async fn mount(
         },
         file: directory.mounts().join(format!("{volume}.json")),
     };
-    // If the record says `Mounted` but the host has rebooted since, the mount no longer exists. The driver may still
-    // have state to clean up, so the step is reset to `Begun` rather than `Wanted`.
+    // Record the step from which the mount resumes. A record that still says `Mounted` here is from before a reboot, so
+    // the mount no longer exists. It is reset to `Begun` (partly mounted) and not to `Wanted` (not started), because
+    // the driver may still have state to clean up.
     entry.set_step(old.map_or(Step::Wanted, |old| old.step.min(Step::Begun)))?;
     if attached {
         manager.context.node_changed.notify_one();

@@ -169,7 +169,8 @@ async fn late_and_updated_configuration_is_applied() {
             "volumes": [{"name": "cfg", "configMap": {"name": "files"}}]
         }),
     );
-    // Containers wait for their volumes, and an event reports the cause.
+    // The pod's ConfigMap does not exist yet. Its containers must wait for the volume, and a `FailedMount` event must
+    // report the cause.
     let mounts = |event: &Value| event["reason"] == "FailedMount";
     let recorded = async {
         while !fixture.api.list(kinds::EVENT).iter().any(mounts) {
@@ -390,7 +391,7 @@ async fn agent_restart_does_not_affect_pods() {
     let at = Instant::now();
     tokio::time::sleep(Duration::from_millis(500)).await;
     fixture.start();
-    // Once the new agent is serving, the log must continue without a gap.
+    // Once the restarted agent serves its API, the container's log of consecutive numbers must continue without a gap.
     let lines = async {
         loop {
             if tokio::net::TcpStream::connect((crate::fixture::NODE_IP, 10250))

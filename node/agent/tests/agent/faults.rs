@@ -15,8 +15,8 @@ cases![
     image_change_delays_unready_status,
 ];
 
-/// Kills and restarts the agent whenever the pod's checkpoint changes, until `done` returns true. The agent writes the
-/// checkpoint before each step. Returns the number of kills.
+/// Kills and restarts the agent whenever the pod's checkpoint file changes, until `done` returns true. The agent writes
+/// that file before each step of the pod's lifecycle, so every step is interrupted. Returns the number of kills.
 async fn kill_at_each_step(
     fixture: &mut Fixture,
     pod: &Value,
@@ -30,7 +30,8 @@ async fn kill_at_each_step(
     let mut seen = BTreeSet::new();
     while !done(fixture.api.get(kinds::POD, "default", meta::name(pod))) {
         let mut state = std::fs::read(&file).unwrap_or_default();
-        // Ignore digits, so that timestamps and counters do not count as steps.
+        // Keep only the letters of the checkpoint file, so that a changed timestamp or counter does not count as a new
+        // lifecycle step.
         state.retain(u8::is_ascii_alphabetic);
         if !state.is_empty() && seen.insert(state) {
             fixture.kill();

@@ -357,7 +357,8 @@ impl Fixture {
 }
 
 impl Fixture {
-    /// Cleans up after a failed test. A passing test leaves nothing.
+    /// Kills the containers and removes the mounts that a failed test left behind. A passing test has already cleaned
+    /// up.
     fn clear(&self) {
         let Ok(cgroup) = std::fs::read_to_string(self.directory.path().join("cgroup")) else {
             return;

@@ -233,7 +233,7 @@ impl Api {
         }
     }
 
-    /// Serves over TLS until dropped.
+    /// Serves the mock API over TLS until the returned future is dropped.
     pub async fn serve(self, listener: TcpListener, tls: Arc<rustls::ServerConfig>) {
         let service = ResourcesServer::new(self);
         let acceptor = tokio_rustls::TlsAcceptor::from(tls);

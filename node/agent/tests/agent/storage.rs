@@ -23,7 +23,7 @@ cases![
 
 const DRIVER: &str = "folders.example";
 
-/// A node with a CSI driver.
+/// A test fixture that consists of a node agent and a registered test CSI driver.
 struct CsiFixture {
     fixture: Fixture,
     home: PathBuf,
@@ -400,7 +400,8 @@ async fn nfs_volumes_use_mount_helper() {
             "command": ["sh", "-c", "cat /data/words; (echo x > /data/x) 2> /dev/null || echo refused; exec sleep 1000"],
             "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}),
     );
-    // The mount fails on any host, because the mount helper, the kernel's NFS client or the server is missing.
+    // The NFS mount fails on any test host. Even if the host has `mount.nfs` and the kernel's NFS client, the server
+    // `files.invalid` does not exist.
     wait_for_event(&fixture, "FailedMount", "files.invalid:/srv").await;
     let programs = fixture.directory.path().join("bin");
     std::fs::create_dir(&programs).unwrap();

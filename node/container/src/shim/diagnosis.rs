@@ -24,7 +24,8 @@ struct ErrorPipe {
 }
 
 impl Diagnosis {
-    /// Installs the global tracing subscriber. Call at most once per process.
+    /// Installs a global tracing subscriber that writes libcontainer's error logs to a pipe. Call it at most once per
+    /// process.
     pub fn install() -> std::io::Result<Self> {
         let (reader, writer) = std::io::pipe()?;
         let writer = OwnedFd::from(writer);
@@ -35,7 +36,8 @@ impl Diagnosis {
         Ok(Diagnosis { reader })
     }
 
-    /// Returns the first error line. The innermost step logs first, and its callers only repeat the error.
+    /// Returns the first error line that libcontainer logged. That line has the root cause, because the failing
+    /// function logs first and its callers only repeat the error.
     pub fn first_error(&mut self) -> Option<String> {
         let mut bytes = Vec::new();
         let mut buffer = [0u8; 4096];

@@ -77,7 +77,9 @@ fn failed(error: std::io::Error) -> ContainerError {
 }
 
 fn no_streams() -> ContainerError {
-    ContainerError::create("the agent did not send the stdio descriptors")
+    ContainerError::create(
+        "the node agent did not send the stdio file descriptors for the exec process",
+    )
 }
 
 /// Starts the process in the container. Returns its PID and, for a TTY exec, the PTY master.
@@ -124,7 +126,7 @@ fn start_in_container(
     Ok((pid, Some(master)))
 }
 
-/// Waits for the process to exit. Kills it if the agent closes the control socket first.
+/// Waits for the exec'd process `pid` to exit. Kills the process if the node agent closes the control socket first.
 fn wait(pid: i32, children: &OwnedFd, control: &OwnedFd) -> Option<ExecStatus> {
     let mut watching = true;
     loop {

@@ -1,7 +1,8 @@
-//! libcontainer executor: the last step inside the container, which resolves the executable and calls `execve`.
+//! The libcontainer executor, which runs inside the container as the last step of starting a process. It resolves the
+//! executable and calls `execve`.
 //!
-//! Failures here are user errors and use the same messages as other runtimes. They are reported through a close-on-exec
-//! pipe, so EOF means success.
+//! Failures in this step are user errors, and their messages match those of other container runtimes. The executor
+//! reports a failure to the shim through a close-on-exec pipe, so EOF without a message means success.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,7 +27,8 @@ pub(crate) struct ExecReport {
 }
 
 impl ExecReport {
-    /// Creates the pipe and its executor. `size` is the initial terminal size, if the process has a TTY.
+    /// Creates the pipe that reports exec errors, and the executor that writes to it. `size` is the initial terminal
+    /// size, if the process has a TTY.
     pub fn new(size: Option<TerminalSize>) -> std::io::Result<(Self, ProgramExecutor)> {
         let (reader, writer) = std::io::pipe()?;
         let writer = OwnedFd::from(writer);
@@ -44,7 +46,8 @@ impl ExecReport {
         ))
     }
 
-    /// Waits for `execve`. Returns `None` on success, or the error message.
+    /// Waits until the child process has called `execve` or failed. Returns `None` on success, or the child's error
+    /// message.
     pub fn outcome(mut self) -> Option<String> {
         // Close the shim's copy of the write end, so that the read sees EOF when the child's copy closes.
         self.writer = None;
@@ -117,8 +120,8 @@ impl Executor for ProgramExecutor {
     }
 }
 
-/// Sets the SELinux exec label. This happens during validation rather than just before `execve`, because hooks that run
-/// in between also need the container's label.
+/// Sets the SELinux label that the process gets at its next `execve`. This runs in the executor's `validate` step
+/// rather than just before `execve`, because OCI hooks that run in between also need the container's label.
 fn apply_selinux_label(spec: &Spec) -> Result<(), String> {
     let process = spec.process().as_ref();
     let Some(label) = process.and_then(|it| it.selinux_label().as_ref()) else {

@@ -22,12 +22,13 @@ const STAGING_DIR: &str = "/run/trireme-containers";
 pub(crate) struct MountStaging {
     root: PathBuf,
     users: Option<(Users, File)>,
-    /// Keeps open the namespace descriptors that are referenced by `/proc/self/fd` paths.
+    /// Open namespace files. They are kept here so that the `/proc/self/fd` paths that refer to them stay valid.
     namespace_fds: Vec<File>,
 }
 
 impl MountStaging {
-    /// Prepares the staging directory. Must be called in the shim's private mount namespace.
+    /// Prepares the directory under which the container's mounts are staged before it starts. Must be called in the
+    /// shim's private mount namespace.
     pub fn prepare(directory: &Path, spec: &ContainerSpec) -> Result<MountStaging, ContainerError> {
         let Some(users) = &spec.namespaces.users else {
             return Ok(MountStaging {
@@ -42,7 +43,7 @@ impl MountStaging {
         fs::create_dir_all(&root)
             .and_then(|()| fs::set_permissions(&root, Permissions::from_mode(0o755)))
             .map_err(|e| ContainerError::io("create", &root, e))?;
-        // The tmpfs holds only mount points.
+        // Mount a tmpfs on the staging directory. It can be small, because it holds only mount points.
         let options = Some("mode=755,size=1m");
         nix::mount::mount(
             Some("place"),
@@ -63,7 +64,8 @@ impl MountStaging {
         self.root.join("rootfs")
     }
 
-    /// Returns the staging path for the source of a bind mount.
+    /// Returns the path at which the source of the container's bind mount number `index` is staged before the container
+    /// starts.
     pub fn bind(&self, index: usize) -> PathBuf {
         self.root.join("subpaths").join(index.to_string())
     }
@@ -100,7 +102,7 @@ impl MountStaging {
             set: MOUNT_ATTR_IDMAP,
             clear: 0,
             propagation: 0,
-            // An open descriptor is never negative.
+            // The cast to `u64` is lossless, because an open file descriptor is never negative.
             users: namespace.as_raw_fd() as u64,
         };
         // SAFETY: the path is an empty C string, and `attributes` outlives the call and is passed with its size.

@@ -26,7 +26,7 @@ use crate::shim::{namespaces, start};
 /// The standard streams of the new process.
 pub(crate) enum Streams {
     Pipes([OwnedFd; 3]),
-    /// The socket over which the PTY master is sent.
+    /// The process gets a terminal. The value is the socket over which the PTY master is sent.
     Terminal(OwnedFd),
 }
 
@@ -126,7 +126,7 @@ fn enter(
         .as_ref()
         .ok_or("the OCI spec has no process section")?;
     nix::unistd::setsid()?;
-    // PID 0 refers to the writing process.
+    // Move this process into the container's cgroup. In a write to `cgroup.procs`, PID 0 means the writing process.
     cgroup.join(0)?;
     if let Some(users) = &namespace_fds.users {
         namespaces::enter_userns(users)?;
@@ -146,7 +146,7 @@ fn enter(
         }
         Streams::Terminal(socket) => {
             use std::os::fd::IntoRawFd;
-            // `setup_console` closes the socket.
+            // Give up ownership of the socket descriptor, because `setup_console` closes it.
             tty::setup_console(&*system, socket.into_raw_fd(), false)?;
         }
     }
@@ -177,8 +177,8 @@ fn enter(
         );
     }
     capabilities::reset_effective(&*system)?;
-    // Load the seccomp filter as late as possible. Without `no_new_privs`, it must be loaded here, because loading then
-    // requires a capability that the next step drops.
+    // The seccomp filter is loaded as late as possible. Without `no_new_privs`, loading it requires a capability, so in
+    // that case it is loaded before the capabilities are dropped.
     if let Some(filter) = filter.filter(|_| !no_new_privs) {
         filter.load()?;
     }

@@ -27,7 +27,8 @@ impl LineSplitter {
         }
     }
 
-    /// Appends `bytes`, read at `now`, and returns the log lines that are ready.
+    /// Buffers `bytes`, which were read from the container at time `now`. Returns the CRI log lines that are ready to
+    /// be written.
     pub fn push(&mut self, bytes: &[u8], now: Timestamp) -> Vec<u8> {
         let prefix = format!("{now:.9} {} ", self.stream);
         let mut text = Vec::with_capacity(bytes.len() + 2 * prefix.len());
@@ -50,7 +51,8 @@ impl LineSplitter {
         text
     }
 
-    /// Returns the unterminated last line, if any. It is tagged as partial so that readers do not append a newline.
+    /// Returns any buffered output that has no final newline, as a CRI log line. The line is tagged as partial (`P`),
+    /// so that readers do not append a newline.
     pub fn finish(&mut self, now: Timestamp) -> Vec<u8> {
         let mut text = Vec::new();
         if !self.pending.is_empty() {
@@ -124,7 +126,7 @@ impl LogFile {
                     self.rotate();
                     continue;
                 }
-                // A single line exceeds the file size limit.
+                // The next line alone exceeds the file size limit, and the file is empty. Write the whole line anyway.
                 0 => line_ends(text).next().unwrap_or(text.len()),
                 count => count,
             };
@@ -146,7 +148,7 @@ impl LogFile {
     }
 
     fn rotate(&mut self) {
-        // Rename the oldest file first. Missing files are ignored.
+        // Shift each log file to the next higher number, starting with the oldest file. Missing files are ignored.
         for number in (1..self.spec.max_files).rev() {
             let older = self.numbered(number);
             let newer = if number == 1 {

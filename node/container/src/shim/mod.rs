@@ -36,7 +36,7 @@ pub fn shim_main(args: &[String]) -> i32 {
         ["run", directory, cgroup_root] => {
             supervise::run(Path::new(directory), cgroup_root, control)
         }
-        // Older agents pass additional arguments.
+        // Ignore any further `exec` arguments, which older versions of the node agent pass.
         ["exec", directory, spec, ..] => exec::run(Path::new(directory), Path::new(spec), control),
         ["pid-init", cgroup] => pid_init::run(cgroup, None, control),
         ["pid-init", cgroup, users] => pid_init::run(cgroup, Some(Path::new(users)), control),

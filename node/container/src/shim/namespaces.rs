@@ -18,7 +18,8 @@ use crate::spec::USERNS_ID_COUNT;
 
 type StepResult = Result<(), ContainerError>;
 
-/// Creates the namespaces for the JSON-encoded `SandboxSpec` and pins them in `directory`.
+/// Creates a pod's namespaces from the JSON-encoded `SandboxSpec`, and keeps them alive with bind mounts in
+/// `directory`.
 pub(crate) fn run(directory: &Path, spec_json: &str, control: OwnedFd) -> i32 {
     let _ = std::env::set_current_dir("/");
     signals::reset();
@@ -68,7 +69,7 @@ fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
         }
         Ok(())
     });
-    // The child exits when the socket closes.
+    // Close the parent's end of the socket, which makes the child process exit.
     drop(near);
     let _ = waitpid(child, None);
     created
@@ -100,8 +101,8 @@ fn run_child(spec: &SandboxSpec, outside: &OwnedFd) {
         .and_then(|()| sandbox::set_hostname(spec))
         .and_then(|()| sandbox::set_sysctls(spec));
     reply(outside, &configured, &[]);
-    // Block until the parent closes the socket. The namespaces exist only as long as this process does, until the
-    // parent has pinned them with bind mounts.
+    // Block until the parent closes the socket. This process must keep the new namespaces alive until the parent has
+    // pinned them with bind mounts.
     let _ = control::receive(outside.as_raw_fd());
 }
 

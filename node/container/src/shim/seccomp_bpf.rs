@@ -20,8 +20,8 @@ const FILE: &str = "seccomp.bpf";
 pub(crate) struct Filter(Vec<u8>);
 
 impl Filter {
-    /// Returns the filter that the container in `directory` was started with, even if its profile file has changed
-    /// since.
+    /// Returns the seccomp filter that the container in `directory` was started with. Later changes to the seccomp
+    /// profile file do not affect the result.
     pub fn for_container(directory: &Path) -> Result<Filter, ContainerError> {
         let path = directory.join(FILE);
         let read = || -> Result<Vec<u8>, Box<dyn Error>> {
@@ -90,7 +90,8 @@ fn compile(profile: &Value) -> Result<ScmpFilterContext, Box<dyn Error>> {
             arguments.insert(argument);
             conditions.push(ScmpArgCompare::new(argument, operator, number("value")));
         }
-        // Several conditions on the same argument are combined with OR.
+        // If a seccomp rule has several conditions on the same syscall argument, add each condition as a separate rule,
+        // so that they are combined with OR.
         let cases: Vec<&[ScmpArgCompare]> = match arguments.len() < conditions.len() {
             true => conditions.chunks(1).collect(),
             false => vec![&conditions],

@@ -60,7 +60,8 @@ pub(crate) fn install_handlers() -> std::io::Result<OwnedFd> {
     }
 }
 
-/// Discards pending signals. Their contents are not needed, because `reap` checks every child.
+/// Reads and discards the pending SIGCHLD notifications from the signalfd `descriptor`. Their contents are not needed,
+/// because `reap` checks every child.
 pub(crate) fn drain(descriptor: i32) {
     let mut buffer = [0u8; 1024];
     // SAFETY: the buffer is valid for its length; the descriptor is
@@ -68,7 +69,7 @@ pub(crate) fn drain(descriptor: i32) {
     while unsafe { libc::read(descriptor, buffer.as_mut_ptr().cast(), buffer.len()) } > 0 {}
 }
 
-/// Reaps every exited child. Returns the status of `watched` if it was one of them.
+/// Reaps every exited child process. Returns the exit status of the child with PID `watched`, if it was among them.
 pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
     let mut found = None;
     loop {

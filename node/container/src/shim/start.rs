@@ -56,8 +56,8 @@ pub(crate) fn start(
 ) -> Result<Running, ContainerError> {
     let cgroup = Cgroup::new(spec.cgroup_path());
     cgroup.create()?;
-    // Leave out the CPU limit for now. It is applied just before the entrypoint starts, because container setup would
-    // take seconds under a low CPU limit.
+    // Apply all cgroup limits except the CPU limit, because container setup would take seconds under a low CPU limit.
+    // The CPU limit is applied just before the entrypoint starts.
     cgroup.apply(&Limits {
         cpu_quota_us: None,
         ..spec.limits.clone()
@@ -156,9 +156,9 @@ impl MountNamespace {
     }
 }
 
-/// Clones the mount trees of volumes with `Bidirectional` propagation, keyed by index in `spec.mounts`. This must
-/// happen in the host's mount namespace, because clones made in the private namespace would not propagate back to the
-/// host.
+/// Clones the mount tree of each volume that has `Bidirectional` propagation. The result is keyed by index in
+/// `spec.mounts`. Call this in the host's mount namespace, because mounts under a clone made in the shim's private
+/// namespace would not propagate back to the host.
 fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, ContainerError> {
     let mut trees = BTreeMap::new();
     for (index, mount) in spec.mounts.iter().enumerate() {
@@ -252,7 +252,8 @@ fn prepare_binds(
     Ok(binds)
 }
 
-/// Creates the working directory, which the image may not contain. A directory inside a volume is not created.
+/// Creates the container's working directory in the rootfs, because the image may not contain it. Does nothing if the
+/// working directory is inside a volume.
 fn create_working_directory(
     spec: &ContainerSpec,
     rootfs: &Path,
@@ -362,8 +363,9 @@ fn launch(
     Ok((pid as u32, io))
 }
 
-/// Unmounts the temporary mount that hides a volume mounted at `/dev` (see [`bundle::dev_volume_has_nodes`]). This runs
-/// while the container's init process waits to be started.
+/// Unmounts the temporary mount that hides a container's `/dev` volume during container setup (see
+/// [`bundle::dev_volume_has_nodes`]). This exposes the volume. It runs while the container's init process waits to be
+/// started.
 fn unmount_dev_cover(pid: i32) -> Result<(), ContainerError> {
     let failed = |e: &dyn std::fmt::Display| {
         ContainerError::create(format!("failed to expose the volume at /dev: {e}"))
@@ -391,7 +393,8 @@ pub(crate) fn chown_pipes(spec: &ContainerSpec, user: &User, pipes: &[OwnedFd]) 
             rustix::fs::FileType::from_raw_mode(status.st_mode) == rustix::fs::FileType::Fifo
         });
         if is_pipe {
-            // If this fails, the process can still write to its inherited descriptors.
+            // Ignore a failure to change the pipe's owner. The container's process can still write to the pipe through
+            // its inherited descriptor.
             let _ = rustix::fs::fchown(pipe, Some(owner), None);
         }
     }
@@ -415,7 +418,7 @@ fn receive_console(listener: &UnixListener) -> Result<OwnedFd, ContainerError> {
     let received = control::receive(connection.as_raw_fd()).map_err(|e| failed(&e))?;
     received
         .and_then(|(_, mut descriptors)| descriptors.pop())
-        .ok_or_else(|| failed(&"no descriptor was received"))
+        .ok_or_else(|| failed(&"no terminal file descriptor was received on the console socket"))
 }
 
 pub(crate) fn start_error(text: String) -> ContainerError {
@@ -424,8 +427,9 @@ pub(crate) fn start_error(text: String) -> ContainerError {
     }
 }
 
-/// Returns the most specific error available: the executor's error, then libcontainer's log, then libcontainer's error
-/// with its source chain.
+/// Returns the most specific error for a failed container start. The first choice is the exec error that the
+/// container's process reported. The second is the first error in libcontainer's log. The last is `error` with its
+/// source chain.
 fn best_error(
     error: LibcontainerError,
     report: ExecReport,
@@ -459,8 +463,8 @@ pub(crate) fn protect_from_oom() {
 }
 
 /// Tries to set this process's `oom_score_adj` to `requested`, and returns the score that is in effect afterwards. The
-/// returned score is one that the container is also permitted to have. It can differ from `requested`, because lowering
-/// the score requires `CAP_SYS_RESOURCE`, which an agent running in a container may lack.
+/// container can safely be given the returned score. That score can differ from `requested`, because lowering a score
+/// requires `CAP_SYS_RESOURCE`, which a node agent that itself runs in a container may lack.
 pub(crate) fn allowed_oom_score(requested: i32) -> i32 {
     if fs::write(OOM_SCORE_FILE, requested.to_string()).is_ok() {
         return requested;

@@ -58,7 +58,8 @@ impl Output {
         }
     }
 
-    /// Forwards available output to the log and clients. Returns false at EOF.
+    /// Reads the available container output and forwards it to the container's log file and to the attached clients.
+    /// Returns false at EOF.
     pub fn pump(&mut self, log: &mut LogFile, clients: &mut [Client]) -> bool {
         let mut buffer = vec![0u8; READ_BYTES];
         // SAFETY: the buffer is valid for writes of its length.
@@ -130,7 +131,8 @@ impl Input {
         }
     }
 
-    /// Handles a client closing its stdin.
+    /// Handles an attached client closing its stdin. For a `stdinOnce` container without a terminal, this closes the
+    /// container's stdin after the queued input is written.
     fn client_closed(&mut self) {
         if self.once && !self.is_terminal {
             self.closing = true;
@@ -170,7 +172,7 @@ impl Input {
     }
 }
 
-/// An attached client.
+/// A client that is attached to the container's standard streams, for example through `kubectl attach`.
 pub(crate) struct Client {
     pub stream: UnixStream,
     outgoing: VecDeque<u8>,
@@ -223,7 +225,8 @@ impl Client {
         }
     }
 
-    /// Reads from the socket once and handles every complete frame.
+    /// Reads once from the attached client's socket, and applies every complete frame of the attach protocol to the
+    /// container's `input`.
     pub fn receive(&mut self, input: &mut Input) {
         let mut buffer = [0u8; 16 * 1024];
         match self.stream.read(&mut buffer) {

@@ -92,8 +92,9 @@ fn detach_from_agent(cgroup_root: &str) -> Result<(), ContainerError> {
     signals::reset();
     // SAFETY: `umask` takes no pointers and cannot fail.
     unsafe { libc::umask(0o022) };
-    prctl::set_child_subreaper(true)
-        .map_err(|e| ContainerError::create(format!("failed to become a subreaper: {e}")))?;
+    prctl::set_child_subreaper(true).map_err(|e| {
+        ContainerError::create(format!("failed to make the shim a child subreaper: {e}"))
+    })?;
     let _ = prctl::set_name(c"trireme-shim");
     start::protect_from_oom();
     let shim_cgroup = Cgroup::new(format!("{}/shims", cgroup_root.trim_end_matches('/')));
@@ -131,7 +132,8 @@ fn supervise(
     }
     let finished_at = Timestamp::now();
     let cgroup = Cgroup::new(spec.cgroup_path());
-    // Kill any remaining processes, whether or not the PID namespace is shared.
+    // The container's init process has exited. Kill all processes that remain in the container's cgroup, which also
+    // works if the PID namespace is shared.
     cgroup.kill();
 
     let deadline = Instant::now() + DRAIN_TIMEOUT;

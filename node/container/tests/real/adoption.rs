@@ -16,8 +16,8 @@ cases![
     adoption_waits_for_starting_shim,
 ];
 
-/// Implements the `agent DIRECTORY CGROUP_ROOT SPEC` subcommand: starts the container, prints its PID, and waits to be
-/// killed.
+/// Implements the test binary's `agent DIRECTORY CGROUP_ROOT SPEC` subcommand, which simulates a node agent. It starts
+/// the container in `SPEC`, prints the container's PID, and waits to be killed.
 pub fn agent(args: &[String]) -> ExitCode {
     let spec: ContainerSpec =
         serde_json::from_slice(&std::fs::read(&args[2]).expect("spec")).expect("spec");
@@ -96,7 +96,7 @@ async fn container_survives_agent_kill() {
     assert_eq!(exit.exit_code, 42);
     assert_eq!(fixture.log("survivor"), ["stdout F lived on"]);
 
-    // A third agent can still read the exit status.
+    // After a second simulated agent restart, the runtime can still read the container's exit status.
     let third = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
         .await
         .expect("open a third time");
@@ -150,7 +150,8 @@ async fn interrupted_creations_are_cleared() {
 
 async fn adoption_waits_for_starting_shim() {
     let fixture = Fixture::new().await;
-    // The wrapper writes its PID and stops itself before it executes the shim.
+    // Delay the shim with a wrapper script. The script writes its PID to a file and stops itself with SIGSTOP before it
+    // executes the shim.
     let script = r#"echo $$ > "$0"; kill -STOP $$; exec "$@""#;
     let pid_file = fixture.directory.join("stopped");
     let mut slow = config(&fixture.directory, &fixture.cgroup_root);

@@ -46,7 +46,7 @@ async fn exec_returns_streams_and_exit_code() {
     let mut stdin = exec.stdin.take().expect("stdin");
     let mut stdout = exec.stdout.take().expect("stdout");
     let mut stderr = exec.stderr.take().expect("stderr");
-    // Send more than the pipe capacity.
+    // Send more data to the exec'd process's stdin than a pipe can buffer.
     let sent = "0123456789abcdef".repeat(20_000);
     let copy = sent.clone();
     let writer = tokio::spawn(async move {
@@ -304,7 +304,7 @@ async fn slow_clients_do_not_stop_the_container() {
         .create_and_start(&spec)
         .await
         .expect("start");
-    // Attach without ever reading the output.
+    // Attach a client that never reads the container's output. The container must still run to completion.
     let mut attached = fixture.runtime.attach("flood").await.expect("attach");
     let mut stdin = attached.stdin.take().expect("stdin");
     stdin.write_all(b"go\n").await.expect("write");

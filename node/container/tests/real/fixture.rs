@@ -30,7 +30,8 @@ pub struct Fixture {
     pub cgroup_root: String,
     sandbox: Option<PodSandbox>,
     finished: bool,
-    /// Declared last so that it is dropped last.
+    /// The fixture's temporary directory. This field is declared last, so that the directory is removed after the other
+    /// fields are dropped.
     _temporary: tempfile::TempDir,
 }
 

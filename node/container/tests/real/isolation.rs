@@ -57,7 +57,7 @@ async fn failed_sandbox_is_cleaned_up() {
     let mut sandbox_spec = fixture.sandbox().spec.clone();
     sandbox_spec.pod_uid = "unlucky".to_string();
     sandbox_spec.share_process_namespace = true;
-    // Make the write fail by creating a directory at the temporary file's path.
+    // Make writing `sandbox.json` fail, by creating a directory at the path of its temporary file.
     let pod = fixture.directory.join("state/pods/unlucky");
     std::fs::create_dir_all(pod.join("sandbox.json.new")).expect("directory");
     let rejected = fixture.runtime.create_sandbox(&sandbox_spec).await;
@@ -154,7 +154,7 @@ async fn mounts_match_spec() {
         recursive_read_only: false,
         propagation: Default::default(),
     });
-    // This directory does not exist in the image.
+    // Use a working directory that does not exist in the image. The runtime must create it.
     spec.cwd = "/made/here".into();
     let (code, text) = fixture.run(&spec).await;
     assert_eq!(code, 0, "{text:?}");
@@ -263,7 +263,7 @@ async fn default_seccomp_profile_denies_unshare() {
     let (_, no_more) = fixture.run(&spec).await;
     assert_eq!(no_more, confined);
     (spec.user.uid, spec.no_new_privileges) = (0, false);
-    // `CAP_SYS_ADMIN` allows creating namespaces.
+    // With `CAP_SYS_ADMIN`, the seccomp profile allows the container to create namespaces.
     spec.id = "admin".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("admin"));
     spec.capabilities.add = vec!["SYS_ADMIN".to_string()];
@@ -329,7 +329,7 @@ async fn only_requested_devices_are_accessible() {
     });
     let (_, text) = fixture.run(&spec).await;
     assert_eq!(text, ["2"]);
-    // Kubernetes `volumeDevices` can be outside `/dev`.
+    // A device can be exposed at a path outside `/dev`, as Kubernetes `volumeDevices` allows.
     let mut spec = fixture.spec("elsewhere", "head -c 2 /disks/one | wc -c");
     spec.devices.push(Device {
         host_path: "/dev/zero".into(),
@@ -339,8 +339,8 @@ async fn only_requested_devices_are_accessible() {
     let (_, text) = fixture.run(&spec).await;
     assert_eq!(text, ["2"]);
 
-    // CSI drivers mount the host's `/dev`. Such a mount must leave the host's `/dev` unchanged, and must also work for
-    // the next container.
+    // CSI drivers mount the host's `/dev` into their containers. Check that such a mount leaves the host's `/dev`
+    // unchanged, and that a second container can mount it again.
     let before = std::fs::symlink_metadata("/dev/ptmx").expect("ptmx").ino();
     for id in ["host", "host-again"] {
         let script = "test -c /dev/null && test ! -e /dev/my && echo there";
@@ -425,7 +425,8 @@ async fn limits_are_set() {
     let shim = read_cgroup("memory", &shims, "cgroup.procs");
     let score = std::fs::read_to_string(format!("/proc/{shim}/oom_score_adj"));
     let score = score.expect("read the shim's oom_score_adj");
-    // The score cannot be lowered without `CAP_SYS_RESOURCE`.
+    // The shim's `oom_score_adj` is -998, or 0 if the test lacks the `CAP_SYS_RESOURCE` capability that is needed to
+    // lower it.
     assert!(["-998", "0"].contains(&score.trim()), "{score}");
     // The process is in the container's cgroup in every hierarchy, including v2.
     let process_cgroups =
@@ -450,7 +451,8 @@ async fn qos_weights_follow_cpu_requests() {
         let path = format!("{}/pods/{class}", fixture.cgroup_root);
         read_cgroup("cpu", &path, "cpu.shares")
     };
-    // The fixture's own pod has the kernel default of 1024 shares.
+    // The Burstable QoS cgroup gets the sum of its pods' CPU shares. The sum includes the pod that the fixture creates,
+    // which has the kernel default of 1024 shares.
     pod("one", Qos::Burstable, 512).await;
     pod("two", Qos::Burstable, 256).await;
     pod("idle", Qos::BestEffort, 2).await;
@@ -499,7 +501,7 @@ async fn shared_pid_namespaces_show_neighbours() {
     let second = fixture.spec_in(&sandbox, "second", &["/bin/ps"]);
     let (_, text) = fixture.run(&second).await;
     assert!(text.iter().any(|l| l.contains("5151")), "{text:#?}");
-    // One container's exit does not stop the other.
+    // The first container keeps running after the second container, which shares its PID namespace, has exited.
     let status = fixture
         .runtime
         .status("first")
@@ -534,7 +536,8 @@ async fn containers_can_use_host_namespaces() {
         })
         .collect();
     assert_eq!(text, host);
-    // Without a private PID namespace, leftover processes are found through the cgroup.
+    // The container has no private PID namespace, so the runtime must use the container's cgroup to find and kill the
+    // background process.
     spec.id = "fork".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("fork"));
     spec.args[2] = "sleep 1000 & echo begun; exit 3".to_string();

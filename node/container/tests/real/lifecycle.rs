@@ -217,7 +217,7 @@ async fn create_errors_are_descriptive() {
         "failed to mount \"/nowhere\" at \"/data\": no such file or directory"
     );
     let mut spec = fixture.spec("target", "true");
-    // The mount needs a directory, but the destination is a file.
+    // Mount a directory on a destination that is a regular file. The container start must fail.
     spec.mounts.push(bind("/tmp", "/etc/passwd", false));
     let message = start_error(spec).await;
     assert!(
@@ -325,7 +325,8 @@ pub fn bind(path: &str, destination: &str, read_only: bool) -> trireme_container
     }
 }
 
-/// Waits until the log contains `line`. Only the test case's timeout bounds the wait.
+/// Waits until the log of container `id` contains `line`. This function has no timeout of its own and relies on the
+/// test case's timeout.
 pub async fn wait_for_log(fixture: &Fixture, id: &str, line: &str) {
     while !fixture.log(id).iter().any(|l| l == line) {
         tokio::task::yield_now().await;

@@ -34,7 +34,8 @@ async fn bidirectional_mounts_propagate_both_ways() {
         };
         spec.mounts.push(mount);
     }
-    // The host's mounts may have shared propagation, so create a mount that is guaranteed to be private.
+    // Create a mount with private propagation, to check that it is rejected as the source of a `Bidirectional` mount.
+    // The host's existing mounts may all be shared.
     let private = fixture.directory.join("private");
     std::fs::create_dir_all(&private).expect("directory");
     mount_tmpfs(&private);
@@ -69,7 +70,8 @@ async fn bidirectional_mounts_propagate_both_ways() {
     let exit = fixture.runtime.wait("driver").await.expect("wait");
     assert_eq!(exit.exit_code, 0, "{:?}", fixture.log("driver"));
     assert_eq!(fixture.log("driver"), ["stdout F x"]);
-    // The mount outlives the container, so a CSI driver can be replaced while pods use its volumes.
+    // The mount that the container created remains on the host after the container has exited. This allows a CSI driver
+    // to be replaced while pods use its volumes.
     assert!(shared.join("theirs/x").exists());
     let lazily = MntFlags::MNT_DETACH;
     for point in [shared.join("theirs"), shared.join("ours"), private] {

@@ -51,7 +51,7 @@ async fn limits_change_without_a_restart() {
         (memory, quota, shares)
     };
     assert_eq!(read_limits(&container_cgroup), expected(32, 1));
-    // Grow the pod first, because a container's limits must not exceed its pod's.
+    // Raise the pod's limits first, because a container's limits must not exceed those of its pod.
     let runtime = &fixture.runtime;
     runtime
         .resize_sandbox("grows", &limits(64, 2))
@@ -64,7 +64,8 @@ async fn limits_change_without_a_restart() {
         (expected(64, 2), expected(64, 2))
     );
     let class = format!("{}/pods/burstable", fixture.cgroup_root);
-    // The QoS class total includes the fixture's own pod, which has the kernel default of 1024 shares.
+    // The Burstable QoS cgroup has the resized pod's 2048 CPU shares plus those of the pod that the fixture creates,
+    // which has the kernel default of 1024.
     assert_eq!(read_cgroup("cpu", &class, "cpu.shares"), "3072");
     runtime
         .resize("grows", &limits(16, 1))

@@ -75,7 +75,7 @@ async fn root_is_unprivileged_on_host() {
         status.contains(&format!("Uid:\t{FIRST_HOST_ID}\t{FIRST_HOST_ID}")),
         "{status}"
     );
-    // Another pod gets a different ID range.
+    // A second pod uses a different range of host IDs for its user namespace.
     let other = self::sandbox(&fixture, FIRST_HOST_ID + 65_536).await;
     let (_, text) = fixture
         .run(&fixture.spec_in(&other, "other", &["/bin/cat", "/proc/self/gid_map"]))
@@ -126,7 +126,8 @@ async fn files_keep_their_owners() {
     );
     let owner = |path: std::path::PathBuf| std::fs::metadata(path).expect("file").uid();
     assert_eq!(owner(volume.join("new")), 0);
-    // Files in the upper layer are stored with the mapped host IDs.
+    // A file that the container's root user creates in the OverlayFS upper layer is owned on the host by the mapped
+    // host UID.
     assert_eq!(
         owner(fixture.runtime.upper_dir("files").join("root/new")),
         FIRST_HOST_ID

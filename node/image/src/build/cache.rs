@@ -29,8 +29,8 @@ fn entry_path(store: &Inner, key: &Key) -> PathBuf {
         .join(key.0.trim_start_matches("sha256:"))
 }
 
-/// Returns the cached result if its layer and blob still exist. `Some(None)` means that the instruction produced no
-/// layer.
+/// Returns the layer that the build cache holds for `key`, if both its unpacked files and its compressed blob still
+/// exist. `Some(None)` is a cache hit for an instruction that produced no layer.
 pub(crate) fn find(store: &Inner, key: &Key) -> Option<Option<Layer>> {
     let bytes = fs::read(entry_path(store, key)).ok()?;
     let result: Option<Layer> = serde_json::from_slice(&bytes).ok()?;

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use super::pack::{Content, Entry, Files};
 use super::root::{Root, is_opaque, is_whiteout};
 
-/// Returns the files that the command changed. `lower` is the rootfs before the command ran. Mount points in `mounted`
-/// (relative to the rootfs) were created by the runtime and are excluded.
+/// Returns the files that a `RUN` command changed, read from its OverlayFS `upper` directory. `lower` is the rootfs
+/// before the command ran. `mounted` lists the mount points that the runtime created, relative to the rootfs; they are
+/// excluded.
 pub(crate) fn changes(upper: &Path, lower: &Root, mounted: &[PathBuf]) -> Result<Files, String> {
     let mut reader = Reader {
         lower,
@@ -21,7 +22,7 @@ pub(crate) fn changes(upper: &Path, lower: &Root, mounted: &[PathBuf]) -> Result
     };
     reader
         .directory(upper, Path::new(""))
-        .map_err(|e| format!("failed to read the command's file changes: {e}"))?;
+        .map_err(|e| format!("failed to read the file changes made by the RUN command: {e}"))?;
     Ok(reader.files)
 }
 
@@ -67,7 +68,7 @@ impl Reader<'_> {
                     (old.mode, old.uid, old.gid, &old.xattrs)
                         == (entry.mode, entry.uid, entry.gid, &entry.xattrs)
                 });
-                // OverlayFS copied up the directory, but nothing in it changed.
+                // Leave the directory out of the layer if OverlayFS copied it up but nothing in it changed.
                 if is_empty && same_metadata && !opaque {
                     return Ok(());
                 }
@@ -152,7 +153,8 @@ mod tests {
         write(base.join("var/full/x"), "x");
         write(upper.join("app/hello.sh"), "x");
         fs::hard_link(upper.join("app/hello.sh"), upper.join("app/same")).expect("link");
-        // Mount points, and directories that were copied up without changes.
+        // Add entries to the upper directory that must not appear in the layer: mount points, and directories that
+        // OverlayFS copied up without changes.
         write(upper.join("etc/resolv.conf"), "");
         fs::create_dir_all(upper.join("proc")).expect("directory");
         fs::create_dir_all(upper.join("var/full")).expect("directory");

@@ -37,11 +37,12 @@ pub(crate) struct Copier<'a> {
 pub(crate) struct Target {
     /// Path relative to the rootfs, with symlinks resolved.
     path: PathBuf,
-    /// True if sources are copied into this directory under their own names.
+    /// True if the destination is a directory, so that each source file is copied into it and keeps its name.
     is_directory: bool,
 }
 
-/// A file or directory that matches a source argument, together with the name under which it was matched.
+/// A file or directory that matches a source argument of `COPY` or `ADD`. `name` is its file name before symlinks are
+/// resolved.
 pub(crate) struct MatchedSource {
     pub name: OsString,
     /// Path within the source tree, with symlinks resolved.
@@ -140,8 +141,8 @@ fn suggest_name(source: &str, from: &Root) -> String {
 }
 
 impl Copier<'_> {
-    /// Resolves the destination. If `multiple_sources` is true, the destination must be a directory and end with a
-    /// slash.
+    /// Resolves the destination argument `text` of a `COPY` or `ADD` in the image. If `multiple_sources` is true, the
+    /// destination must be a directory and end with a slash.
     pub fn target(
         &self,
         text: &str,
@@ -244,11 +245,12 @@ impl Copier<'_> {
                         destination.display()
                     ));
                 }
-                // Preserve an existing symlink to a directory, such as `/lib` in many images.
+                // If the image has a symlink to a directory at the destination, such as `/lib` in many images, keep the
+                // symlink and copy into its target.
                 Some(_) if resolved.path != destination => {
                     self.create_directories(&resolved.path)?
                 }
-                // An excluded directory is only created if a file in it is re-included.
+                // A directory that `.dockerignore` excludes is created only if a `!` rule re-includes a file in it.
                 _ if ignore_rules.excludes(&path.to_string_lossy()) => {}
                 _ => self.file(&found, &destination)?,
             }
@@ -257,7 +259,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Copies one entry. For a directory, its contents are not copied.
+    /// Adds one file system entry to the new layer at `path`. If the entry is a directory, its contents are not added.
     fn file(&mut self, found: &FileInfo, path: &Path) -> Result<(), String> {
         let display_path = found.host_path.display();
         let entry = Entry::of(&found.host_path, &found.metadata)
@@ -364,7 +366,8 @@ mod tests {
         image: Root,
     }
 
-    /// Creates an image with `/app`, `/bin/sh` and a `/lib` symlink, and a build context.
+    /// Creates a test fixture with two directory trees: a base image and a build context. The image contains `/app`,
+    /// `/bin/sh` and a `/lib` symlink.
     fn fixture() -> Fixture {
         let scratch = tempfile::tempdir().expect("directory");
         let write = |path: &str| {
@@ -435,7 +438,8 @@ mod tests {
             let seen = copy(sources, target, "**/*.log").expect(target);
             assert_eq!(seen, files, "{sources:?} {target}");
         }
-        // A `!` rule re-includes `src`, and a later rule excludes part of it.
+        // In these `.dockerignore` rules, `*` excludes everything, `!src` re-includes `src`, and the last rule excludes
+        // `src/d` again.
         let all = copy(&["."], "/", "*\n!src\nsrc/d").expect("copied");
         assert_eq!(all, ["src/c"]);
     }

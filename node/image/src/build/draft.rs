@@ -47,7 +47,7 @@ impl Draft {
         }
     }
 
-    /// Starts a draft from an existing base image.
+    /// Starts an image under construction (a draft) from the config and layers of a base image.
     pub fn from_base(config: &[u8], layers: Vec<Layer>) -> Result<Self, String> {
         let document: Map<String, Value> = serde_json::from_slice(config)
             .map_err(|e| format!("invalid base image config: {e}"))?;
@@ -59,8 +59,8 @@ impl Draft {
         };
         if !draft.list("OnBuild").is_empty() {
             return Err(
-                "the base image has ONBUILD instructions, which are not supported; use the image that it was built \
-                 from instead"
+                "the base image has ONBUILD instructions, which are not supported; use the base image's own parent \
+                 image instead"
                     .to_owned(),
             );
         }
@@ -136,7 +136,8 @@ impl Draft {
         }
     }
 
-    /// Records an instruction in the history and appends its layer, if any.
+    /// Records a Dockerfile instruction in the image's history. If the instruction produced a layer, appends that layer
+    /// to the image.
     pub fn record(&mut self, text: &str, layer: Option<Layer>) {
         let mut entry = json!({"created_by": text});
         if layer.is_none() {
@@ -251,7 +252,7 @@ impl Draft {
                 self.image_config
                     .insert("author".into(), name.as_str().into());
             }
-            // These instructions are handled by the stage builder.
+            // These Dockerfile instructions do more than change the image config, so `StageBuilder` handles them.
             InstructionKind::From { .. }
             | InstructionKind::Arg(_)
             | InstructionKind::WorkDir(_)

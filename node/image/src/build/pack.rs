@@ -16,7 +16,8 @@ use tar::{EntryType, Header};
 use crate::blobs::GZIP_LEVEL;
 use crate::digest::{self, Hashing};
 
-/// The files of a layer, by path relative to the rootfs. The archive uses the map's order.
+/// The files of an image layer, keyed by path relative to the rootfs. They are written to the layer's tar archive in
+/// key order.
 pub(crate) type Files = BTreeMap<PathBuf, Entry>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -250,7 +251,8 @@ fn append<W: Write>(
     }
 }
 
-/// Appends a link entry. The target is written verbatim if it fits in the tar header.
+/// Appends a symlink or hard link to the tar archive. The link target `to` is written without normalization if it fits
+/// in the tar header.
 fn link<W: Write>(
     archive: &mut tar::Builder<W>,
     mut header: Header,

@@ -35,7 +35,7 @@ pub(crate) struct ResolvedPath {
     pub found: Option<FileInfo>,
 }
 
-/// The result of looking up a path in one layer.
+/// The result of looking up a path in a single layer of an image.
 enum LayerLookup {
     Present {
         found: FileInfo,
@@ -144,8 +144,8 @@ impl Root {
         Ok(present.map(|(name, _)| name).collect())
     }
 
-    /// Resolves all symlinks, including the last component. Missing components are treated as directories that will be
-    /// created.
+    /// Resolves all symlinks in `path`, including one in the last component. A component that does not exist is treated
+    /// as a directory that will be created.
     pub fn resolve(&self, path: &Path) -> Result<ResolvedPath, String> {
         let io_error = |e: io::Error| format!("/{}: {e}", path.display());
         let escape_error = |escaping_path: &Path| {

@@ -43,7 +43,8 @@ impl StageBuilder {
         }
     }
 
-    /// Returns the variables for substitution. `ENV` takes precedence over `ARG`.
+    /// Returns the `ARG` and `ENV` variables that are substituted in the build stage's next instruction. `ENV` takes
+    /// precedence over `ARG`.
     fn variables(&self) -> BTreeMap<String, String> {
         let mut vars = self.arguments.clone();
         vars.extend(self.draft.environment());
@@ -91,7 +92,8 @@ impl StageBuilder {
             .map_err(|e| e.to_string())
     }
 
-    /// Returns the diff IDs of the layers so far.
+    /// Returns the diff IDs (digests of the uncompressed archives) of the layers that the image under construction has
+    /// so far.
     fn parent_diff_ids(&self) -> Vec<String> {
         self.draft
             .layers
@@ -283,7 +285,7 @@ impl StageBuilder {
             target: expand(&copying.target)?,
             working_dir: self.draft.working_dir().to_owned(),
         };
-        // Read the files before the cache lookup, because their content is part of the key.
+        // Read the source files before the build cache lookup, because their content is part of the cache key.
         let (files, digest, scratch) = run_blocking(move || {
             let (files, scratch) = job.files()?;
             let digest = pack::digest_of(&files)
@@ -329,7 +331,8 @@ impl StageBuilder {
             .flatten()
     }
 
-    /// Appends the cached layer for `key`, or builds it from the result of `files`. Returns true on a cache hit.
+    /// Appends a layer to the image under construction. The layer comes from the build cache entry for `key`, or else
+    /// is built from the files that the `files` closure returns. Returns true on a cache hit.
     async fn layer(
         &mut self,
         builder: &Builder<'_>,
@@ -398,7 +401,7 @@ struct CopyJob {
     ignore_rules: Arc<IgnoreRules>,
     base_rootfs: Root,
     owner: Owner,
-    /// Owner of files extracted from archives.
+    /// Owner of the files that `ADD` extracts from archives.
     unpacked_owner: Owner,
     mode: Option<u32>,
     unpacks: bool,
@@ -407,13 +410,13 @@ struct CopyJob {
     working_dir: String,
 }
 
-/// Directories of extracted archives, removed on drop.
+/// Temporary directories into which `ADD` has extracted archives. They are removed on drop.
 struct Scratch(Vec<PathBuf>);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
         for directory in &self.0 {
-            // Any leftovers are removed at the next startup.
+            // Ignore a failure to remove a temporary directory. Leftover directories are removed at the next startup.
             let _ = std::fs::remove_dir_all(directory);
         }
     }

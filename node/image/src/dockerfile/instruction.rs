@@ -55,7 +55,8 @@ pub(crate) enum Command {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HealthCheckArgs {
     pub command: Command,
-    /// Durations in nanoseconds, keyed by Docker's config field names.
+    /// The `HEALTHCHECK` options that are durations, in nanoseconds. Each is paired with the name of its field in
+    /// Docker's image config.
     pub times_ns: Vec<(&'static str, i64)>,
     pub retries: Option<i64>,
 }
@@ -79,7 +80,7 @@ pub(crate) enum Source {
     Text {
         name: String,
         content: String,
-        /// True if variables in the content are expanded.
+        /// True if variable references in the heredoc's content are expanded at build time.
         expands: bool,
     },
 }
@@ -194,7 +195,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
             InstructionKind::Env(pairs)
         }
         "LABEL" => InstructionKind::Label(pairs(rest, escape)?),
-        // As in Docker, spaces are part of the path.
+        // As in Docker, the whole rest of a `WORKDIR` line is the path, including any spaces.
         "WORKDIR" => InstructionKind::WorkDir(rest.to_owned()),
         "USER" => InstructionKind::User(one("user")?),
         "STOPSIGNAL" => InstructionKind::StopSignal(one("signal")?),
@@ -219,7 +220,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
         "MAINTAINER" => InstructionKind::Maintainer(rest.to_owned()),
         _ => {
             return Err(
-                "triggers are not supported; move the instructions into the Dockerfiles of the derived images"
+                "ONBUILD triggers are not supported; move the instructions into the Dockerfiles of the derived images"
                     .to_owned(),
             );
         }
@@ -239,7 +240,8 @@ fn variable(name: &str) -> Result<String, String> {
     }
 }
 
-/// Parses leading `--name=value` flags and returns them with the remaining text.
+/// Parses the `--name=value` flags at the start of a Dockerfile instruction's arguments. Returns the flags and the text
+/// that follows them.
 fn flags<'a>(rest: &'a str, known: &[&str]) -> Result<(BTreeMap<String, String>, &'a str), String> {
     let mut found = BTreeMap::new();
     let mut rest = rest;
@@ -294,7 +296,8 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
     })
 }
 
-/// Parses `NAME=value ...` pairs or the legacy `NAME rest of line` form. Values keep their quotes.
+/// Parses the arguments of `ENV` or `LABEL`. They are either `NAME=value ...` pairs, or the legacy form in which one
+/// name is followed by a value that fills the rest of the line. Quotes are not removed from the values.
 fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
     let words = words::split(rest, escape);
     let first = words.first().map(String::as_str).unwrap_or_default();
@@ -316,8 +319,9 @@ fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
         .collect()
 }
 
-/// Parses the exec form, which is a JSON array. Returns `None` for the shell form. A malformed array is an error,
-/// because the shell would otherwise try to run the array's text as a command.
+/// Parses the exec form of a Dockerfile instruction's arguments, which is a JSON array. Returns `None` if the arguments
+/// are in shell form. A malformed array is an error, because the shell would otherwise try to run the array's text as a
+/// command.
 fn json(text: &str) -> Result<Option<Vec<String>>, String> {
     let Some(inner) = text.strip_prefix('[') else {
         return Ok(None);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::pattern::{self, IgnoreRules, MAX_IGNORE_RULES, MAX_PATTERN_BYTES};
 use super::words::{self, MAX_EXPANDED_BYTES};
 
-/// Runs `work` and fails the test if `work` uses more CPU time than a linear-time algorithm would need for the test
-/// inputs.
+/// Runs `work` and fails the test if it uses 5 seconds of CPU time or more. A linear-time algorithm needs less than
+/// that for the test inputs.
 fn with_cpu_budget<T>(work: impl FnOnce() -> T) -> T {
     let now = || {
         let mut time = libc::timespec {

@@ -17,14 +17,16 @@ pub(super) struct Line {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Heredoc {
     pub name: String,
-    /// True for `<<"EOF"`, whose content is not expanded.
+    /// True if the heredoc marker is quoted, as in `<<"EOF"`. Variables in the content of such a heredoc are not
+    /// expanded.
     pub quoted: bool,
     /// True for `<<-EOF`, which strips leading tabs from each line.
     pub indented: bool,
     pub content: String,
 }
 
-/// Returns the escape character and the logical lines.
+/// Splits a Dockerfile into logical lines, one per instruction. Also returns the file's escape character, which the `#
+/// escape=` directive can set.
 pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileError> {
     let escape = directives(text)?;
     let mut found = Vec::new();
@@ -52,7 +54,8 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
                 .map(|(_, line)| line)
                 .find(|line| !is_skipped(line));
         }
-        // Text copied from slides or word processors often contains non-breaking spaces.
+        // Replace non-breaking spaces with ordinary spaces. Dockerfiles copied from slides or word processors often
+        // contain them.
         let joined = joined.replace('\u{a0}', " ");
         let joined = joined.trim();
         let (keyword, rest) = joined

@@ -55,7 +55,8 @@ fn expression(pattern: &str, any: &str) -> Result<String, String> {
             '?' => out.push_str(any),
             '[' => {
                 let rest: String = characters.clone().collect();
-                // The first character of a class may be a literal `]`.
+                // Find the `]` that ends the glob's character class. Skip the first character of the class, which may
+                // be a literal `]`.
                 let begin = usize::from(rest.starts_with('^') || rest.starts_with('!'));
                 let first = rest[begin..].chars().next().map_or(0, char::len_utf8);
                 let Some(end) = rest[begin + first..].find(']').map(|at| at + begin + first) else {
@@ -84,7 +85,8 @@ fn expression(pattern: &str, any: &str) -> Result<String, String> {
     Ok(out)
 }
 
-/// Implements `${value#pattern}`, `##`, `%` and `%%`, which remove a matching prefix or suffix.
+/// Implements the variable expansions `${value#pattern}` and `${value##pattern}`, which remove a matching prefix, and
+/// `${value%pattern}` and `${value%%pattern}`, which remove a matching suffix.
 pub(super) fn strip(
     value: &str,
     pattern: &str,
@@ -134,7 +136,8 @@ pub(super) fn replace(
 /// The rules of a `.dockerignore` file.
 #[derive(Debug, Default)]
 pub(crate) struct IgnoreRules {
-    /// Rules in file order, where the last match wins. The flag is true for `!` rules, which re-include paths.
+    /// The `.dockerignore` rules in file order. The last rule that matches a path decides. The boolean is true for a
+    /// `!` rule, which re-includes paths.
     rules: Vec<(bool, Regex)>,
 }
 
@@ -174,7 +177,8 @@ impl IgnoreRules {
         Ok(IgnoreRules { rules })
     }
 
-    /// Returns true if `path`, which is slash-separated and relative to the build context, is excluded.
+    /// Returns true if the `.dockerignore` rules exclude `path`. The path is slash-separated and relative to the build
+    /// context.
     pub fn excludes(&self, path: &str) -> bool {
         let decisive = self
             .rules

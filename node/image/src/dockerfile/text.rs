@@ -26,7 +26,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
         [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
-        // Without a BOM, detect the UTF-16 byte order from the position of the zero byte in the first ASCII character.
+        // The file has no byte order mark. A zero byte after or before its first ASCII character indicates
+        // little-endian or big-endian UTF-16, respectively.
         [letter, 0, ..] if *letter != 0 => decode_utf16(bytes, u16::from_le_bytes)?,
         [0, letter, ..] if *letter != 0 => decode_utf16(bytes, u16::from_be_bytes)?,
         _ => decode_utf8(bytes)?,
@@ -61,7 +62,8 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Docker
     Ok(text)
 }
 
-/// Decodes UTF-8. Invalid bytes are rejected, except in comments, where they are harmless.
+/// Decodes a Dockerfile as UTF-8. Invalid bytes are rejected, except in the Dockerfile's comment lines, where they are
+/// harmless.
 fn decode_utf8(bytes: &[u8]) -> Result<String, DockerfileError> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return Ok(text.to_owned());

@@ -37,7 +37,8 @@ pub(crate) fn split(text: &str, escape: char) -> Vec<String> {
     words
 }
 
-/// Removes quotes and escapes from `word` and expands its variables. `value` looks up a variable.
+/// Removes quotes and escapes from `word` and expands the variable references in it. The `value` callback returns the
+/// value of a variable by name.
 pub(crate) fn expand(
     word: &str,
     escape: char,
@@ -105,7 +106,8 @@ impl<'a> Reader<'a> {
         Some(character)
     }
 
-    /// Reads up to and including the unquoted character `end`, or to the end of the word if `end` is `None`.
+    /// Reads and expands input up to and including the next unquoted `end` character. If `end` is `None`, reads to the
+    /// end of the input.
     fn read_until(&mut self, end: Option<char>) -> Result<String, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
@@ -130,7 +132,8 @@ impl<'a> Reader<'a> {
                 Some('$') => text.push_str(&self.variable()?),
                 Some(character) if character == self.escape => match self.next() {
                     Some(character) => text.push(character),
-                    // A trailing escape character is literal.
+                    // An escape character at the very end of the input escapes nothing, so keep it as a literal
+                    // character.
                     None => text.push(character),
                 },
                 Some(character) => text.push(character),
@@ -184,7 +187,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Expands a variable reference whose `$` has been consumed.
+    /// Expands a variable reference such as `$name` or `${name}`. The caller has already consumed the `$`.
     fn variable(&mut self) -> Result<String, String> {
         if self.peek() != Some('{') {
             let name = self.name();

@@ -15,8 +15,8 @@ impl Layer {
         Layer(Builder::new(Vec::new()))
     }
 
-    /// Appends an entry with the name written directly into the header, because the builder's setters reject malicious
-    /// paths.
+    /// Appends a tar entry to the test layer. The name is written directly into the tar header, because the `tar`
+    /// crate's setters reject the malicious paths that these tests need.
     fn entry(&mut self, kind: EntryType, name: &str, link: &str, data: &[u8]) -> &mut Self {
         self.entry_with(kind, name, link, data, |_| {})
     }

@@ -23,10 +23,9 @@ impl Drop for Registry {
     }
 }
 
-/// The registry listens on a loopback address other than 127.0.0.1, because outgoing loopback connections use 127.0.0.1
-/// as their source address. If the registry also used 127.0.0.1, an unrelated outgoing connection could get the
-/// registry's chosen port as its source port before the registry binds it. The test could then mistake that connection
-/// for the running registry.
+/// The loopback address on which the test registry listens. It is not 127.0.0.1, because outgoing loopback connections
+/// use that as their source address. An unrelated connection could then take the registry's chosen port as its source
+/// port before the registry binds it, and the test could mistake that connection for the running registry.
 const HOST: &str = "127.0.0.2";
 
 impl Registry {

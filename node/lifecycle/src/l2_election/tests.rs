@@ -139,7 +139,7 @@ fn first_node_announces_and_fails_over_within_a_second() {
         network.nodes[0] = None;
         let elapsed_ms = network.run_until(5_000, |network| network.holds(1));
         assert!(elapsed_ms < 1_000, "{elapsed_ms} ms");
-        // The third node also takes over in time if two nodes fail.
+        // If the second node fails as well, the third node takes over the address within 1.2 seconds.
         network.nodes[1] = None;
         let elapsed_ms = network.run_until(5_000, |network| network.holds(2));
         assert!(elapsed_ms < 1_200, "{elapsed_ms} ms");
@@ -168,8 +168,9 @@ fn one_owner_remains_after_partition_heals() {
             network.advance(30_000);
             assert!(network.holds(0), "{cut:?}");
             network.partitions.clear();
-            // If the firewall drops the election queries, the two nodes can discover that both announce the address
-            // only through gratuitous announcements, which are sent once a minute.
+            // After the partition heals, wait until only one node announces the address. If a firewall drops the
+            // election's polls, the nodes can detect each other only through gratuitous announcements, which are sent
+            // once a minute.
             network.advance(if firewalled {
                 61_000
             } else {
@@ -215,12 +216,14 @@ fn yields_address_used_by_foreign_host() {
         [Effect::Conflict(ADDRESS)]
     );
     assert!(election.tick(CONFLICT_RETRY_MS).is_empty() && !election.holds(ADDRESS));
-    // The foreign host has released the address.
+    // The host outside the cluster has stopped using the address. After the conflict retry delay, the node probes the
+    // address again and starts announcing it.
     let again = 1 + CONFLICT_RETRY_MS;
     assert_eq!(election.tick(again), [probe]);
     let start_effects = [Effect::Started(ADDRESS), Effect::Announce(ADDRESS)];
     assert_eq!(election.tick(again + PROBE_DURATION_MS), start_effects);
-    // The node defends the address against a later claim, at most once per interval.
+    // If a host outside the cluster later claims the address, the node announces the address again and reports a
+    // conflict. It does so at most once per `DEFEND_INTERVAL_MS`.
     let later = again + 2 * PROBE_DURATION_MS;
     let defence = [Effect::Announce(ADDRESS), Effect::Conflict(ADDRESS)];
     assert_eq!(election.on_foreign_claim(ADDRESS, later), defence);

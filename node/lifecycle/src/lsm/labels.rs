@@ -23,7 +23,8 @@ pub struct Label {
     user: String,
     role: String,
     kind: String,
-    /// `None` under a policy without MLS or MCS.
+    /// The level part of the SELinux label, such as `s0:c1,c2`. `None` if the host's policy supports neither
+    /// Multi-Level Security (MLS) nor Multi-Category Security (MCS).
     level: Option<String>,
 }
 
@@ -49,7 +50,7 @@ impl fmt::Display for Label {
 /// The SELinux labels of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Labels {
-    /// `None` if the container is not to be confined.
+    /// The SELinux label of the container's processes, or `None` if the container runs unconfined.
     pub process: Option<Label>,
     pub files: Label,
 }
@@ -145,9 +146,10 @@ impl Policy {
         })
     }
 
-    /// Returns the SELinux label for files that are shared by the containers for which `includes` returns true. If the
-    /// containers have the same MCS level, the result is their file label. Otherwise, it is that label without the
-    /// categories. Returns `None` if none of the containers is confined.
+    /// Returns the SELinux label for files that several containers of a pod share. `includes` selects those containers.
+    /// If all confined containers among them have the same MCS level, the result is their file label. Otherwise, the
+    /// result is the first confined container's file label without MCS categories. Returns `None` if SELinux confines
+    /// none of the containers.
     pub fn shared_label(
         &self,
         pod: &Pod,
@@ -169,7 +171,7 @@ impl Policy {
         })
     }
 
-    /// Returns the lowest level, which has no categories.
+    /// Returns the policy's lowest SELinux level, such as `s0`, without any MCS categories.
     fn sensitivity(&self) -> Option<&str> {
         self.process.level.as_deref()?.split([':', '-']).next()
     }
@@ -189,7 +191,7 @@ pub fn options<'a>(pod: &'a Pod, container: &'a Container) -> Option<&'a SELinux
         .filter(|it| **it != SELinuxOptions::default())
 }
 
-/// Returns the category pairs that the pod's `seLinuxOptions` set explicitly.
+/// Returns the pairs of SELinux MCS categories that the pod or its containers set explicitly in `seLinuxOptions.level`.
 pub fn explicit_categories(pod: &Pod) -> BTreeSet<Categories> {
     let pair = |options: &SELinuxOptions| {
         let (_, categories) = options.level.as_deref()?.split_once(":c")?;
@@ -202,9 +204,9 @@ pub fn explicit_categories(pod: &Pod) -> BTreeSet<Categories> {
     explicit.chain(pod_options(pod)).filter_map(pair).collect()
 }
 
-/// Returns an unused category pair. The choice depends on the pod UID, so that a new pod is unlikely to get the
-/// categories of a deleted pod. Reusing a deleted pod's categories would give the new pod access to any files that the
-/// deleted pod left behind.
+/// Returns a pair of SELinux MCS categories for a new pod that is not in `in_use`. The choice depends on the pod UID,
+/// so that a new pod is unlikely to get the categories of a deleted pod. Those categories would give it access to any
+/// files that the deleted pod left behind.
 pub fn free_categories(uid: &str, in_use: &BTreeSet<Categories>) -> Option<Categories> {
     let digest = Sha256::digest(uid.as_bytes());
     let first = u32::from_be_bytes([0, digest[0], digest[1], digest[2]]);

@@ -99,7 +99,7 @@ fn devices_are_reallocated_after_restart() {
     harness.report(Report::DevicesAllocated(health(Health::Healthy)));
     harness.step();
     harness.sandbox_ready("10.42.0.5");
-    // The machine reboots.
+    // Simulate a reboot by reporting the pod's sandbox as lost. The pod's devices must then be allocated again.
     harness.report(Report::SandboxLost);
     assert_eq!(harness.actions(), ["AllocateDevices"]);
     harness.report(Report::DeviceAllocationFailed("gone".to_owned()));

@@ -1,4 +1,5 @@
-//! Test harness that drives one pod without any I/O. It lists the started actions, and the test supplies the reports.
+//! Test harness that runs the lifecycle state machine for one pod without any I/O. The harness records the actions that
+//! the state machine requests, and the test supplies their results as `Report`s.
 
 use crate::{
     Action, EventRecord, EventType, ImageOutcome, PodRuntime, ProbeKind, ProbeOutcome, Report,
@@ -66,7 +67,8 @@ impl Harness {
         harness
     }
 
-    /// Plans and starts actions until none is left.
+    /// Repeatedly evaluates the pod and marks the resulting actions as started, until an evaluation yields no new
+    /// action.
     pub fn step(&mut self) {
         self.actions.clear();
         for round in 0.. {
@@ -127,7 +129,8 @@ impl Harness {
         self.report(Report::SandboxReady { ip, second_ip });
     }
 
-    /// Reports that the container's image is present, if it was requested.
+    /// Simulates a successful image lookup: reports that the image of container `name` is present on the node. The
+    /// state machine ignores the report unless it has requested the image.
     pub fn image_ready(&mut self, name: &str) {
         self.step();
         let image = crate::containers(&self.pod)
@@ -186,7 +189,8 @@ impl Harness {
         self.now += SignedDuration::from_secs(seconds);
     }
 
-    /// Advances the time to the plan's wake-up time.
+    /// Advances the simulated clock to the time at which the state machine asked to be evaluated again, and then
+    /// evaluates the pod.
     pub fn wake(&mut self) {
         self.step();
         self.now = self.wake_at.expect("the plan has no wake-up time");

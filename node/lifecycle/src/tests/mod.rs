@@ -214,7 +214,8 @@ fn pull_failure_shows_registry_error() {
         waits.push(harness.now.duration_since(failed_at).as_secs());
         failed(&mut harness);
     }
-    // Three seconds of the first backoff have already elapsed.
+    // The image pull backoff starts at 10 seconds and doubles up to 300. The first measured wait is 7, because the test
+    // has already advanced the clock by three seconds.
     assert_eq!(waits, [7, 20, 40, 80, 160, 300, 300]);
 }
 
@@ -372,8 +373,8 @@ fn second_deletion_shortens_grace_period() {
     );
 }
 
-/// Time passes between the plan that marks a container as stopping and the plan that sends the stop signal. This delay
-/// must not shorten the grace period.
+/// A container must get its full grace period, even if time passes between marking it as stopping and sending its stop
+/// signal.
 #[test]
 fn late_signal_keeps_full_grace_period() {
     let mut harness = Harness::running(pod(json!({
@@ -381,7 +382,8 @@ fn late_signal_keeps_full_grace_period() {
     })));
     let deleted = harness.now;
     harness.delete(2);
-    // `Terminate`, `Stop` and `Signal` come from consecutive plans.
+    // Evaluate the pod several times, 3 ms apart. The `Terminate`, `Stop` and `Signal` actions each come from a
+    // separate evaluation.
     for _ in 0..4 {
         let plan = crate::decide(&harness.pod, &harness.runtime, harness.now);
         for action in &plan.actions {
@@ -625,7 +627,7 @@ fn interrupted_volume_setup_is_cleaned_up() {
     assert!(prepares(&mut harness));
     harness.report(Report::VolumesReady);
     assert!(!prepares(&mut harness));
-    // The machine rebooted, and the pod was deleted in the meantime.
+    // Simulate a node reboot during which the pod was deleted. The pod's volumes must still be cleaned up.
     harness.report(Report::VolumesLost);
     harness.runtime.adopt(|_, _| false);
     harness.delete(30);

@@ -14,7 +14,8 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Completes one of the outstanding actions, with success or failure.
+    /// Completes one of the actions that the state machine has started. `pick` selects the action, and `good`
+    /// determines whether it succeeds.
     Complete { pick: usize, good: bool },
     /// A container exits.
     Exit { pick: usize, code: i32 },
@@ -46,14 +47,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 /// The actual state of the simulated node, against which the agent's state is checked.
 #[derive(Default)]
 struct ActualState {
-    /// The attempt of each running container.
+    /// The running containers, each mapped from its name to the attempt number of its current run.
     live: BTreeMap<String, u32>,
     /// The time of each container's latest exit.
     exited_at: BTreeMap<String, Timestamp>,
     /// Start and exit times of each container's attempts.
     starts: BTreeMap<String, Vec<(Timestamp, Option<Timestamp>)>>,
     in_flight: Vec<Action>,
-    /// The allocation that is being applied.
+    /// The container and pod resources that the simulated `Resize` action in progress is applying.
     granted: Allocation,
 }
 

@@ -155,7 +155,8 @@ fn failed_resize_is_retried() {
         .filter(|it| it.contains("ResizeError"))
         .count();
     assert_eq!(errors, 1, "the error must be reported once");
-    // Another resize is admitted while the retry is in progress.
+    // The node admits a second resize while the failed first resize is being retried. The second must not be applied
+    // until the first has finished.
     harness.wake();
     let before = harness.runtime.allocated.clone().unwrap();
     harness.request_resize(1, requesting("1", "3Gi"));

@@ -4,7 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 /// Maximum number of nameservers, as in glibc and the kubelet.
 const MAX_NAMESERVERS: usize = 3;
-/// Kubernetes' limits on the search list.
+/// Kubernetes' limits on the DNS search list in a pod's `resolv.conf`: the number of domains and their total length in
+/// bytes.
 const MAX_SEARCHES: usize = 32;
 const MAX_SEARCH_BYTES: usize = 2048;
 

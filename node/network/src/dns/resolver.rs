@@ -25,7 +25,8 @@ const SPEC_VERSION: &str = "1.1.0";
 pub(super) enum Resolution {
     /// This server is authoritative for the name.
     Authoritative(Reply),
-    /// An ExternalName that points outside the cluster: the CNAME records so far, and the target to resolve upstream.
+    /// The query is for an ExternalName Service that points outside the cluster. `aliases` holds the CNAME records
+    /// found so far, and `target` is the name that an upstream resolver must resolve.
     Alias { aliases: Vec<Record>, target: Name },
     /// The name is outside the cluster's zones and must be forwarded.
     Forward,
@@ -55,8 +56,9 @@ enum Lookup<'a> {
     Version,
 }
 
-/// Resolves a query. `rotation` rotates the order of a headless Service's addresses, so that clients that always use
-/// the first address are spread across all endpoints.
+/// Resolves a DNS query against the snapshot of the cluster's Services. `rotation` is a per-query counter by which the
+/// addresses of a headless Service are rotated. Clients that always use the first address are thus spread across all
+/// endpoints.
 pub(super) fn resolve(
     snapshot: &Snapshot,
     name: &Name,
@@ -328,7 +330,8 @@ fn service_ports(
             let mut has_port = false;
             for port in ports.iter().filter(|port| selected(port)) {
                 has_port = true;
-                // Endpoints that share a hostname form one SRV target with several addresses.
+                // Emit one SRV record per target name and port. Endpoints that share a hostname are a single target
+                // with several addresses.
                 if emitted.insert((target.clone(), port.port)) {
                     answers.push(record(
                         name,

@@ -29,7 +29,8 @@ pub const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 /// support link-local nameservers.
 pub const SERVER_ADDRESS_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd74, 0x7269, 0x7265, 0, 0, 0, 0, 0xa);
 
-/// Maximum concurrent forwarded queries. Each uses a socket and up to 64 KiB. Further queries get SERVFAIL.
+/// Maximum number of DNS queries that are being forwarded to upstream resolvers at the same time. Each uses a socket
+/// and up to 64 KiB of memory. Queries beyond the limit get SERVFAIL.
 const MAX_FORWARDED: usize = 256;
 /// Maximum number of concurrent TCP connections. Additional connections wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
@@ -62,8 +63,8 @@ pub struct ServerConfig {
     pub upstreams: Vec<SocketAddr>,
 }
 
-/// Adds the listen address to the loopback interface, if it is not already there. The address has host scope, so the
-/// kernel never chooses it as the source address for other traffic.
+/// Adds the cluster DNS server's listen address to the loopback interface, if it is not already there. The address has
+/// host scope, so the kernel never chooses it as the source address for other traffic.
 pub fn claim_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     let loopback = netlink.link("lo")?;
@@ -108,7 +109,8 @@ impl Shared {
 }
 
 impl Server {
-    /// Starts listening on UDP and TCP. The address must already be assigned: see [`claim_address`].
+    /// Starts the cluster DNS server on UDP and TCP. Its listen address must already be assigned to a local interface:
+    /// see [`claim_address`].
     pub fn start(
         config: ServerConfig,
         snapshot: watch::Receiver<Arc<Snapshot>>,
@@ -164,8 +166,8 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
         let (length, client) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                // The usual cause is an ICMP error, triggered by an earlier response to a client that had already
-                // closed its socket.
+                // Ignore the receive error and keep serving. It is usually an ICMP error for an earlier response to a
+                // client that had already closed its socket.
                 tracing::debug!(%error, "failed to receive a DNS datagram");
                 continue;
             }
@@ -251,8 +253,8 @@ async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> io::Result<
     }
 }
 
-/// Returns the response to a UDP query without using upstream resolvers. Returns `None` if the datagram gets no
-/// response or would be forwarded.
+/// Returns the encoded response to the DNS query in a UDP datagram, using only the Services in `snapshot`. Returns
+/// `None` if the datagram must be ignored, or if the query would have to be forwarded to an upstream resolver.
 #[doc(hidden)]
 pub fn answer_datagram(snapshot: &Snapshot, bytes: &[u8]) -> Option<Vec<u8>> {
     let request = DnsRequest::read(bytes)?;
@@ -310,7 +312,8 @@ impl DnsRequest {
     }
 }
 
-/// Returns the response to a query that does not need forwarding, or `None` otherwise.
+/// Returns the response to a DNS query that this server can answer itself. Returns `None` if the query must be
+/// forwarded to an upstream resolver.
 fn answer_locally(snapshot: &Snapshot, request: &DnsRequest, rotation: usize) -> Option<Message> {
     let message = &request.message;
     if message.metadata.message_type == MessageType::Response {
@@ -420,7 +423,8 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     if bytes.len() <= limit {
         return bytes;
     }
-    // Additional records can be dropped without setting the TC flag.
+    // The DNS response is too large. First drop its additional section, which does not require setting the truncation
+    // (TC) flag.
     message.additionals.clear();
     let bytes = encode(&message);
     if bytes.len() <= limit {

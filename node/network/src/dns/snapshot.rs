@@ -5,23 +5,25 @@ use std::net::IpAddr;
 
 use crate::service::Protocol;
 
-/// All DNS data at one point in time. Building it is linear in the number of Services, and lookups are indexed.
+/// The Services and endpoints that cluster DNS serves, at one point in time. Building a snapshot takes time linear in
+/// the number of Services. Lookups by name and by address use indexes.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     /// Lowercase labels of the cluster domain, such as `["cluster", "local"]`.
     domain: Vec<String>,
     /// Services by namespace and name.
     services: BTreeMap<String, BTreeMap<String, ServiceRecord>>,
-    /// Names by address, for reverse lookups.
+    /// The DNS names of each Service IP and endpoint IP, for reverse (PTR) lookups.
     names: BTreeMap<IpAddr, Names>,
 }
 
 /// The PTR names of an address, as labels relative to the cluster domain.
 #[derive(Debug, Clone, Default)]
 struct Names {
-    /// Names from a Service name or an explicit endpoint hostname.
+    /// The PTR names that come from a Service's name or from an endpoint's explicit hostname.
     explicit: Vec<Vec<String>>,
-    /// Names generated from the IP address.
+    /// The PTR names that are generated from the IP address of an endpoint without a hostname, such as `10-42-0-5`
+    /// under its Service's name.
     generated: Vec<Vec<String>>,
 }
 
@@ -33,7 +35,8 @@ pub struct ServiceRecord {
     pub address: ServiceAddress,
     /// The Service's `spec.ports`.
     pub ports: Vec<PortRecord>,
-    /// The ready endpoints, or all of them with `publishNotReadyAddresses`. Only used for headless Services.
+    /// The Service's ready endpoints, or all of its endpoints if it sets `publishNotReadyAddresses`. DNS uses them only
+    /// if the Service is headless.
     pub endpoints: Vec<EndpointRecord>,
 }
 

@@ -8,7 +8,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// Timeout per upstream. Clients usually retry after 5 s, and all upstreams must have been tried by then.
+/// Timeout for a response from one upstream DNS resolver. DNS clients usually retry after 5 s, and every upstream
+/// resolver must have been tried by then.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum size of a DNS message.
@@ -72,7 +73,9 @@ async fn exchange_tcp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>>
     if is_response_to(&buffer, query) {
         Ok(buffer)
     } else {
-        Err(io::Error::other("the response does not match the query"))
+        Err(io::Error::other(
+            "the upstream DNS response does not match the query",
+        ))
     }
 }
 

@@ -69,7 +69,8 @@ pub(super) fn read_link(reply: &Reply) -> Option<Link> {
     Some(link)
 }
 
-/// Parses a route. If `own_table` is set, only routes in that table with Trireme's protocol number are returned.
+/// Parses a route from an rtnetlink reply. If `own_table` is set, returns `None` unless the route is in that routing
+/// table and its `protocol` field marks it as created by Trireme.
 pub(super) fn read_route<A: Address>(reply: &Reply, own_table: Option<u8>) -> Option<Route<A>> {
     if reply.kind != libc::RTM_NEWROUTE {
         return None;

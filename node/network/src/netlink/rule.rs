@@ -42,7 +42,8 @@ impl Netlink {
 
     /// Deletes every rule that [`Netlink::add_rule`] added for `table`.
     pub fn delete_rules<A: Address>(&mut self, table: u8) -> Result<(), NetworkError> {
-        // Each request deletes one matching rule.
+        // Repeat the delete request until the kernel finds no matching routing rule, because each request deletes only
+        // one.
         loop {
             let message = RouteNetlinkMessage::DelRule(rule_message::<A>(table));
             if let Err(error) = self.request(message, NLM_F_ACK) {

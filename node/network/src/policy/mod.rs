@@ -30,9 +30,10 @@ use table::Key;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policies<A = Ipv4Addr> {
     pub chains: Vec<PolicyChain<A>>,
-    /// Sets of peer pod IPs, referenced by [`Peers::groups`].
+    /// The sets of pod IPs that NetworkPolicy peer selectors match. [`Peers::groups`] refers to these sets by index.
     pub groups: Vec<BTreeSet<A>>,
-    /// Sets of pod IP and port pairs, referenced by [`Ports::Named`].
+    /// One set for each named port that a NetworkPolicy uses. It holds the IP and port number of every pod that has the
+    /// named port. [`Ports::Named`] refers to these sets by index.
     pub ports: Vec<BTreeSet<(A, u16)>>,
 }
 
@@ -77,10 +78,11 @@ pub struct AllowRule<A = Ipv4Addr> {
     pub ports: Option<Vec<Ports>>,
 }
 
-/// The peers of a rule: the union of pod groups and IP blocks.
+/// The sources or destinations that a NetworkPolicy rule allows: the pods that its selectors match, plus its `ipBlock`
+/// ranges.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peers<A = Ipv4Addr> {
-    /// Indexes into [`Policies::groups`].
+    /// The sets of pods that the rule allows as peers, given as indexes into [`Policies::groups`].
     pub groups: Vec<usize>,
     pub blocks: Vec<Block<A>>,
 }
@@ -109,8 +111,8 @@ pub enum Ports {
 }
 
 impl<A: Address> Policies<A> {
-    /// Returns true if a new connection is allowed. This is the reference model that tests compare the kernel's rules
-    /// against.
+    /// Returns true if the NetworkPolicies allow a new connection from `from` to `to` on the given protocol and port.
+    /// Tests use this function as the reference against which they compare the nftables rules in the kernel.
     pub fn allows(&self, from: A, to: A, protocol: Protocol, port: u16) -> bool {
         from == to
             || self.chains.iter().all(|chain| {
@@ -167,13 +169,15 @@ pub struct PolicyReport {
 /// Manages the NetworkPolicy table of one IP family in the current network namespace.
 #[derive(Debug)]
 pub struct PolicyRules<A = Ipv4Addr> {
-    /// The state applied to the kernel. `None` before the first sync and after a failure.
+    /// The NetworkPolicy rules and set elements that were last written to the kernel. `None` before the first sync and
+    /// after a failed one.
     applied: Option<Applied<A>>,
 }
 
 #[derive(Debug)]
 struct Applied<A> {
-    /// The table definition without its elements. Empty if there is no table.
+    /// The nft script that declares the NetworkPolicy table's chains and sets, without the set elements. Empty if the
+    /// table does not exist.
     rules: String,
     elements: BTreeMap<Key<A>, Option<usize>>,
 }
@@ -224,14 +228,15 @@ impl<A: Address> PolicyRules<A> {
 }
 
 impl PolicyRules {
-    /// Removes the tables of both IP families.
+    /// Removes the nftables tables that enforce NetworkPolicy, for both IPv4 and IPv6.
     pub fn clear() -> Result<(), NetworkError> {
         let both = table::REMOVE.to_owned() + &Ipv6Addr::translate_rules(table::REMOVE.to_owned());
         nft::apply("the removal of the NetworkPolicy rules", &both)
     }
 }
 
-/// Applies the difference as element updates. Returns `None` if the table must be rebuilt instead.
+/// Updates the sets of the NetworkPolicy nftables table from the `old` elements to the `new` ones, changing only those
+/// that differ. Returns `None` if the whole table must be rebuilt instead.
 fn update_elements<A: Address>(
     old: &BTreeMap<Key<A>, Option<usize>>,
     new: &BTreeMap<Key<A>, Option<usize>>,

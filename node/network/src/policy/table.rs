@@ -1,4 +1,5 @@
-//! Renders the NetworkPolicy table as an `nft -f` script, and its set elements.
+//! Generates the nftables table that enforces NetworkPolicy. It renders the whole table as an `nft -f` script, and
+//! encodes individual set elements for incremental updates.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -19,14 +20,17 @@ pub(super) const REMOVE: &str = "table ip trireme_policies\ndelete table ip trir
 /// The `ct state` bits for `established` and `related`, from `linux/netfilter/nf_conntrack_common.h`.
 const ESTABLISHED_OR_RELATED: u8 = 2 | 4;
 
-/// The key of a set element. The variant determines the set, and keys of one set sort together.
+/// The key of an element in one of the sets or maps of the NetworkPolicy nftables table. The variant determines which
+/// set the element belongs to. The keys of one set sort next to each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key<A> {
-    /// An isolated pod. The element's value is the index of its policy chain.
+    /// The IP of a pod that at least one NetworkPolicy selects in the given direction. The map element's value is the
+    /// index of the chain that holds the policies of the pod's namespace.
     Isolated(Direction, A),
     /// Hairpin traffic, which a pod sends to itself through a Service.
     Hairpin(A),
-    /// A selected pod, by chain index and policy index.
+    /// The IP of a pod that a NetworkPolicy selects. The two indexes identify the policy: its chain in
+    /// `Policies::chains`, and its position in that chain.
     Pod(usize, usize, A),
     Member(usize, A),
     Port(usize, A, u16),
@@ -115,7 +119,8 @@ pub(super) fn script<A: Address>(
     A::translate_rules(script)
 }
 
-/// Returns the chains and the empty set declarations, which change only when the policies do.
+/// Returns the nft script that declares the NetworkPolicy table's chains and its sets, without any set elements. The
+/// script changes only when the policies change, not when pods do.
 pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     let mut text = format!("table ip {TABLE} {{\n");
     let mut set = |kind: &str, name: &str, of: &str| {
@@ -187,8 +192,8 @@ fn write_policy_chain<A: Address>(text: &mut String, number: usize, chain: &Poli
     }
 }
 
-/// Returns the nft match expressions for the peers. A packet is accepted if any one expression matches. An empty string
-/// matches everything.
+/// Returns alternative nft match expressions for the peers of a NetworkPolicy rule. A packet's peer is allowed if any
+/// one of them matches. An empty string matches every peer.
 fn peers_text<A: Address>(peers: Option<&Peers<A>>, field: &str) -> Vec<String> {
     let Some(peers) = peers else {
         return vec![String::new()];
@@ -215,8 +220,8 @@ fn peers_text<A: Address>(peers: Option<&Peers<A>>, field: &str) -> Vec<String> 
     found
 }
 
-/// Returns the nft match expressions for the ports. A packet is accepted if any one expression matches. An empty string
-/// matches everything.
+/// Returns alternative nft match expressions for the ports of a NetworkPolicy rule. A packet's port is allowed if any
+/// one of them matches. An empty string matches every port.
 fn ports_text<A>(allow_rule: &AllowRule<A>) -> Vec<String> {
     let Some(ports) = &allow_rule.ports else {
         return vec![String::new()];
@@ -323,7 +328,7 @@ add element ip trireme_policies port_0 { 10.42.0.2 . 53, }
             ),
             "{script}"
         );
-        // Adding a pod does not change the rules.
+        // Adding a pod to a policy changes only set elements, so the rendered nftables rules stay the same.
         policies.chains[0].policies[0].pods.insert(address(4));
         assert_eq!(rules(&policies), text);
     }

@@ -27,17 +27,21 @@ impl<A: Address> Frontend<A> {
     }
 }
 
-/// The key of an element. The variant determines the nftables map or set.
+/// The key of an element in the nftables table that implements Services. The variant determines which of the table's
+/// maps or sets holds the element.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key<A> {
     Frontend(Frontend<A>),
     /// A `hostPort` on a `hostIP`, which applies only while the node has that address.
     HostPort(Frontend<A>),
-    /// Maps an endpoint index to the endpoint.
+    /// The key for the Nth endpoint of a Service address and port (frontend). The map value is that endpoint's address
+    /// and port.
     Endpoint(Frontend<A>, u32),
-    /// Maps an endpoint index to its affinity mark, for session affinity.
+    /// The key for the Nth endpoint of a Service frontend that uses session affinity. The map value is a stable 32-bit
+    /// identifier of that endpoint, called its affinity mark.
     AffinityMark(Frontend<A>, u32),
-    /// Maps an affinity mark to the endpoint.
+    /// The key for an endpoint of a Service frontend that uses session affinity, identified by its stable 32-bit
+    /// affinity mark. The map value is that endpoint's address and port.
     MarkedEndpoint(Frontend<A>, u32),
     Hairpin(A),
     /// A node port that is also served on the loopback address.
@@ -114,7 +118,8 @@ pub(super) struct Desired<A> {
     pub conflicts: Vec<String>,
 }
 
-/// How an endpoint is selected for a frontend.
+/// Describes how traffic to one Service address and port (frontend) is load-balanced: the candidate endpoints, how one
+/// is selected, and which clients may use them.
 #[derive(Clone, Copy)]
 struct Choice<'a, A> {
     candidates: &'a [Endpoint<A>],
@@ -125,10 +130,10 @@ struct Choice<'a, A> {
 }
 
 impl<A: Address> Desired<A> {
-    /// Computes the desired state. If two Service rules claim the same address and port, the rule that has the address
-    /// as its cluster IP or load balancer IP wins. If both rules or neither rule has it in that role, the earlier rule
-    /// wins. This precedence keeps a user from intercepting another Service's traffic by listing that Service's address
-    /// in `externalIPs` (CVE-2020-8554).
+    /// Computes the desired nftables elements for a list of Service rules. If two rules claim the same address and
+    /// port, the rule that has the address as its cluster IP or load balancer IP wins. Otherwise, or if that is true of
+    /// both, the earlier rule wins. This precedence keeps a user from intercepting another Service's traffic by listing
+    /// that Service's address in `externalIPs` (CVE-2020-8554).
     pub fn new(rules: Vec<Arc<ServiceRule<A>>>) -> Desired<A> {
         let mut desired = Desired {
             rules: Vec::new(),
@@ -167,9 +172,9 @@ impl<A: Address> Desired<A> {
         };
         let (candidates, clients) = match (rule.external_local, local.as_slice()) {
             (false, _) => (all, Clients::Masqueraded),
-            // The traffic policy is `Local`, but this node has no local endpoints. External clients can reach another
-            // node through their load balancer, but traffic from this node and its pods does not pass through a load
-            // balancer. Send only that traffic to the remote endpoints.
+            // `externalTrafficPolicy` is `Local`, but this node has no local endpoints. Forward only the traffic of
+            // this node and its pods to remote endpoints, because that traffic does not pass through a load balancer.
+            // External clients can reach another node through their load balancer.
             (true, []) => (all, Clients::NodeLocal),
             (true, local) => (local, Clients::All),
         };
@@ -225,7 +230,7 @@ impl<A: Address> Desired<A> {
             .extend(members(rule).map(|key| (key, Value::Member)));
     }
 
-    /// Adds the elements that route the frontend in `key` to its endpoints.
+    /// Adds the nftables map elements that route one Service address and port (the frontend in `key`) to its endpoints.
     fn add_frontend(&mut self, rule: &ServiceRule<A>, key: Key<A>, choice: Choice<'_, A>) {
         let (Key::Frontend(front) | Key::HostPort(front)) = key else {
             return;
@@ -273,7 +278,8 @@ fn local<A>(rule: &ServiceRule<A>) -> impl Iterator<Item = &Endpoint<A>> {
     local.chain(&rule.local_only_endpoints)
 }
 
-/// Returns the set elements that a rule contributes.
+/// Returns the nftables set elements that one Service rule needs. They list its node port if that is served on
+/// loopback, the addresses that only Services use, and its local endpoints for hairpin traffic.
 pub(super) fn members<A: Address>(rule: &ServiceRule<A>) -> impl Iterator<Item = Key<A>> {
     let at_loopback = rule.node_port.filter(|_| rule.at_loopback);
     let loopback = at_loopback.map(|port| Key::Loopback(rule.protocol, port));

@@ -8,7 +8,8 @@ use super::ServiceRule;
 use super::desired::{Desired, Key, Value, members};
 use crate::Address;
 
-/// The elements to remove and to add. An element whose value changes is in both lists.
+/// The nftables elements to remove and to add in order to update the Service table. An element whose value changes is
+/// in both lists.
 pub(super) struct Difference<A> {
     pub removed: Vec<(Key<A>, Value<A>)>,
     pub added: Vec<(Key<A>, Value<A>)>,
@@ -38,7 +39,8 @@ fn missing_from<A: Address>(
 }
 
 impl<A: Address> Desired<A> {
-    /// Updates the state to equal [`Desired::new`] for `rules`, and returns the difference.
+    /// Updates the desired nftables elements for a new list of Service rules, and returns the elements that changed.
+    /// The resulting state is the same as that from [`Desired::new`].
     pub fn update(&mut self, rules: Vec<Arc<ServiceRule<A>>>) -> Difference<A> {
         let Some(difference) = self.partial_diff(&rules) else {
             let old = std::mem::replace(self, Desired::new(rules));
@@ -52,9 +54,9 @@ impl<A: Address> Desired<A> {
         difference
     }
 
-    /// Computes the difference by examining only the part of the rule list that extends from the first changed rule to
-    /// the last changed rule. Returns `None` if a full recomputation is needed, for example because a rule in that part
-    /// conflicts with a rule outside it.
+    /// Computes which nftables elements change for the new Service `rules`. It examines only the rules from the first
+    /// changed one to the last changed one. Returns `None` if all elements must be recomputed, for example because one
+    /// of those rules conflicts with an unchanged rule.
     fn partial_diff(&self, rules: &[Arc<ServiceRule<A>>]) -> Option<Difference<A>> {
         let pairs = self.rules.iter().zip(rules);
         let first = pairs.take_while(|(old, new)| old == new).count();
@@ -82,7 +84,8 @@ impl<A: Address> Desired<A> {
             return None;
         }
 
-        // Several rules can contribute the same set element.
+        // Several Service rules can need the same nftables set element. Remove such an element only if no rule needs it
+        // any more, and add it only if it does not exist yet.
         let mut difference = Difference::between(&old, &new);
         let is_member = |(_, value): &(Key<A>, Value<A>)| *value == Value::Member;
         if difference.removed.iter().any(is_member) {
@@ -123,7 +126,8 @@ mod tests {
             Vec::from_iter((self.below(times) == 0).then_some(address))
         }
 
-        /// Generates a rule from a small pool of addresses and ports, so that rules conflict.
+        /// Generates a random Service rule. Its addresses and ports come from a small pool, so that the generated rules
+        /// often conflict.
         fn rule(&mut self) -> Arc<ServiceRule> {
             let endpoints = (0..self.below(4)).map(|_| Endpoint {
                 address: Ipv4Addr::new(10, 42, 0, self.below(5)),

@@ -8,7 +8,8 @@ pub(super) fn element<A: Address>(key: &Key<A>, value: &Value<A>) -> Element {
     let data = match value {
         Value::Member => Data::Member,
         Value::Goto(chain) => Data::Goto(chain.to_string()),
-        // Marks and endpoint indexes are generated in the kernel, so they use host byte order.
+        // Session affinity marks and endpoint indexes are encoded in host byte order, because the kernel computes them
+        // itself instead of reading them from packets.
         Value::Mark(mark) => Data::Value(mark.to_ne_bytes().to_vec()),
         Value::Endpoint(address, port) => {
             let mut data = Vec::with_capacity(20);

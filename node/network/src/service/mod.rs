@@ -92,14 +92,14 @@ pub struct Endpoint<A = Ipv4Addr> {
     pub local: bool,
 }
 
-/// One port of one Service.
+/// The load-balancing rule for one port of one Service: the addresses on which the port is served, and its endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceRule<A = Ipv4Addr> {
-    /// `namespace/name:port`, for log messages.
+    /// Identifies the Service port in log messages, in the form `namespace/name:port`.
     pub name: String,
     pub protocol: Protocol,
     pub cluster_ips: Vec<A>,
-    /// `spec.externalIPs` and `status.loadBalancer.ingress[].ip`.
+    /// The Service's external addresses, taken from `spec.externalIPs` and `status.loadBalancer.ingress[].ip`.
     pub external_ips: Vec<A>,
     /// The `hostIP` addresses of a host port. The rule applies to an address only while the node has that address.
     pub host_ips: Vec<A>,
@@ -108,21 +108,23 @@ pub struct ServiceRule<A = Ipv4Addr> {
     /// True if `node_port` is also served on 127.0.0.1. This works only for local endpoints. It is never supported for
     /// IPv6, because the kernel does not route packets with the address `::1` off the host.
     pub at_loopback: bool,
-    /// The endpoints for connections from any source.
+    /// The endpoints to which the Service port's connections are normally load-balanced. They can be on any node.
     pub endpoints: Vec<Endpoint<A>>,
-    /// Additional local endpoints, used only for connections that must stay on this node.
+    /// Further endpoints on this node, in addition to `endpoints`. They are used only when a `Local` traffic policy
+    /// keeps a connection on this node.
     pub local_only_endpoints: Vec<Endpoint<A>>,
     pub affinity: Affinity,
     /// True for `externalTrafficPolicy: Local`: external traffic goes only to local endpoints and keeps its source IP.
     /// If there are no local endpoints, the node and its pods still reach remote endpoints.
     pub external_local: bool,
-    /// True for `internalTrafficPolicy: Local`.
+    /// True if the Service has `internalTrafficPolicy: Local`, so that traffic to its cluster IP goes only to endpoints
+    /// on this node.
     pub internal_local: bool,
-    /// The external IPs that are restricted by `sources`. A client outside this node can reach these IPs only if its
-    /// address is in one of the `sources` ranges.
+    /// The external IPs to which the Service's `loadBalancerSourceRanges` apply. A client outside this node can reach
+    /// these IPs only from one of those ranges, which are in `sources`.
     pub restricted_ips: Vec<A>,
-    /// The external IPs that are not assigned to any host. On these IPs, traffic to ports that no Service exposes is
-    /// rejected.
+    /// The Service's external IPs that are purely virtual, meaning that no host has them on an interface. Traffic to
+    /// such an IP is rejected if no Service exposes the destination port.
     pub service_only_ips: Vec<A>,
     /// The Service's `loadBalancerSourceRanges`.
     pub sources: Vec<Cidr<A>>,
@@ -130,7 +132,7 @@ pub struct ServiceRule<A = Ipv4Addr> {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceRulesConfig<A = Ipv4Addr> {
-    /// Source address of masqueraded traffic.
+    /// This node's IP address. Masqueraded Service traffic is SNATed to this address.
     pub node_ip: A,
     /// This node's pod CIDR.
     pub pod_cidr: Cidr<A>,
@@ -149,17 +151,20 @@ pub struct SyncReport {
     pub rebuilt: bool,
     /// Number of UDP conntrack entries deleted because their endpoint was removed.
     pub flushed_flows: usize,
-    /// The error, if conntrack cleanup failed. Existing flows may then still go to removed endpoints.
+    /// The error message, if deleting stale UDP conntrack entries failed. Existing UDP flows may then still reach
+    /// endpoints that were removed.
     pub flush_failed: Option<String>,
-    /// Rules that were skipped because another rule has their address and port.
+    /// One message for each address and port of a Service rule that was skipped because another rule already uses that
+    /// address and port.
     pub conflicts: Vec<String>,
 }
 
-/// Manages the Service table of one IP family in the current network namespace.
+/// Manages the nftables table that load-balances Services, for one IP family in the current network namespace.
 #[derive(Debug)]
 pub struct ServiceRules<A = Ipv4Addr> {
     config: ServiceRulesConfig<A>,
-    /// The state applied to the kernel. `None` before the first sync and after a failure.
+    /// The map elements and chains that were last written to the Service nftables table. `None` before the first sync
+    /// and after a failed one.
     applied: Option<Applied<A>>,
 }
 
@@ -170,8 +175,8 @@ struct Applied<A> {
 }
 
 impl<A: Address> ServiceRules<A> {
-    /// Creates the manager without changing kernel state. Rules left by a previous agent stay in effect until the first
-    /// [`ServiceRules::sync`] replaces them in one transaction.
+    /// Creates the manager of the Service nftables table without changing kernel state. Rules left by a previous agent
+    /// process stay in effect until the first [`ServiceRules::sync`] replaces them in one transaction.
     pub fn new(config: ServiceRulesConfig<A>) -> ServiceRules<A> {
         ServiceRules {
             config,
@@ -214,7 +219,8 @@ impl<A: Address> ServiceRules<A> {
             && let Err(error) =
                 elements::change::<A>(TABLE, &encode_elements(removed), &encode_elements(added))
         {
-            // Most likely another process modified the table.
+            // The incremental update failed, most likely because another process modified the nftables table. Rebuild
+            // the whole table.
             tracing::warn!(%error, "failed to update Service maps, rebuilding the table");
             return self.rebuild(desired);
         }
@@ -246,8 +252,8 @@ impl<A: Address> ServiceRules<A> {
             false => String::new(),
         };
         match apply(&affinity) {
-            // Retry without the session affinity entries, because losing affinity is better than having no Service
-            // rules.
+            // Rebuilding the nftables table with the saved session affinity entries failed. Retry without them, because
+            // losing affinity is better than having no Service rules.
             Err(error) if !affinity.is_empty() => {
                 tracing::warn!(%error, "failed to restore session affinity entries, discarding them");
                 apply("")?;
@@ -313,7 +319,7 @@ impl<A: Address> ServiceRules<A> {
 }
 
 impl ServiceRules {
-    /// Removes the tables of both IP families. Established connections continue.
+    /// Removes the Service nftables tables for both IPv4 and IPv6. Established connections keep working.
     pub fn clear() -> Result<(), NetworkError> {
         let both = table::REMOVE.to_owned() + &Ipv6Addr::translate_rules(table::REMOVE.to_owned());
         nft::apply("the removal of the Service rules", &both)

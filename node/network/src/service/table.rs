@@ -30,14 +30,15 @@ const MAX_AFFINITY_ENTRIES: u32 = 65_536;
 const CLIENT: &str = "ip saddr . ip daddr . meta l4proto . th dport";
 const CLIENT_TYPE: &str = "type ipv4_addr . ipv4_addr . inet_proto . inet_service : mark";
 
-/// Selects the maps in which an endpoint index is looked up.
+/// Specifies which nftables maps a load-balancing chain uses to find an endpoint: those keyed by Service address and
+/// port, or those keyed by node port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lookup {
     Address,
     NodePort,
 }
 
-/// How an endpoint is selected.
+/// How a load-balancing chain selects one of a Service's endpoints for a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Selection {
     Random,
@@ -48,18 +49,20 @@ pub(super) enum Selection {
     },
 }
 
-/// Which clients are forwarded, and with which source address.
+/// Specifies whose connections a Service's load-balancing chain forwards to an endpoint, and whether their source
+/// address is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Clients {
-    /// All clients, keeping their source address.
+    /// Forwards the connections of all clients and keeps their source address.
     All,
-    /// All clients, SNATed to the node's address.
+    /// Forwards the connections of all clients and SNATs them to the node's address.
     Masqueraded,
-    /// Only this node and its pods. Other clients' packets are dropped.
+    /// Forwards only the connections of this node and its pods. Packets from other clients are dropped.
     NodeLocal,
 }
 
-/// A chain that verdict map elements jump to.
+/// An nftables chain that handles the packets to a Service port. It rejects them, drops them, or load-balances them
+/// across `count` endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Chain {
     Reject,
@@ -139,7 +142,8 @@ impl Chain {
                         "{first}{mark}dnat ip to {front} . numgen random mod {count} map @{endpoints}"
                     );
                 };
-                // If a map lookup fails, nftables skips the rest of that rule and continues with the next rule.
+                // Build the nftables rules for session affinity. They rely on fall-through: if a map lookup in one rule
+                // fails, nftables skips the rest of that rule and continues with the next one.
                 let keep =
                     format!("update @{AFFINITY} {{ {CLIENT} timeout {timeout_s}s : ct mark }}");
                 let dnat = format!("dnat ip to {front} . ct mark map @{marked}");
@@ -147,10 +151,12 @@ impl Chain {
                 let number = format!("numgen random mod {count}");
                 let rules = [
                     format!("{first}{mark}ct mark set {CLIENT} map @{AFFINITY} {keep} {dnat}"),
-                    // The client's previous endpoint was removed, so delete the client's affinity entry.
+                    // This nftables rule is reached if the client's previous endpoint no longer exists. It deletes the
+                    // client's session affinity entry.
                     format!("delete @{AFFINITY} {{ {CLIENT} : ct mark }}"),
                     format!("{mark}ct mark set {front} . {number} map @{draws} {keep} {dnat}"),
-                    // Fallback if the affinity map is full.
+                    // This last nftables rule is reached if the session affinity map is full. It DNATs to the randomly
+                    // chosen endpoint without recording the choice.
                     dnat,
                 ];
                 rules.join("\n\t\t")
@@ -159,16 +165,17 @@ impl Chain {
     }
 }
 
-/// The set of load-balancing chains in the table. For each kind of chain, the table has one chain per endpoint count,
-/// up to a maximum count. This struct stores the maximum count for each kind.
+/// Describes which load-balancing chains exist in the Service nftables table. A chain selects among a fixed number of
+/// endpoints, so each kind of chain exists once for every endpoint count from 1 to a maximum. This struct stores that
+/// maximum for each kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chains {
     ceilings: BTreeMap<(Lookup, Selection, Clients), u32>,
 }
 
-/// The minimum endpoint count up to which chains are created in advance. Few Services have more endpoints than this,
-/// and creating sixteen chains of each kind takes no measurable time. The exceptions are the chains for session
-/// affinity and for node-local clients, which are created only when a Service needs them.
+/// Load-balancing chains are created in advance for every endpoint count up to at least this value. Few Services have
+/// more endpoints, and creating sixteen chains of each kind takes no measurable time. Chains for session affinity, and
+/// chains that serve only this node and its pods, are created only when a Service needs them.
 const MIN_CEILING: u32 = 16;
 
 impl Chains {
@@ -220,7 +227,7 @@ impl Chains {
     }
 }
 
-/// Returns a script that replaces the whole table.
+/// Returns the nft script that replaces the whole Service table, including its chains, maps and map elements.
 pub(super) fn script<A: Address>(
     config: &ServiceRulesConfig<A>,
     chains: &Chains,
@@ -332,14 +339,14 @@ pub(super) fn script<A: Address>(
     let is_ipv4 = A::FAMILY == Ipv4Addr::FAMILY;
     let unknown = match is_ipv4 {
         true => "forward priority 0",
-        // For IPv6, reject before routing. Unroutable packets never reach the `forward` hook, so their sender would not
-        // get an immediate error.
+        // For IPv6, reject packets to unknown Service addresses in the `prerouting` hook. Unroutable packets never
+        // reach the `forward` hook, so their sender would not get an immediate error.
         false => "prerouting priority -90",
     };
     let marked = format!("meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK}");
-    // If the node's address is in the pod CIDR, only cluster nodes have a route back to that address. A host outside
-    // the cluster could not reply to it. For destinations outside the cluster CIDR, therefore masquerade (use the
-    // outgoing interface's address) instead of SNATing to the node's address.
+    // Packets that are marked for masquerading are normally SNATed to the node's address. If that address is in the pod
+    // CIDR, hosts outside the cluster have no route back to it. In that case, use nftables `masquerade` for
+    // destinations outside the cluster CIDR, which SNATs to the outgoing interface's address instead.
     let outside_cluster = match pod_cidr.contains(*node_ip) {
         true => format!("\t\t{marked} ip daddr != {cluster_cidr} masquerade\n"),
         false => String::new(),

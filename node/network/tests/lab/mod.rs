@@ -1,5 +1,6 @@
-//! Test fixture that simulates hosts, nodes and pods with network namespaces. Everything is attached to one "machine"
-//! namespace, so the real host is not affected.
+//! Test fixture that simulates hosts, nodes and pods with network namespaces. All of them are attached to one more
+//! namespace, called `machine`, which stands in for the physical host. The real host's network is therefore not
+//! affected.
 #![allow(dead_code)]
 
 use std::io::{Read, Write};

@@ -24,8 +24,8 @@ impl PortForwardBackend for Pod {
     }
 }
 
-/// Starts a session to `N` ports and sends `messages` messages to the first port. Returns the client and the pod's end
-/// of each connection.
+/// Starts a WebSocket port-forward session to `N` ports, and sends the number of messages given by `messages` to the
+/// first port. Returns the WebSocket client and the pod's end of each forwarded connection.
 async fn session<const N: usize>(
     messages: usize,
 ) -> (WebSocketStream<DuplexStream>, [DuplexStream; N]) {
@@ -68,7 +68,10 @@ async fn a_stalled_connection_is_closed_when_it_blocks_another() {
     // Skip the initial port message on each of the four channels.
     let report = client.skip(4).next().await.unwrap().unwrap().into_data();
     assert_eq!(report[0], 1);
-    assert!(String::from_utf8_lossy(&report).contains("the pod read no data for 20 s"));
+    assert!(
+        String::from_utf8_lossy(&report)
+            .contains("the pod read no data from this connection for 20 s")
+    );
 }
 
 #[tokio::test(start_paused = true)]

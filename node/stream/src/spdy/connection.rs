@@ -28,8 +28,8 @@ const MAX_STREAMS: usize = 512;
 const MAX_CONTROL_BYTES: usize = 64 * 1024;
 /// Data frames can be up to 16 MiB, so they are delivered in chunks of this size.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Chunks queued per stream. A full queue blocks the whole connection, because Kubernetes clients do not implement
-/// per-stream flow control.
+/// Maximum number of received data chunks that are queued for one SPDY stream. A full queue blocks the whole
+/// connection, because Kubernetes clients do not implement per-stream flow control.
 const QUEUED_CHUNKS: usize = 16;
 /// Capacity of the outgoing frame queue.
 const QUEUED_FRAMES: usize = 16;
@@ -41,7 +41,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const SETTINGS_INITIAL_WINDOW: u32 = 7;
 
 struct Entry {
-    /// `None` once the client has half-closed the stream.
+    /// Delivers the client's data to the reader of this SPDY stream. `None` once the client has half-closed the stream.
     data: Option<mpsc::Sender<Bytes>>,
     window: Arc<Window>,
     reset: CancellationToken,
@@ -63,7 +63,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Returns the connection and the future that drives it. The future completes when both sides have closed.
+    /// Starts serving SPDY on `io`. Returns the connection handle and a future that performs the connection's I/O and
+    /// must be polled. The future completes when both the client and the server have closed.
     pub fn serve<Io>(io: Io) -> (Connection, impl Future<Output = ()>)
     where
         Io: AsyncRead + AsyncWrite + Send,
@@ -92,7 +93,8 @@ impl Connection {
             let (input, output) = tokio::io::split(io);
             let reader = async {
                 let result = frame_reader.run(input).await;
-                // Wake all tasks that are sending, receiving or waiting for a window, so that they see the disconnect.
+                // The client has disconnected. Wake all tasks that are sending, receiving or waiting for a flow control
+                // window, so that they notice.
                 disconnected.cancel();
                 for entry in lock(&streams).values_mut() {
                     entry.data = None;
@@ -233,7 +235,8 @@ impl FrameReader {
                     let mut body = vec![0; length];
                     input.read_exact(&mut body).await?;
                     if kind == GOAWAY {
-                        // The client will open no more streams, but existing ones continue.
+                        // Ignore the client's GOAWAY frame. It only means that the client will open no more streams;
+                        // the existing ones continue.
                         continue;
                     }
                     if let Err(reason) = self.control(kind, flags, &body).await {
@@ -348,7 +351,8 @@ impl FrameReader {
                     window,
                     reset,
                 };
-                // The send fails if the session has ended.
+                // Hand the new SPDY stream to the session that accepts streams. Ignore a send error, which means that
+                // the session has already ended.
                 let _ = self
                     .accept
                     .send(Stream {
@@ -399,7 +403,8 @@ impl FrameReader {
                     }
                 }
             }
-            // A HEADERS frame. NOOP and unknown frame types are ignored below.
+            // Frame type 8 is HEADERS. Its header block is decoded only to keep the shared zlib stream in sync. The
+            // next match arm ignores NOOP and unknown frame types.
             8 => {
                 let block = body.get(4..).ok_or("truncated HEADERS frame")?;
                 self.headers

@@ -204,7 +204,8 @@ async fn flow_control_starts_with_first_window_update() {
     client.numbers(WINDOW_UPDATE, &[1, 64 * 1024]).await;
     client.numbers(PING, &[3]).await;
     assert_eq!(client.receive().await, Received::Ping(3));
-    // The connection-level window must be opened too.
+    // The blocked send continues only after the client has also enlarged the connection-level flow control window,
+    // which has stream ID 0.
     client.numbers(WINDOW_UPDATE, &[0, 128 * 1024]).await;
     assert_eq!(
         client.receive().await,

@@ -77,7 +77,7 @@ const DICTIONARY_WORDS: &[&str] = &[
     "origin",
 ];
 
-/// The rest of the zlib dictionary.
+/// The second and last part of the predefined zlib dictionary for SPDY/3 headers. It follows `DICTIONARY_WORDS`.
 const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
 203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden\
 404 Not Found500 Internal Server Error501 Not Implemented503 Service Unavailable\

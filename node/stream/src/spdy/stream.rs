@@ -78,12 +78,15 @@ impl Window {
     }
 }
 
-/// Sending state that all streams of a connection share.
+/// The state that all streams of a SPDY connection share for sending: the outgoing frame queue and the connection-level
+/// flow control window.
 #[derive(Debug)]
 pub(super) struct SendState {
     pub frames: mpsc::Sender<Frame>,
     pub window: Window,
-    /// True once the peer has shown that it uses flow control.
+    /// True once the client has shown that it uses flow control, by sending a WINDOW_UPDATE frame or an initial window
+    /// size in a SETTINGS frame. Flow control windows are enforced only from then on, because Kubernetes clients do not
+    /// implement them.
     pub flow_control: AtomicBool,
     pub disconnected: CancellationToken,
 }
@@ -129,8 +132,8 @@ impl StreamSender {
             () = self.reset.cancelled() => return Err(StreamClosed),
             () = self.shared.disconnected.cancelled() => return Err(StreamClosed),
         }
-        // Subtract the whole chunk from both windows, even if less space is left. A window can then go negative by at
-        // most one chunk, which is acceptable because chunks are small.
+        // Subtract the whole chunk from the stream's and the connection's flow control window, even if less space is
+        // left. A window can then go negative by at most one chunk, which is acceptable because chunks are small.
         self.window.take(bytes.len());
         self.shared.window.take(bytes.len());
         self.put(Frame::Data {

@@ -15,7 +15,8 @@ use crate::config::{CommonLb, LbPolicy, LocalityLb};
 use crate::time::Nanos;
 use crate::upstream::{ClusterStats, Host, HostSet, PriorityHosts};
 
-/// The load balancer for one host set.
+/// Selects an upstream host for each request from one set of hosts, which is either a whole Envoy cluster or one of its
+/// subsets.
 #[derive(Debug)]
 pub struct Balancer {
     policy: LbPolicy,
@@ -26,20 +27,22 @@ pub struct Balancer {
 
 #[derive(Debug)]
 struct State {
-    /// The value of the host health generation counter when this state was built.
+    /// The value of the cluster's health generation counter when this load balancer state was built. The counter
+    /// changes whenever a host's health changes, so a different value means that the state is stale.
     generation: u64,
     view: PriorityHealth,
     priorities: Vec<PriorityState>,
 }
 
-/// The host lists of one priority.
+/// The load balancer's state for one priority level. It has separate lists of the level's healthy hosts, its degraded
+/// hosts and all of its hosts.
 #[derive(Debug, Default)]
 struct PriorityState {
     healthy: Source,
     degraded: Source,
     all: Source,
-    /// Healthy and degraded hosts grouped by locality, with the locality schedule. Only set for locality-weighted load
-    /// balancing.
+    /// The healthy hosts grouped by locality, with a weighted round-robin schedule that picks a locality. The next
+    /// field is the same for degraded hosts. Both are set only for locality-weighted load balancing.
     healthy_localities: Option<LocalitySchedule>,
     degraded_localities: Option<LocalitySchedule>,
     /// The hash ring or Maglev table, built on first use.
@@ -78,12 +81,14 @@ impl Balancer {
         &self.members
     }
 
-    /// Computes the current health and load of each priority.
+    /// Computes the current availability of each priority level, and the percentage of traffic that each level
+    /// receives.
     pub fn view(&self) -> PriorityHealth {
         PriorityHealth::new(&self.members, &self.common)
     }
 
-    /// Selects a host. `generation` changes whenever host health changes, which triggers a rebuild.
+    /// Selects the upstream host for a request. `generation` is a counter that changes whenever a host's health
+    /// changes. The load balancer rebuilds its state when it sees a new value.
     pub fn choose(
         &self,
         context: &LbContext<'_>,
@@ -194,8 +199,9 @@ impl Balancer {
         .cloned()
     }
 
-    /// Returns a host that the retry predicates do not reject. Searches the priorities that receive load, highest
-    /// first, and starts at a random position within each priority.
+    /// Returns a host that the request does not have to avoid, for example one that no earlier attempt used. It
+    /// searches the priority levels that currently receive traffic, highest first. Within each level, it starts at a
+    /// random host.
     fn find_untried(
         &self,
         state: &State,
@@ -287,8 +293,8 @@ impl Balancer {
         state
     }
 
-    /// Builds the locality schedule. A locality's effective weight is weight × min(1, overprovisioning factor ×
-    /// available hosts / all hosts).
+    /// Builds the weighted round-robin schedule that picks a locality within one priority level. A locality's effective
+    /// weight is its configured weight × min(1, overprovisioning factor × available hosts / all hosts).
     #[allow(clippy::cast_precision_loss)]
     fn locality_schedule(
         &self,
@@ -343,7 +349,9 @@ impl Balancer {
         }
     }
 
-    /// Returns the usable hosts with their normalized weights, including locality weights if those are enabled.
+    /// Returns the hosts for the hash ring or Maglev table of one priority level, each with its fraction of the total
+    /// weight. These are the healthy hosts, or all hosts in panic mode. Locality weights are factored in if they are
+    /// enabled.
     #[allow(clippy::cast_precision_loss)]
     fn normalized_weights(&self, priority: &PriorityHosts, panic: bool) -> Vec<(Arc<Host>, f64)> {
         let mut shares = Vec::new();
@@ -380,8 +388,9 @@ impl Balancer {
 }
 
 impl State {
-    /// Selects a priority level, and whether to use its degraded hosts. Does not call `random` if the healthy hosts of
-    /// one priority level receive all traffic, unless a retry is avoiding previously attempted priority levels.
+    /// Selects the priority level for a request. The returned flag is true if the level's degraded hosts are to be used
+    /// instead of its healthy ones. `random` is normally not called if one level's healthy hosts receive all traffic.
+    /// The exception is a retry that avoids the levels of earlier attempts.
     fn priority(
         &self,
         context: &LbContext<'_>,

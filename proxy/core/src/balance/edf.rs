@@ -36,7 +36,8 @@ impl Ord for EdfEntry {
     }
 }
 
-/// An EDF schedule of indices.
+/// An earliest deadline first (EDF) scheduler for weighted round robin. It returns indices into a list of hosts or
+/// localities, each with a frequency proportional to its weight.
 #[derive(Clone, Debug, Default)]
 pub struct Edf {
     queue: BinaryHeap<EdfEntry>,
@@ -44,8 +45,8 @@ pub struct Edf {
     order: u64,
 }
 
-/// Minimum weight. It ensures that a host is eventually selected even if it is in slow start or has far more load than
-/// the other hosts.
+/// Lower bound for a host's weight in the weighted round-robin schedule. It ensures that a host is eventually selected
+/// even if it is in slow start or has far more active requests than the other hosts.
 const MIN_WEIGHT: f64 = 1e-9;
 
 impl Edf {
@@ -81,8 +82,8 @@ impl Edf {
             });
             edf.order += 1;
         }
-        // Each entry's share of `picks` was rounded down, so a few picks are left over (fewer than the number of
-        // entries). Perform those remaining picks one at a time.
+        // The loop above fast-forwarded each entry by its share of the `picks` selections, rounded down. Perform the
+        // selections that the rounding left over one at a time. There are fewer of them than there are entries.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         for _ in total_picks as u64..picks {
             edf.next(|index| weights[index as usize]);

@@ -15,7 +15,8 @@ pub struct MaglevTable {
     hosts: Vec<Arc<Host>>,
 }
 
-/// A host's position in its permutation of the table.
+/// The state of one host while the Maglev table is filled. Each host visits the table's slots in its own pseudo-random
+/// order (permutation), defined by `offset` and `skip`.
 struct Permutation {
     offset: u64,
     skip: u64,
@@ -27,7 +28,8 @@ struct Permutation {
 const FREE: u32 = u32::MAX;
 
 impl MaglevTable {
-    /// Builds a table from hosts with normalized weights, of which `max_weight` is the largest.
+    /// Builds a Maglev lookup table with `table_size` entries. `shares` lists each host with its fraction of the total
+    /// weight, and `max_weight` is the largest of those fractions.
     #[must_use]
     pub fn new(
         shares: &[(Arc<Host>, f64)],
@@ -62,7 +64,8 @@ impl MaglevTable {
                 if filled == length {
                     break;
                 }
-                // A host with a third of the maximum weight takes an entry in every third round.
+                // Hosts claim Maglev table entries in rounds, and a host with a lower weight skips some rounds. For
+                // example, a host with a third of the maximum weight claims an entry in every third round.
                 if round * permutation.share < permutation.target {
                     continue;
                 }

@@ -15,7 +15,8 @@ pub struct PriorityLoads {
 }
 
 impl PriorityLoads {
-    /// Returns the priority that a random value selects, and whether its degraded hosts are selected.
+    /// Uses the value `random` to pick a priority level in proportion to the levels' traffic percentages. The returned
+    /// flag is true if the pick is the level's degraded hosts instead of its healthy ones.
     #[must_use]
     pub fn choose(&self, random: u64) -> Option<(usize, bool)> {
         let part = random % 100 + 1;
@@ -38,14 +39,17 @@ impl PriorityLoads {
     }
 }
 
-/// A snapshot of the health and load of all priorities.
+/// A snapshot of an upstream cluster's priority levels: how available each level is, and what percentage of traffic it
+/// receives.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PriorityHealth {
-    /// Availability of the healthy hosts of each priority in percent, including overprovisioning.
+    /// For each priority level, the percentage of its hosts that are healthy, multiplied by the overprovisioning factor
+    /// and capped at 100. With `weighted_priority_health`, hosts count by their weight.
     pub health: Vec<u32>,
-    /// Availability of the degraded hosts of each priority in percent, including overprovisioning.
+    /// For each priority level, the percentage of its hosts that are degraded, multiplied by the overprovisioning
+    /// factor and capped at 100. With `weighted_priority_health`, hosts count by their weight.
     pub degraded: Vec<u32>,
-    /// The resulting traffic distribution.
+    /// The percentage of traffic that each priority level receives, derived from `health` and `degraded`.
     pub loads: PriorityLoads,
     /// For each priority, true if the priority is in panic mode. In panic mode, a priority uses all of its hosts
     /// because too few of them are healthy.
@@ -138,8 +142,8 @@ impl PriorityHealth {
         }
     }
 
-    /// Returns the loads with some priorities excluded, for retries. Falls back to the regular loads if no other
-    /// priority is available.
+    /// Returns the traffic percentages of the priority levels for a retry that must avoid the levels for which
+    /// `excluded` returns true. Returns the regular percentages if no other level has available hosts.
     #[must_use]
     pub fn loads_without(&self, excluded: impl Fn(usize) -> bool) -> PriorityLoads {
         let keep = |values: &[u32]| -> Vec<u32> {

@@ -15,7 +15,8 @@ pub struct Ring {
     hosts: Vec<Arc<Host>>,
 }
 
-/// Returns the hash key of a host: its hostname if requested and available, otherwise its address.
+/// Returns the string that determines a host's position in consistent hashing. It is the hostname if `by_name` is set
+/// and the host has one, and the host's address otherwise.
 pub(super) fn key(host: &Host, by_name: bool) -> String {
     match &host.hostname {
         Some(name) if by_name && !name.is_empty() => name.to_string(),
@@ -24,7 +25,8 @@ pub(super) fn key(host: &Host, by_name: bool) -> String {
 }
 
 impl Ring {
-    /// Builds a ring from hosts whose weights sum to 1, of which `min_weight` is the smallest.
+    /// Builds a consistent hash ring. `shares` lists each host with its fraction of the total weight, and `min_weight`
+    /// is the smallest of those fractions.
     #[must_use]
     pub fn new(
         shares: &[(Arc<Host>, f64)],
@@ -92,7 +94,7 @@ impl Ring {
     }
 }
 
-/// The seed of libstdc++'s `std::hash`.
+/// The seed for the MurmurHash2 hash function. It is the value that libstdc++'s `std::hash` uses.
 const MURMUR_SEED: u64 = 0xc70f_6907;
 
 /// Computes the 64-bit MurmurHash2 by Austin Appleby (public domain), as implemented in libstdc++.

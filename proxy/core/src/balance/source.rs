@@ -10,7 +10,8 @@ use crate::config::{LbPolicy, LeastRequest, SlowStart};
 use crate::time::Nanos;
 use crate::upstream::Host;
 
-/// A host list and its round-robin or EDF state.
+/// A list of upstream hosts from which the load balancer picks one, together with its position in the plain or weighted
+/// round robin.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Source {
     pub hosts: Vec<Arc<Host>>,
@@ -19,13 +20,13 @@ pub(super) struct Source {
     rotation: u64,
 }
 
-/// Upper bound for the number of picks that a new schedule skips in order to start at a random position. The bound is
-/// larger than the length of any weighted round-robin cycle, and small enough that the floating-point deadlines stay
-/// exact.
+/// A new weighted round-robin schedule skips a random number of selections, so that it starts at a random position.
+/// This is the upper bound for that number. It is larger than any weighted round-robin cycle, and small enough that the
+/// schedule's floating-point deadlines stay exact.
 pub(super) const MAX_INITIAL_PICKS: u64 = 1 << 20;
 
 impl Source {
-    /// Creates a source for `hosts`, whose round robin starts at position `rotation`.
+    /// Creates the host selection state for the list `hosts`. Its round robin starts at position `rotation`.
     pub fn new(hosts: Vec<Arc<Host>>, policy: &LbPolicy, rotation: u64, now: Nanos) -> Source {
         let mut source = Source {
             edf: None,
@@ -56,7 +57,8 @@ impl Source {
         })
     }
 
-    /// Returns the round-robin position, so that a replacement source can continue from it.
+    /// Returns the current round-robin position, so that round robin can continue from it when the host list is
+    /// rebuilt.
     pub fn rotation(&self) -> u64 {
         self.rotation
     }
@@ -122,7 +124,8 @@ impl Source {
     }
 }
 
-/// Returns a host's effective weight, which is reduced by active requests (least request) and during slow start.
+/// Returns a host's effective load balancing weight. With the least request policy, the weight decreases as the host's
+/// active requests increase. The weight is also reduced while the host is in slow start.
 #[allow(clippy::cast_precision_loss)]
 fn weight(host: &Host, policy: &LbPolicy, slow: Option<&SlowStart>, now: Nanos) -> f64 {
     let base_weight = f64::from(host.weight());

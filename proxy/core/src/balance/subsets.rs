@@ -14,9 +14,9 @@ use crate::upstream::{ClusterStats, Host, HostSet};
 
 type LabelSet = Vec<(Arc<str>, Arc<str>)>;
 
-/// Maximum number of cached subset lookups per cluster. A request can specify arbitrary labels, but a subset exists
-/// only if some host has those labels. A lookup that finds no hosts is cached too. Only unusual configurations reach
-/// this limit. When the cache is full, further subsets are computed for each request.
+/// Maximum number of label sets for which an upstream cluster caches the matching subset of hosts. A limit is needed
+/// because requests can specify arbitrary labels, and lookups that match no host are cached too. Only unusual
+/// configurations reach it. When the cache is full, further subsets are computed for each request.
 const MAX_CACHED_SUBSETS: usize = 1024;
 
 /// The load balancer of a cluster, including its subsets.
@@ -45,7 +45,8 @@ impl Subsets {
         }
     }
 
-    /// Selects a host from the subset that matches the request's labels, or according to the fallback policy.
+    /// Selects a host from the subset of hosts that have the request's labels. If there is no such subset, the
+    /// cluster's subset fallback policy decides which hosts to use.
     pub fn choose(
         &self,
         context: &LbContext<'_>,

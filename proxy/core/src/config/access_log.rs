@@ -25,9 +25,9 @@ pub enum LogFilter {
     Status(RangeInclusive<u64>),
     /// The request duration in milliseconds is in this range.
     Duration(RangeInclusive<u64>),
-    /// One of these response flags is set. An empty list matches any flag.
+    /// Logs a request if it has one of these Envoy response flags. If the list is empty, any response flag matches.
     Flags(Vec<Arc<str>>),
-    /// A request header matches.
+    /// Logs a request if one of its headers satisfies this matcher.
     Header(HeaderMatcher),
     /// The nested filter does not match.
     Not(Box<LogFilter>),
@@ -83,7 +83,8 @@ pub enum AccessLogFormat {
     Default,
     /// A text format string, which must include its own trailing newline.
     Text(Format),
-    /// A JSON object with these keys, in this order. If a value consists of a single command operator, the operator's
-    /// result keeps its JSON type instead of being converted to a string.
+    /// Logs each entry as a JSON object with these keys, in this order. Each value is a format string. If it consists
+    /// of a single command operator, such as `%RESPONSE_CODE%`, the result keeps its JSON type instead of being
+    /// converted to a string.
     Json(Vec<(Arc<str>, Format)>),
 }

@@ -73,7 +73,7 @@ pub struct SlowStart {
     pub window: Duration,
     /// Shape of the ramp-up curve. 1 is linear.
     pub aggression: f64,
-    /// Minimum percentage of the host's weight. Envoy's default is 10.
+    /// Lower bound for a host's weight during slow start, as a percentage of its full weight. Envoy's default is 10.
     pub min_weight_percent: f64,
 }
 
@@ -92,7 +92,8 @@ pub enum HashFunction {
 pub struct LeastRequest {
     /// Number of random hosts to compare. Envoy's default is 2.
     pub choice_count: u32,
-    /// Exponent by which active requests reduce the weight of a host. Envoy's default is 1.
+    /// The exponent in the least request weight formula, `weight / (active requests + 1)^bias`. Larger values penalize
+    /// busy hosts more. Envoy's default is 1.
     pub active_request_bias: f64,
     /// Slow start settings, if enabled.
     pub slow_start: Option<SlowStart>,
@@ -161,7 +162,8 @@ pub enum LbPolicy {
     RingHash(RingHash),
     /// Consistent hashing with a Maglev table.
     Maglev(Maglev),
-    /// The cluster type determines the host, as for original destination clusters.
+    /// There is no separate load balancing policy, because the cluster type itself determines the host. For example, an
+    /// original destination cluster uses the connection's original destination.
     ClusterProvided,
 }
 
@@ -186,15 +188,15 @@ pub enum LocalityLb {
     None,
     /// Traffic is distributed by locality weight.
     Weighted,
-    /// Zone-aware routing. The proxy treats this mode like `None`, because the control plane uses priorities to express
-    /// which localities are preferred.
+    /// Envoy's zone-aware routing. This proxy accepts the setting but ignores localities, as with `LocalityLb::None`.
+    /// The control plane expresses locality preferences through priority levels instead.
     ZoneAware,
 }
 
-/// Envoy's `CommonLbConfig`.
+/// The load balancer settings that apply to every load balancing policy, corresponding to Envoy's `CommonLbConfig`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct CommonLb {
-    /// The panic threshold.
+    /// The percentage of healthy hosts below which the load balancer enters panic mode and uses unhealthy hosts too.
     pub panic_threshold: PanicThreshold,
     /// Whether requests fail in panic mode instead of being sent to all hosts.
     pub fail_traffic_on_panic: bool,
@@ -213,18 +215,21 @@ pub struct SubsetLb {
     pub selectors: Vec<SubsetSelector>,
     /// The policy for requests whose labels are missing or match no subset.
     pub fallback: SubsetFallback,
-    /// The default subset's labels, sorted by key.
+    /// The labels of the hosts that receive a request when no subset matches and the fallback policy is
+    /// `DefaultSubset`. They are sorted by key.
     pub default_subset: Vec<(Arc<str>, Arc<str>)>,
     /// Whether to select any host of the cluster if the fallback policy yields no host.
     pub panic_mode_any: bool,
 }
 
-/// A set of label keys that defines subsets.
+/// A set of endpoint label keys for subset load balancing. The hosts that have the same values for these keys form one
+/// subset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubsetSelector {
     /// The label keys, sorted.
     pub keys: Vec<Arc<str>>,
-    /// The fallback policy of this selector. `None` uses the cluster's policy.
+    /// The fallback policy for a request that has this selector's label keys but matches no subset. `None` uses the
+    /// cluster-wide fallback policy.
     pub fallback: Option<SubsetFallback>,
 }
 
@@ -277,7 +282,8 @@ impl Default for Threshold {
 /// Limits concurrent retries to a percentage of the requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RetryBudget {
-    /// Percentage of the active and pending requests. Envoy's default is 20.
+    /// The maximum number of concurrent retries, as a percentage of the active and pending requests. Envoy's default
+    /// is 20.
     pub percent: f64,
     /// Number of concurrent retries that are always allowed. Envoy's default is 3.
     pub min_retry_concurrency: u32,
@@ -292,7 +298,8 @@ impl Default for RetryBudget {
     }
 }
 
-/// The circuit breaker thresholds of both routing priorities, and the per-host limit.
+/// An upstream cluster's circuit breaker limits. There is one set for the default routing priority and one for the high
+/// priority, plus a per-host connection limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Thresholds {
     /// Thresholds of the default priority.
@@ -323,7 +330,8 @@ pub struct OutlierDetection {
     /// Probability, in percent, that a host is ejected when it reaches the `consecutive_local_origin_failure`
     /// threshold.
     pub enforcing_consecutive_local_origin_failure: u32,
-    /// Interval between ejection sweeps.
+    /// Interval at which outlier detection analyzes the hosts' recent results and checks whether ejections have
+    /// expired.
     pub interval: Duration,
     /// Duration of a host's first ejection.
     pub base_ejection_time: Duration,
@@ -404,9 +412,11 @@ pub enum HttpProtocol {
     Http1,
     /// HTTP/2, with prior knowledge on plaintext connections.
     Http2,
-    /// The protocol of the downstream connection (`use_downstream_protocol_config`).
+    /// Upstream connections use the same HTTP version as the client's connection to the proxy (Envoy's
+    /// `use_downstream_protocol_config`).
     Downstream,
-    /// The downstream protocol for gRPC requests, and HTTP/1.1 for all others.
+    /// gRPC requests use the same HTTP version as the client's connection to the proxy. All other requests use
+    /// HTTP/1.1.
     DownstreamForGrpc,
     /// The protocol negotiated by ALPN (`auto_config`).
     Alpn,
@@ -489,7 +499,7 @@ impl Default for UpstreamConnection {
 /// TLS settings for endpoints with specific labels (`transport_socket_matches`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct TransportMatch {
-    /// The name of the match.
+    /// The name of this entry in the cluster's `transport_socket_matches` list.
     pub name: Arc<str>,
     /// The labels that an endpoint must have in its `envoy.transport_socket_match` metadata, sorted by key.
     pub labels: Vec<(Arc<str>, Arc<str>)>,
@@ -531,15 +541,15 @@ pub struct Cluster {
     /// TLS settings for endpoints with specific labels. The first matching entry applies. If no entry matches, `tls`
     /// applies.
     pub tls_matches: Vec<TransportMatch>,
-    /// Envoy's preconnect ratio: the ratio of upstream stream capacity to incoming streams in each host's connection
-    /// pool. A ratio of 1 disables preconnecting. This proxy ignores the ratio and opens connections on demand.
+    /// Envoy's `per_upstream_preconnect_ratio`, which controls how many upstream connections are opened ahead of
+    /// demand. A ratio of 1 opens none in advance. This proxy ignores the ratio and always opens connections on demand.
     pub per_upstream_preconnect_ratio: f64,
     /// For original destination clusters: a request header that can override the destination.
     pub original_dst_header: Option<Arc<str>>,
     /// For original destination clusters: a port that overrides the destination port.
     pub original_dst_port: Option<u16>,
-    /// Host, name and namespace of the services that the cluster serves, from `istio.services` metadata. Used for
-    /// telemetry.
+    /// The services whose traffic this upstream cluster receives, each as a tuple of hostname, name and namespace. They
+    /// come from the `istio.services` metadata and are used for telemetry.
     pub services: Vec<(Arc<str>, Arc<str>, Arc<str>)>,
     /// True if the cluster is outside the mesh (`istio.external` metadata). The proxy sends no metadata about the
     /// calling workload to such a cluster.

@@ -13,7 +13,8 @@ pub struct Labels {
     pub subset: Vec<(Arc<str>, Arc<str>)>,
     /// `envoy.transport_socket_match` metadata, sorted by key.
     pub transport: Vec<(Arc<str>, Arc<str>)>,
-    /// `istio.workload` metadata: `name;namespace;canonical;revision;cluster`.
+    /// Identifies the endpoint's workload for telemetry. It is the `istio.workload` metadata, in the format
+    /// `name;namespace;canonical;revision;cluster`.
     pub workload: Option<Arc<str>>,
 }
 
@@ -27,7 +28,7 @@ impl Labels {
             .map(|(_, value)| &**value)
     }
 
-    /// Returns true if the subset labels include all of `required`.
+    /// Returns true if the endpoint has every key-value pair in `required` among its subset load balancing labels.
     #[must_use]
     pub fn contains_all(&self, required: &[(Arc<str>, Arc<str>)]) -> bool {
         required
@@ -118,7 +119,8 @@ pub struct Endpoint {
     pub weight: u32,
     /// The health status reported by the control plane.
     pub health: EndpointHealth,
-    /// The hostname for automatic host rewriting, if any.
+    /// The endpoint's hostname, if it has one. A route with automatic host rewriting sets the request's `:authority` to
+    /// this name.
     pub hostname: Option<Arc<str>>,
     /// The labels, shared with other endpoints of the same workload.
     pub labels: Arc<Labels>,
@@ -179,7 +181,7 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// Creates an assignment without endpoints.
+    /// Creates an empty endpoint list (Envoy's `ClusterLoadAssignment`) with the EDS resource name `name`.
     #[must_use]
     pub fn new(name: &str) -> Endpoints {
         Endpoints {

@@ -12,9 +12,10 @@ use crate::metadata::{Metadata, MetadataMatcher};
 /// An external service, such as an authorization server or a trace collector, that the proxy calls on its own behalf.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExternalService {
-    /// The cluster of the service.
+    /// The name of the upstream Envoy cluster through which the proxy reaches the external service.
     pub cluster: Arc<str>,
-    /// The `:authority` of each call. `None` uses the host in the cluster name.
+    /// The `:authority` header of the proxy's calls to the external service. If it is `None`, the hostname that is part
+    /// of the service's cluster name is used.
     pub authority: Option<Arc<str>>,
     /// Timeout of one call, including connection setup.
     pub timeout: Duration,
@@ -29,9 +30,11 @@ pub struct Authorizer {
     pub service: ExternalService,
     /// Settings for an HTTP authorization service. `None` selects gRPC.
     pub http: Option<HttpAuthorizer>,
-    /// Limits the check to requests with matching dynamic metadata. `None` checks all requests.
+    /// If set, only requests whose dynamic metadata matches are sent to the external authorization service. If `None`,
+    /// all requests are.
     pub only_if: Option<MetadataMatcher>,
-    /// Request headers to include in the check. `None` includes all headers for gRPC, and `authorization` for HTTP.
+    /// Selects the request headers that are sent to the external authorization service. If it is `None`, a gRPC service
+    /// gets all headers and an HTTP service gets the `authorization` header.
     pub allowed_headers: Option<Vec<StringMatcher>>,
     /// How much of the request body to include in the check.
     pub body: Option<BodyBuffering>,
@@ -76,6 +79,6 @@ pub struct BodyBuffering {
     /// Whether a body longer than `max_bytes` is truncated for the check. If false, such a request is rejected
     /// with 413.
     pub partial: bool,
-    /// Whether a gRPC check carries the body as bytes instead of a string.
+    /// Whether the request body is sent to a gRPC authorization service as raw bytes instead of as a string.
     pub as_bytes: bool,
 }

@@ -40,7 +40,7 @@ pub struct FaultPolicy {
     pub delay: Option<FaultDelay>,
     /// Error response to send instead of forwarding.
     pub abort: Option<FaultAbort>,
-    /// Limits faults to requests for this cluster.
+    /// If set, faults are injected only into requests that are routed to the upstream cluster with this name.
     pub upstream_cluster: Option<Arc<str>>,
     /// Limits faults to requests with these headers.
     pub headers: Vec<HeaderMatcher>,
@@ -62,7 +62,8 @@ pub enum FaultDelay {
     },
     /// The request header `x-envoy-fault-delay-request` specifies the delay in milliseconds.
     Header {
-        /// Maximum fraction of requests to delay. `x-envoy-fault-delay-request-percentage` can lower it.
+        /// Maximum fraction of requests to delay. A client can lower it with the request header
+        /// `x-envoy-fault-delay-request-percentage`.
         share: Fraction,
     },
 }
@@ -91,9 +92,9 @@ pub enum FaultAbort {
     },
 }
 
-/// Filter overrides at one configuration level (`typed_per_filter_config`). The most specific level that has a setting
-/// wins. From most to least specific, the levels are weighted cluster, route, virtual host, route configuration, and
-/// the filter's own configuration.
+/// Overrides of HTTP filter settings (Envoy's `typed_per_filter_config`) that are attached to a weighted cluster, a
+/// route, a virtual host or a route configuration. They take precedence in that order. If none of them has a setting,
+/// the filter's own configuration applies.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FilterOverrides {
     /// Override for the fault injection filter.

@@ -25,7 +25,8 @@ pub enum AppendAction {
 pub struct HeaderAddition {
     /// The lowercase header name, which may also be `:path`, `:authority` or `host`.
     pub name: Arc<str>,
-    /// The parsed name for header map lookups. `None` for pseudo-headers and `host`.
+    /// The header's `name` in parsed form, for lookups in the request or response headers. It is `None` for `host` and
+    /// for pseudo-headers such as `:path`.
     pub key: Option<HeaderName>,
     /// The format string of the value.
     pub value: Format,

@@ -93,13 +93,13 @@ pub enum ForwardClientCert {
 /// The client certificate details that `x-forwarded-client-cert` includes in addition to the hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientCertDetails {
-    /// The PEM-encoded certificate.
+    /// Whether `x-forwarded-client-cert` includes the whole PEM-encoded client certificate.
     pub certificate: bool,
-    /// The subject name.
+    /// Whether `x-forwarded-client-cert` includes the client certificate's subject name.
     pub subject: bool,
-    /// The URI SANs.
+    /// Whether `x-forwarded-client-cert` includes the client certificate's URI SANs.
     pub uri: bool,
-    /// The DNS SANs.
+    /// Whether `x-forwarded-client-cert` includes the client certificate's DNS SANs.
     pub dns: bool,
 }
 
@@ -145,7 +145,7 @@ pub struct Upgrade {
 /// Options of the router filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouterFilter {
-    /// Whether `x-envoy-*` headers are neither added nor trusted.
+    /// If true, the router filter neither adds `x-envoy-*` headers nor trusts those that it receives.
     pub suppress_envoy_headers: bool,
     /// Whether the request's `x-envoy-expected-rq-timeout-ms` header is honored.
     pub respect_expected_rq_timeout: bool,
@@ -193,7 +193,7 @@ pub enum HttpFilter {
     ShadowRbac {
         /// The filter's name.
         name: Arc<str>,
-        /// The shadow rules.
+        /// The RBAC rules that are evaluated and recorded in statistics, but never deny a request.
         shadow: Arc<ShadowRules>,
     },
     /// The JWT authentication filter (`jwt_authn`).
@@ -212,17 +212,19 @@ pub enum HttpFilter {
     },
     /// The router filter, which is the last in the chain.
     Router(RouterFilter),
-    /// A filter that has no effect in the filter chain of this proxy, such as the stats, ALPN or metadata exchange
-    /// filter. Only the filter's name is stored.
+    /// An Envoy HTTP filter that this proxy accepts but does not run as part of the filter chain, such as Istio's
+    /// stats, ALPN or metadata exchange filter. The value is the filter's name.
     Other(Arc<str>),
 }
 
 /// A rule that modifies local replies, which are the responses that the proxy generates itself.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalReplyMapper {
-    /// The statuses that the rule applies to. An empty list matches all.
+    /// The rule applies only to proxy-generated responses with one of these HTTP status codes. An empty list matches
+    /// every status.
     pub statuses: Vec<u16>,
-    /// The rule applies only if at least one of these response flags is set. An empty list matches all replies.
+    /// The rule applies only to proxy-generated responses that have at least one of these Envoy response flags. An
+    /// empty list matches every response.
     pub flags: Vec<Arc<str>>,
     /// Replacement status.
     pub status: Option<u16>,

@@ -10,7 +10,7 @@ use crate::jwt::Jwks;
 /// Configuration of the JWT authentication filter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JwtAuthentication {
-    /// The providers, sorted by provider name.
+    /// The trusted JWT issuers (Envoy's `JwtProvider`s), sorted by their provider name in the configuration.
     pub issuers: Vec<Arc<Issuer>>,
     /// Rules that each pair a request matcher with a JWT requirement. The first matching rule applies. A request that
     /// matches no rule needs no token.
@@ -34,9 +34,11 @@ pub struct Issuer {
     pub locations: Vec<TokenLocation>,
     /// Whether the token is forwarded upstream instead of being removed.
     pub forward: bool,
-    /// The request header to which the token's payload is copied, in the same encoding as in the token.
+    /// If set, the JWT's payload is copied to this header of the upstream request. The payload stays base64url-encoded,
+    /// as it is in the token.
     pub payload_header: Option<HeaderName>,
-    /// The request headers to which claims are copied, each with the path of its claim in the payload.
+    /// JWT claims to copy into headers of the upstream request. Each entry is a header name and the path to the claim
+    /// in the token's JSON payload.
     pub claim_headers: Vec<(HeaderName, Vec<Arc<str>>)>,
     /// The dynamic metadata key under which the claims are stored.
     pub metadata_key: Option<Arc<str>>,

@@ -57,7 +57,7 @@ pub struct Listener {
     pub connection_limit: Option<u64>,
     /// Access logs for connections that match no filter chain.
     pub access_logs: Vec<AccessLog>,
-    /// The resource from which the listener was generated.
+    /// The Kubernetes or Istio API resource from which the control plane generated this listener.
     pub origin: Option<Origin>,
 }
 
@@ -85,8 +85,9 @@ pub struct ListenerFilters {
     pub http_inspector_disabled: PortRanges,
 }
 
-/// A small set of half-open port ranges (`[start, end)`). Its fixed capacity is large enough for the `filter_disabled`
-/// predicates that the control plane generates for listener filters.
+/// The destination ports for which a listener skips TLS or HTTP inspection, as a small set of half-open ranges
+/// (`[start, end)`). The capacity is fixed, and is large enough for the listener filter `filter_disabled` settings that
+/// the control plane generates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PortRanges {
     ranges: [(u16, u16); MAX_PORT_RANGES],
@@ -152,7 +153,7 @@ pub enum SourceType {
     /// Any source.
     #[default]
     Any,
-    /// The same IP address as the destination, or a loopback address.
+    /// Matches a connection whose source IP address is a loopback address or equals its destination IP address.
     SameIpOrLoopback,
     /// Another host.
     External,
@@ -168,7 +169,8 @@ pub struct FilterChainMatch {
     pub prefix_ranges: Vec<Cidr>,
     /// SNI names, either exact or `*.suffix`. An empty list matches any name.
     pub server_names: Vec<Arc<str>>,
-    /// `tls` or `raw_buffer`. An empty string matches both.
+    /// The transport protocol that a connection must use to match this filter chain: `tls`, or `raw_buffer` for
+    /// plaintext. An empty string matches both.
     pub transport_protocol: Arc<str>,
     /// ALPN or detected protocols, such as `http/1.1`, `h2c` or `istio-…`. An empty list matches any protocol.
     pub application_protocols: Vec<Arc<str>>,
@@ -199,7 +201,7 @@ pub struct FilterChain {
     pub metrics: Arc<[MetricOverride]>,
     /// The terminal network filter.
     pub filter: Filter,
-    /// The resource from which the filter chain was generated.
+    /// The Kubernetes or Istio API resource from which the control plane generated this filter chain.
     pub origin: Option<Origin>,
 }
 
@@ -223,7 +225,8 @@ pub struct TcpProxy {
     pub cluster: Arc<str>,
     /// Upstream clusters with weights.
     pub weighted: Vec<WeightedCluster>,
-    /// Subset labels that hosts must have, sorted by key.
+    /// For subset load balancing, the labels that an upstream host must have to receive the connection. They are sorted
+    /// by key.
     pub metadata_match: Vec<(Arc<str>, Arc<str>)>,
     /// Timeout when no data flows in either direction. Envoy's default is 1 h, and zero disables it.
     pub idle_timeout: Duration,

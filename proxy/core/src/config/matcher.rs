@@ -139,7 +139,8 @@ pub enum PathMatch {
 pub struct HeaderMatcher {
     /// The lowercase header name.
     pub name: Arc<str>,
-    /// The parsed name for header map lookups. `None` for pseudo-headers and `host`.
+    /// The header's `name` in parsed form, for lookups in the request or response headers. It is `None` for `host` and
+    /// for pseudo-headers such as `:path`.
     pub key: Option<HeaderName>,
     /// The condition on the value.
     pub matcher: HeaderMatch,
@@ -227,8 +228,8 @@ impl Fraction {
         }
     }
 
-    /// Returns true if the request with the uniformly distributed 64-bit value `random` is among the requests that this
-    /// fraction selects. As in Envoy, the test is `random % denominator < numerator`.
+    /// Returns true if this fraction selects a request, given a uniformly distributed `random` number for that request.
+    /// As in Envoy, the test is `random % denominator < numerator`.
     #[must_use]
     pub fn covers(self, random: u64) -> bool {
         self.denominator != 0 && random % u64::from(self.denominator) < u64::from(self.numerator)

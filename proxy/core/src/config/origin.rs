@@ -11,7 +11,8 @@ use std::sync::Arc;
 pub struct Origin(Arc<str>);
 
 impl Origin {
-    /// Creates an origin from the path in the metadata.
+    /// Creates an `Origin` from the API path of a resource, such as a VirtualService, as it appears in the `istio`
+    /// metadata of the xDS configuration.
     #[must_use]
     pub fn new(path: &str) -> Origin {
         Origin(Arc::from(path))

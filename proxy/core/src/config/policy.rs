@@ -17,7 +17,8 @@ pub enum Priority {
     High,
 }
 
-/// A bit set of retry conditions. See [`RetryOn::parse_any`] for their names.
+/// A bit set of the conditions under which a request is retried (Envoy's `retry_on`). [`RetryOn::parse_any`] lists the
+/// names of the conditions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetryOn(pub u32);
 
@@ -49,10 +50,12 @@ pub struct RetryPolicy {
     pub avoid_previous_hosts: bool,
     /// Whether canary hosts are avoided (`envoy.retry_host_predicates.omit_canary_hosts`).
     pub omit_canary_hosts: bool,
-    /// Maximum number of times that host selection is repeated when a predicate rejects the host. Envoy's default is 1.
+    /// How many times a retry may select another host when the selected one must be avoided, for example because an
+    /// earlier attempt used it. Envoy's default is 1.
     pub host_selection_max_attempts: u32,
-    /// If set to `n`, retries avoid previously attempted priorities, and the set of avoided priorities is updated every
-    /// `n` attempts (`envoy.retry_priorities.previous_priorities`).
+    /// If set, a retry avoids the host priority levels that earlier attempts used
+    /// (`envoy.retry_priorities.previous_priorities`). The value is the number of attempts between updates of the set
+    /// of avoided levels.
     pub previous_priorities_update_frequency: Option<u32>,
 }
 
@@ -109,7 +112,7 @@ pub enum ResetHeaderFormat {
 pub struct HashPolicy {
     /// The request attribute to hash.
     pub source: HashSource,
-    /// Whether the remaining policies are skipped once a hash has been computed.
+    /// If true, the route's later hash policies are skipped when the request already has a hash after this policy.
     pub terminal: bool,
 }
 
@@ -136,7 +139,8 @@ pub enum HashSource {
     SourceIp,
     /// A query parameter's first value.
     QueryParameter(Arc<str>),
-    /// A filter state object. This proxy has no filter state, so the policy never yields a hash.
+    /// Hashes the Envoy filter state object with this key. This proxy has no filter state, so such a policy never
+    /// yields a hash.
     FilterState(Arc<str>),
 }
 
@@ -165,11 +169,13 @@ pub enum PathRewrite {
 pub enum HostRewrite {
     /// Uses a fixed value.
     Literal(Arc<str>),
-    /// Uses the hostname of the selected host, for DNS clusters and endpoints with a hostname.
+    /// Sets `:authority` to the hostname of the selected upstream host. This applies to DNS clusters and to endpoints
+    /// that have a hostname.
     Auto,
     /// Uses the value of a request header.
     Header(HeaderName),
-    /// Uses the result of a regular expression rewrite of the path without its query string.
+    /// Sets `:authority` to the result of applying this regular expression substitution to the request path, without
+    /// its query string.
     PathRegex(RegexRewrite),
 }
 
@@ -178,7 +184,7 @@ pub enum HostRewrite {
 pub struct Mirror {
     /// The cluster that receives the mirrored requests. If it is empty, `cluster_header` is used.
     pub cluster: Arc<str>,
-    /// The request header that names the cluster.
+    /// The request header whose value is the name of the cluster to mirror to. It is used only if `cluster` is empty.
     pub cluster_header: Option<HeaderName>,
     /// Fraction of requests to mirror.
     pub share: Fraction,
@@ -225,7 +231,8 @@ pub struct DirectResponse {
 pub struct MaxStreamDuration {
     /// Maximum duration of a stream. Zero is unlimited, and `None` uses the connection manager's setting.
     pub max_stream_duration: Option<Duration>,
-    /// If set, the `grpc-timeout` header is honored up to this value. Zero is unlimited.
+    /// If set, the client's `grpc-timeout` header determines the stream's maximum duration, capped at this value. A
+    /// value of zero means that there is no cap.
     pub grpc_timeout_header_max: Option<Duration>,
     /// Offset to subtract from the `grpc-timeout` value.
     pub grpc_timeout_header_offset: Option<Duration>,

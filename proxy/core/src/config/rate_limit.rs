@@ -1,4 +1,5 @@
-//! Rate limits: the local token bucket, and descriptors for a rate limit service.
+//! Rate limit configuration. Local rate limits use token buckets in the proxy. Global rate limits send key-value
+//! descriptors of each request to an external rate limit service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,8 @@ pub struct TokenBucket {
 /// Envoy's local rate limit filter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalRateLimit {
-    /// The prefix of statistic names, which also distinguishes buckets.
+    /// The prefix of this rate limit's statistic names. It also distinguishes this limit's token buckets from those of
+    /// other limits.
     pub stat_prefix: Arc<str>,
     /// The default token bucket. `None` imposes no limit.
     pub bucket: Option<TokenBucket>,
@@ -37,7 +39,8 @@ pub struct LocalRateLimit {
     pub response_headers_to_add: Vec<HeaderAddition>,
     /// Headers to add to over-limit requests that are forwarded because the limit is not enforced.
     pub request_headers_to_add: Vec<HeaderAddition>,
-    /// Token buckets for requests with matching descriptors.
+    /// Additional token buckets. Each applies to the requests that generate a specific rate limit descriptor, which is
+    /// a list of key-value pairs.
     pub descriptors: Vec<Descriptor>,
     /// The filter's stage number. Only the `rate_limits` entries that have the same stage generate descriptors for this
     /// filter.
@@ -49,16 +52,20 @@ pub struct LocalRateLimit {
     pub always_consume_default_bucket: bool,
     /// Whether to send `x-ratelimit-*` headers (draft version 03).
     pub ratelimit_headers: bool,
-    /// Rate limit actions that are configured on the filter itself. They are used instead of the route's actions.
+    /// The rules that generate a request's rate limit descriptors, if they are configured on the filter itself. They
+    /// are then used instead of the route's `rate_limits`.
     pub rate_limits: Vec<RateLimit>,
-    /// Runtime state of the buckets. Initialize it with the default value.
+    /// The current fill levels of the token buckets. This is runtime state, not configuration, so set it to
+    /// `LimitState::default()` when building the configuration.
     pub state: LimitState,
 }
 
-/// A bucket for requests whose descriptor has exactly these entries.
+/// A token bucket of the local rate limit filter. It applies to the requests whose rate limit descriptor has exactly
+/// the key-value pairs in `entries`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Descriptor {
-    /// The entries; an empty value matches every value of its key.
+    /// The key-value pairs that a request's rate limit descriptor must have. An empty value matches any value for that
+    /// key.
     pub entries: Vec<DescriptorEntry>,
     /// The token bucket for matching requests.
     pub bucket: TokenBucket,
@@ -76,7 +83,7 @@ pub struct DescriptorEntry {
 /// Envoy's global rate limit filter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RateLimitFilter {
-    /// The domain sent to the service.
+    /// The `domain` field of requests to the rate limit service. It selects the service's set of rate limit rules.
     pub domain: Arc<str>,
     /// The filter's stage number. The filter uses only the `rate_limits` entries that have the same stage.
     pub stage: u32,
@@ -109,9 +116,11 @@ pub struct RateLimit {
 /// A rate limit action, which adds one entry to a descriptor.
 #[derive(Clone, Debug, PartialEq)]
 pub enum DescriptorAction {
-    /// `source_cluster`: the local service cluster.
+    /// Adds a `source_cluster` entry to the rate limit descriptor. Its value is the proxy's own service cluster name
+    /// (`--service-cluster`).
     SourceCluster,
-    /// `destination_cluster`: the route's cluster.
+    /// Adds a `destination_cluster` entry to the rate limit descriptor. Its value is the name of the upstream cluster
+    /// that the route selected.
     DestinationCluster,
     /// A request header's value.
     RequestHeader {
@@ -123,7 +132,7 @@ pub enum DescriptorAction {
         /// omitted.
         skip_if_absent: bool,
     },
-    /// `remote_address`: the client's address.
+    /// Adds a `remote_address` entry to the rate limit descriptor. Its value is the client's IP address.
     RemoteAddress,
     /// Adds a `masked_remote_address` entry, whose value is the client's address masked to a network prefix.
     MaskedRemoteAddress {
@@ -132,7 +141,7 @@ pub enum DescriptorAction {
         /// Prefix length for IPv6 addresses.
         v6_bits: u8,
     },
-    /// A fixed value.
+    /// Adds an entry with a fixed key and value to the rate limit descriptor.
     GenericKey {
         /// The entry's key; Envoy's default is `generic_key`.
         key: Arc<str>,

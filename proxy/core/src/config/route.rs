@@ -28,8 +28,8 @@ pub struct RouteParts {
     pub virtual_hosts: Vec<VirtualHost>,
     /// Header changes that apply to all virtual hosts.
     pub headers: HeaderChanges,
-    /// Whether the header changes of the most specific configuration level (for example, a route instead of its virtual
-    /// host) are applied last, so that they take precedence.
+    /// Sets the order in which the header changes of a route, its virtual host and the route configuration are applied.
+    /// If true, the most specific ones (the route's) are applied last and therefore take precedence.
     pub most_specific_header_mutations_wins: bool,
     /// Whether a port in the request's authority is ignored when a virtual host is chosen.
     pub ignore_port_in_host_matching: bool,
@@ -114,7 +114,7 @@ pub struct VirtualHost {
     pub mirrors: Vec<Mirror>,
     /// Maximum request body bytes buffered for retries and mirrors. `None` uses the listener's buffer limit.
     pub request_body_buffer_limit: Option<u64>,
-    /// The resource from which the virtual host was generated.
+    /// The Kubernetes or Istio API resource from which the control plane generated this virtual host.
     pub origin: Option<Origin>,
 }
 
@@ -135,7 +135,7 @@ pub struct Route {
     pub filters: FilterOverrides,
     /// Maximum request body bytes buffered for retries and mirrors.
     pub request_body_buffer_limit: Option<u64>,
-    /// The resource from which the route was generated.
+    /// The API resource, such as a VirtualService, from which the control plane generated this route.
     pub origin: Option<Origin>,
 }
 
@@ -187,7 +187,7 @@ pub enum RouteAction {
     NonForwarding,
 }
 
-/// Envoy's `RouteAction`.
+/// The settings of a route that forwards requests to an upstream cluster, corresponding to Envoy's `RouteAction`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RouteForward {
     /// Selects the upstream cluster.
@@ -278,7 +278,7 @@ pub enum ClusterSpecifier {
 pub struct WeightedClusters {
     /// The clusters and their weights.
     pub clusters: Vec<WeightedCluster>,
-    /// A request header whose numeric value is used instead of the random value.
+    /// If set, the numeric value of this request header selects the weighted cluster, instead of a random number.
     pub random_value_header: Option<HeaderName>,
 }
 
@@ -291,7 +291,8 @@ pub struct WeightedCluster {
     pub cluster_header: Option<HeaderName>,
     /// The weight, relative to the other clusters.
     pub weight: u32,
-    /// Subset labels in addition to those of the route action.
+    /// For subset load balancing, the labels that a host of this weighted cluster must have. They apply in addition to
+    /// the route's `metadata_match`.
     pub metadata_match: Vec<(Arc<str>, Arc<str>)>,
     /// Header changes for this cluster, applied before those of the route.
     pub headers: HeaderChanges,

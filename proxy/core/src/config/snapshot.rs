@@ -96,8 +96,8 @@ impl Snapshot {
         })
     }
 
-    /// Returns the current endpoints of `cluster`: its inline endpoints or those from EDS. For a DNS cluster, returns
-    /// the addresses that the runtime resolved and stored under the cluster's name.
+    /// Returns the current endpoints of `cluster`, which are either inline in the cluster or delivered by EDS. For a
+    /// DNS cluster, they are the resolved addresses, which the proxy stores in this snapshot under the cluster's name.
     #[must_use]
     pub fn endpoints_of<'a>(&'a self, cluster: &'a Cluster) -> Option<&'a Arc<Endpoints>> {
         match cluster.kind {

@@ -55,8 +55,9 @@ pub enum TagSource {
     Environment(Arc<str>),
 }
 
-/// An override of the Istio standard metrics. `T` is either a label value, or the format string that produces a label
-/// value.
+/// A change to one or all of the Istio standard metrics, which disables the metric or sets or removes a label. `T` is
+/// the type of a new label's value: a format string in the configuration, or the string that results from evaluating
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MetricOverride<T = Format> {
     /// The metric name without the `istio_` prefix. `None` applies to all metrics.

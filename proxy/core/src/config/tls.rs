@@ -1,5 +1,5 @@
-//! TLS configuration of listeners and clusters. This crate only passes the configuration through to the runtime, which
-//! creates the TLS sessions.
+//! TLS configuration of listeners and upstream clusters. This crate only stores these settings. The proxy's I/O layer
+//! uses them to create the TLS sessions.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Starts an exchange and dispatches its events.
+//! The entry points of `Exchange`, the state machine for one HTTP request: starting it for a new request, and
+//! dispatching events to it.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use crate::time::Nanos;
 use crate::{rewrite, span, timeouts};
 
 impl Exchange {
-    /// Starts an exchange for a request head. `ended` is true if the request has no body. Appends the actions to
-    /// perform to `effects`.
+    /// Creates the state machine for a new HTTP request and runs the HTTP filters on its headers. `ended` is true if
+    /// the request has no body. The I/O actions that the caller must perform are appended to `effects`.
     pub fn begin(
         connection: &Arc<Connection>,
         head: RequestHead,
@@ -120,7 +121,7 @@ impl Exchange {
             Event::Informational => {
                 self.touch(context.now);
                 if let Some(forwarding) = &mut self.forwarding {
-                    // The client has received part of the response, so the request cannot be retried.
+                    // A 1xx response has been forwarded to the client, so the request can no longer be retried.
                     forwarding.retries = None;
                     forwarding.buffers_body = false;
                 }

@@ -1,4 +1,5 @@
-//! The environment of an exchange: its downstream connection and the per-event context.
+//! The inputs that an `Exchange` (one HTTP request) needs besides the request itself: the properties of the client's
+//! connection, and the current configuration and time.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -82,7 +83,8 @@ pub struct Connection {
     pub node_address: Option<IpAddr>,
     /// A unique connection ID.
     pub id: u64,
-    /// State of the local rate limits that apply per connection.
+    /// The token buckets of the local rate limits that apply to each connection separately. Each entry is keyed by the
+    /// memory address of its `LocalRateLimit` configuration.
     pub limits: Mutex<Vec<(usize, LimitState)>>,
 }
 
@@ -118,7 +120,8 @@ impl Connection {
     }
 }
 
-/// The context in which an event is handled.
+/// The current configuration, time and other proxy-wide state that an `Exchange` needs in order to handle an event for
+/// its HTTP request.
 pub struct Context<'a> {
     /// The active configuration. A retry may see a newer configuration than the one that was active when the request
     /// started.

@@ -1,4 +1,5 @@
-//! The inputs (events) and outputs (effects) of an exchange.
+//! The events that the proxy's I/O layer reports to an `Exchange` (the state machine for one HTTP request), and the
+//! actions (effects) that the exchange requests in return.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub struct ResponseHead {
     pub headers: Headers,
 }
 
-/// An event that the runtime reports to an exchange.
+/// An I/O or timer event that the proxy reports to the state machine of one HTTP request (`Exchange`).
 #[derive(Debug)]
 pub enum Event<'a> {
     /// The request body and trailers have been received completely.
@@ -40,8 +41,8 @@ pub enum Event<'a> {
     UpstreamReset(ResetReason, &'a str),
     /// An informational response (1xx other than 101) arrived and is forwarded.
     Informational,
-    /// The response head arrived. If the exchange decides to forward the response, the exchange modifies the head in
-    /// place.
+    /// The upstream response's status and headers arrived. If the `Exchange` decides to forward this response instead
+    /// of retrying, it modifies `head` in place.
     Head {
         /// The response head.
         head: &'a mut ResponseHead,
@@ -60,15 +61,16 @@ pub enum Event<'a> {
     RateLimit(RateLimitVerdict),
     /// The external authorization service responded or timed out.
     Authorization(Authorization),
-    /// A deadline of the exchange may have been reached.
+    /// The timer set for `Exchange::deadline` has fired. The request checks whether one of its timeouts or delays has
+    /// expired.
     Time,
 }
 
-/// An action that the runtime must perform for an exchange.
+/// An action that the state machine of one HTTP request (`Exchange`) asks the proxy's I/O layer to perform.
 #[derive(Debug)]
 pub enum Effect {
-    /// Start an attempt: get a stream from the host's connection pool, then send [`super::Exchange::attempt_head`] and
-    /// the body.
+    /// Send the request to an upstream host. Get a stream from the host's connection pool, then send the headers from
+    /// [`super::Exchange::attempt_head`] and the request body.
     Attempt(Attempt),
     /// Cancel the attempt in flight: remove it from the pool's queue or reset its stream, and report no further events
     /// for it.
@@ -83,8 +85,8 @@ pub enum Effect {
     Mirror(MirrorRequest),
     /// Call the rate limit service.
     CallRateLimit(RateLimitQuery),
-    /// Call an external authorization service as soon as the part of the request body that the check needs has been
-    /// buffered. The timeout of the call starts only after the buffering.
+    /// Call an external authorization service. If the check needs the request body, first buffer the required part of
+    /// it. The call's timeout starts only after that buffering.
     CallAuthorizer(Arc<Authorizer>),
     /// Record an authentication or authorization decision in statistics and logs.
     AuthDecision(Verdict),
@@ -140,7 +142,7 @@ pub struct MirrorRequest {
 pub struct RateLimitQuery {
     /// The rate limit service and the filter's settings.
     pub filter: Arc<RateLimitFilter>,
-    /// The request's descriptors.
+    /// The rate limit descriptors that were generated for the HTTP request. Each is a list of key-value pairs.
     pub descriptors: Vec<Entries>,
 }
 

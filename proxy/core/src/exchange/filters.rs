@@ -22,8 +22,8 @@ const RATE_LIMITED: HeaderName = HeaderName::from_static("x-envoy-ratelimited");
 /// The gRPC status code RESOURCE_EXHAUSTED.
 const RESOURCE_EXHAUSTED: u32 = 8;
 
-/// Maximum number of rate limits for which one connection keeps per-connection token buckets. This equals the maximum
-/// number of rate limits in a filter chain.
+/// Maximum number of per-connection local rate limits whose token buckets one client connection stores. It equals the
+/// maximum number of rate limits in a filter chain.
 const MAX_LIMITS_PER_CONNECTION: usize = 16;
 
 /// The result of running a filter.
@@ -186,7 +186,8 @@ impl Exchange {
         FilterStatus::Stop
     }
 
-    /// Resumes the request after an injected delay. Either injects an abort or continues with the next filter.
+    /// Resumes a request after the fault injection filter's delay has ended. The filter then either aborts the request
+    /// or passes it to the next filter.
     pub(super) fn after_delay(
         &mut self,
         index: usize,

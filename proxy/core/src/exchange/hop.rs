@@ -21,7 +21,7 @@ pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id"
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 
-/// Headers that only internal clients may send.
+/// The `x-envoy-*` headers that the proxy removes from a request unless the client's address counts as internal.
 const INTERNAL_ONLY: [&str; 14] = [
     "x-envoy-retriable-status-codes",
     "x-envoy-retriable-header-names",
@@ -39,30 +39,32 @@ const INTERNAL_ONLY: [&str; 14] = [
     "x-envoy-hedge-on-per-try-timeout",
 ];
 
-/// Additional headers that an edge proxy removes from external requests.
+/// The headers that an edge proxy (one that uses the connection's peer address as the client address) removes from
+/// external requests, in addition to `INTERNAL_ONLY`.
 const EDGE_ONLY: [&str; 3] = [
     "x-envoy-decorator-operation",
     "x-envoy-downstream-service-cluster",
     "x-envoy-downstream-service-node",
 ];
 
-/// Identifies the headers that control proxy behavior: their names start with `x-envoy-` followed by one of these
-/// prefixes. All other `x-envoy-*` headers are informational.
+/// Prefixes that identify the `x-envoy-*` headers that control proxy behavior, such as retries and timeouts. In such a
+/// header's name, one of these prefixes follows `x-envoy-`. All other `x-envoy-*` headers are informational.
 const CONTROL_HEADER_PREFIXES: [&str; 11] = [
     "re", "max", "up", "exp", "force", "ip", "orig", "hedge", "int", "dec", "down",
 ];
 
-/// Records which of the headers that this module handles are present. It is computed in a single pass over the headers.
+/// Records which hop-by-hop, `x-forwarded-*` and other proxy-related headers a request or response has. It is computed
+/// in a single pass over the headers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PresentHeaders {
-    /// A hop-by-hop header is present.
+    /// True if the request or response has a hop-by-hop header, such as `connection`, `upgrade` or `transfer-encoding`.
     hop_by_hop: bool,
     forwarded_for: bool,
     forwarded_proto: bool,
     client_cert: bool,
     request_id: bool,
     te: bool,
-    /// An `x-envoy-*` control header is present.
+    /// True if there is an `x-envoy-*` header that controls proxy behavior, such as retries or timeouts.
     pub has_control_headers: bool,
 }
 
@@ -103,13 +105,14 @@ impl PresentHeaders {
 /// Properties of a request that are determined while its headers are sanitized.
 #[derive(Clone, Debug)]
 pub(super) struct RequestProperties {
-    /// The client's address.
+    /// The client's address. It comes from the connection or, if the previous proxies are trusted, from
+    /// `x-forwarded-for`.
     pub remote: SocketAddr,
-    /// Whether the request counts as internal.
+    /// Whether the client's address counts as internal, so that the request's `x-envoy-*` headers are trusted.
     pub internal: bool,
-    /// The requested upgrade protocol.
+    /// The protocol to which the client asks to upgrade the connection, such as `websocket`, if any.
     pub upgrade: Option<Box<str>>,
-    /// Whether the request has an `x-envoy-*` control header.
+    /// Whether the request has an `x-envoy-*` header that controls proxy behavior, such as retries or timeouts.
     pub has_control_headers: bool,
 }
 
@@ -272,7 +275,8 @@ pub(super) fn mutate_response_headers(
     append_via(headers, hcm.via.as_deref());
 }
 
-/// Returns true for a hop-by-hop header that is removed even on an upgrade.
+/// Returns true for the hop-by-hop headers that the proxy always removes, even from a protocol upgrade such as a
+/// WebSocket handshake.
 fn is_hop_by_hop(name: &HeaderName) -> bool {
     name == TRANSFER_ENCODING || name == KEEP_ALIVE || name == PROXY_CONNECTION
 }
@@ -288,7 +292,8 @@ fn remove_connection_headers(headers: &mut Headers) {
     let listed = listed.to_ascii_lowercase();
     for name in listed.split(',').map(str::trim_ascii) {
         match name {
-            // These options have their own semantics and are handled elsewhere.
+            // These values of the `connection` header do not cause a header to be removed here. They have their own
+            // semantics and are handled separately.
             "" | "close" | "connection" | "http2-settings" | "keep-alive" | "te" | "upgrade" => {}
             name => drop(headers.remove(name)),
         }
@@ -322,8 +327,8 @@ fn keep_trailers_only(headers: &mut Headers) {
     }
 }
 
-/// Returns an address from `x-forwarded-for`: the last address that remains after `skip` entries are skipped from the
-/// end. Also returns whether that address is the only entry in the header.
+/// Returns the address that is `skip` entries before the last one in the `x-forwarded-for` header. The returned flag is
+/// true if that address is the header's only entry.
 fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
     let name = FORWARDED_FOR;
     let all = crate::head::joined(headers, &name)?;
@@ -334,7 +339,8 @@ fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
 
 fn append_forwarded_for(headers: &mut Headers, connection: &Connection) {
     let remote = connection.remote.ip();
-    // If the client's address is a loopback address, record the address of the proxy's workload instead.
+    // Choose the address to append to `x-forwarded-for`. If the client connected from a loopback address, use the IP
+    // address of the proxy's own workload instead.
     let entry = if remote.is_loopback() {
         connection.host_address()
     } else {

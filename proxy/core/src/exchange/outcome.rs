@@ -46,7 +46,8 @@ impl Exchange {
         self.flags
     }
 
-    /// Adds response flags for conditions that only the runtime can detect.
+    /// Adds Envoy response flags to the request. The proxy's I/O layer calls this for conditions that this state
+    /// machine cannot detect itself.
     pub fn add_flags(&mut self, flags: Flags) {
         self.flags.insert(flags);
     }
@@ -57,8 +58,8 @@ impl Exchange {
         &self.details
     }
 
-    /// Returns the request attributes that format strings can refer to. The runtime must add the attributes that the
-    /// exchange does not know, such as byte counts and the local address of the upstream connection.
+    /// Returns the request attributes that access log and header format strings can refer to. The caller must fill in
+    /// those that only the I/O layer knows, such as byte counts and the local address of the upstream connection.
     #[must_use]
     pub fn stream_info<'a>(&'a self, response: Option<&'a Headers>) -> StreamInfo<'a> {
         let connection = &*self.connection;
@@ -104,7 +105,8 @@ impl Exchange {
         }
     }
 
-    /// Returns the upstream cluster of the request, or the route's cluster if a filter sent a local reply.
+    /// Returns the name of the request's upstream cluster for access logs. If a filter responded before the request was
+    /// forwarded, returns the cluster that the route had selected.
     #[must_use]
     pub fn upstream_cluster(&self) -> Option<&str> {
         match &self.forwarding {
@@ -116,7 +118,8 @@ impl Exchange {
                     .as_deref()
                     .unwrap_or(&forwarding.name),
             ),
-            // A filter sent a local reply. Envoy logs the cluster that the route had already selected.
+            // The request was never forwarded, because the proxy responded itself. Like Envoy, report the cluster that
+            // the route had selected, unless that cluster does not exist.
             None if self.flags.contains(Flags::NO_CLUSTER_FOUND) => None,
             None => self.matched_route.as_ref()?.cluster(&self.head),
         }

@@ -22,7 +22,8 @@ const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 /// Characters that are percent-encoded in `grpc-message`: `%` and everything that is not printable ASCII.
 const GRPC_MESSAGE_SET: &AsciiSet = &CONTROLS.add(b'%');
 
-/// A local reply before the route's header changes and the connection manager's local reply rules are applied.
+/// A response that the proxy generates itself (a local reply), in its initial form. The route's header changes and the
+/// HTTP connection manager's local reply rules are applied to it later.
 pub(super) struct LocalReply {
     status: u16,
     body: Cow<'static, [u8]>,
@@ -76,8 +77,8 @@ impl LocalReply {
         self
     }
 
-    /// Sets response flags that Envoy adds only after it has built the reply. They appear in logs, but not in the
-    /// reply's headers.
+    /// Sets the response flags that are added only after this proxy-generated response has been built, as in Envoy.
+    /// They appear in access logs, but not in the response's headers.
     pub fn late_flags(mut self, flags: Flags) -> LocalReply {
         self.late_flags = flags;
         self
@@ -105,7 +106,8 @@ impl LocalReply {
         self
     }
 
-    /// Sets headers whose values are format strings. These headers are added after the route's headers.
+    /// Sets headers to add to this proxy-generated response, with values that are Envoy format strings. They are added
+    /// after the route's own header changes.
     pub fn additions(mut self, additions: &[HeaderAddition]) -> LocalReply {
         self.additions = additions.to_vec();
         self
@@ -117,8 +119,8 @@ impl LocalReply {
         self
     }
 
-    /// Records that the router has started host selection, so that the reply can include the number of upstream
-    /// attempts.
+    /// Marks this proxy-generated response as sent after the router started selecting an upstream host. The response
+    /// can then report the number of upstream attempts in `x-envoy-attempt-count`.
     pub fn attempt(mut self) -> LocalReply {
         self.is_attempt = true;
         self
@@ -213,7 +215,8 @@ impl Exchange {
         }
     }
 
-    /// Applies the first matching local reply rule of the connection manager.
+    /// Modifies the status, body and headers of a proxy-generated response, according to the first matching rule in the
+    /// HTTP connection manager's `local_replies`.
     fn apply_local_reply_rules(
         &self,
         status: &mut u16,
@@ -240,8 +243,8 @@ impl Exchange {
             local_reply_body: Some(&text),
             ..self.stream_info(None)
         };
-        // The order matters: the added headers are formatted with the original status, and the body is formatted with
-        // the new status.
+        // Add the rule's headers before changing the status, and format the body afterwards. The header values thus see
+        // the original status code, and the body sees the new one.
         add_to_response(&mapper.headers_to_add, headers, &info(*status));
         if let Some(code) = mapper.status {
             *status = code;
@@ -256,7 +259,8 @@ impl Exchange {
         }
     }
 
-    /// Adds the headers that filters contribute to every response.
+    /// Adds the response headers that the request's HTTP filters have asked for: those from external authorization,
+    /// CORS and rate limiting.
     pub(super) fn add_filter_headers(&self, headers: &mut Headers) {
         super::auth::apply_header_edits(headers, &self.response_edits);
         if let Some(allowed_origin) = &self.cors {
@@ -275,7 +279,7 @@ impl Exchange {
         }
     }
 
-    /// Advances the time of the last activity to `now`.
+    /// Moves the request's last-activity time, from which its idle timeout is measured, forward to `now`.
     pub(super) fn advance_time(&mut self, now: Nanos) {
         self.last_activity = self.last_activity.max(now);
     }

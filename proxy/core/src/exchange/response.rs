@@ -80,7 +80,8 @@ impl Exchange {
         }
     }
 
-    /// Prepares the response head for the client.
+    /// Applies the proxy's changes to the upstream response's headers before they are forwarded to the client, and
+    /// records the response status.
     fn forward_head(
         &mut self,
         head: &mut ResponseHead,

@@ -1,5 +1,6 @@
-//! The router filter: sends a local reply, or selects a cluster and a host and makes attempts until there is a
-//! response.
+//! The router, which is the last HTTP filter. Depending on the matched route, it either responds directly or forwards
+//! the request. To forward, it selects an upstream cluster and host, and retries failed attempts according to the retry
+//! policy.
 
 use std::sync::Arc;
 
@@ -122,8 +123,8 @@ impl Exchange {
         self.attempt(matched, host, context, effects);
     }
 
-    /// Rejects the fraction of requests that the control plane configured in `drop_overloads`. Returns true if this
-    /// request was dropped.
+    /// Drops this request with the probability that the control plane set in the cluster's `drop_overloads`, to shed
+    /// load. Returns true if the request was dropped.
     fn maybe_drop_overload(
         &mut self,
         context: &mut Context<'_>,
@@ -367,7 +368,8 @@ impl Exchange {
         self.start_timeouts(context.now);
     }
 
-    /// Handles the assignment of an upstream stream to the attempt.
+    /// Handles the event that the connection pool has given the request's current attempt a stream on an upstream
+    /// connection.
     pub(super) fn on_attached(
         &mut self,
         lease: Lease,
@@ -536,7 +538,8 @@ impl Exchange {
         false
     }
 
-    /// Starts the next attempt after the backoff, using the current state of the cluster.
+    /// Starts a retry of the request after its backoff has ended. The upstream cluster is looked up again, so the retry
+    /// uses its current hosts and configuration.
     pub(super) fn start_retry(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         let Some(matched) = self.matched_route.clone() else {
             return;
@@ -620,7 +623,8 @@ fn reset_flag(reason: ResetReason) -> Flags {
     }
 }
 
-/// Appends `-shadow` to the host in `:authority`, before the port.
+/// Marks a mirrored request by appending `-shadow` to the hostname in its `:authority`. The port, if any, stays at the
+/// end.
 fn shadow_authority(head: &mut RequestHead) {
     let authority = head.authority();
     let shadow = match authority.split_once(':') {

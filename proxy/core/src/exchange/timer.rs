@@ -1,4 +1,5 @@
-//! The deadlines of an exchange, and the handling of timeouts.
+//! The timeouts of one proxied HTTP request (`Exchange`): computing its next deadline, and handling each timeout when
+//! it expires.
 
 use super::connection::Context;
 use super::effect::{Effect, RateLimitVerdict};
@@ -11,9 +12,9 @@ use crate::time::Nanos;
 use crate::upstream::ClusterStats;
 
 impl Exchange {
-    /// Returns the time at which the runtime must send [`super::Event::Time`], or `None` if no timer is pending. When
-    /// the event arrives, it is possible that no timeout has expired, because body activity in the meantime postpones
-    /// the idle deadlines.
+    /// Returns the request's earliest pending deadline, or `None` if it has none. The caller must send
+    /// [`super::Event::Time`] at that time. That event does not always cause a timeout, because body data that arrives
+    /// in the meantime postpones the idle deadlines.
     #[must_use]
     pub fn deadline(&self) -> Option<Nanos> {
         if self.stage == Stage::Done {
@@ -182,7 +183,8 @@ impl Exchange {
             ClusterStats::inc(&forwarding.cluster.stats.upstream_rq_timeout);
             if let Some(current) = &forwarding.current {
                 ClusterStats::inc(&current.host.totals.timeouts);
-                // Report the timeout to outlier detection only if the host was reached and has not started to respond.
+                // Report the route timeout to outlier detection only if the attempt had a stream to the upstream host
+                // and the host had not started to respond.
                 if waiting && current.lease.is_some() {
                     let change = forwarding.cluster.report(
                         &current.host,
@@ -242,7 +244,8 @@ impl Exchange {
         self.reply(reply, effects);
     }
 
-    /// Handles an attempt that has reached the upstream maximum stream duration.
+    /// Handles an upstream attempt that has lasted longer than the cluster's `max_stream_duration`. The attempt is
+    /// cancelled, and the request is retried or fails.
     fn on_max_stream_duration(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         self.advance_time(context.now);
         let streaming = self.stage == Stage::Streaming;

@@ -82,7 +82,8 @@ pub struct StreamInfo<'a> {
     pub trace: Option<u128>,
 }
 
-/// A command operator.
+/// An Envoy command operator: a `%...%` placeholder in a format string that is replaced by an attribute of the request
+/// or connection.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operator {
     /// `REQ(X?Y)`: request header `X`, falling back to `Y`.
@@ -93,84 +94,95 @@ pub enum Operator {
     Response(Arc<str>, Option<Arc<str>>),
     /// `TRAILER(X?Y)`: response trailer `X`, falling back to `Y`.
     Trailer(Arc<str>, Option<Arc<str>>),
-    /// `START_TIME(format)`. An empty format selects Envoy's default.
+    /// `%START_TIME(format)%` expands to the request's start time in the given time format. An empty format selects
+    /// Envoy's default.
     StartTime(Arc<str>),
-    /// `DURATION`, in milliseconds.
+    /// `%DURATION%` expands to the total duration of the request or TCP connection, in milliseconds.
     Duration,
-    /// `REQUEST_DURATION`, in milliseconds.
+    /// `%REQUEST_DURATION%` expands to the milliseconds from the start of the request until the whole request was
+    /// received.
     RequestDuration,
-    /// `RESPONSE_DURATION`, in milliseconds.
+    /// `%RESPONSE_DURATION%` expands to the milliseconds from the start of the request to the start of the response.
     ResponseDuration,
-    /// `RESPONSE_TX_DURATION`, in milliseconds.
+    /// `%RESPONSE_TX_DURATION%` expands to the milliseconds from receiving the first response byte to sending the last
+    /// byte to the client.
     ResponseTxDuration,
-    /// `BYTES_RECEIVED`.
+    /// `%BYTES_RECEIVED%` expands to the number of request body bytes received or, for a TCP connection, the number of
+    /// bytes received from the client.
     BytesReceived,
-    /// `BYTES_SENT`.
+    /// `%BYTES_SENT%` expands to the number of response body bytes sent or, for a TCP connection, the number of bytes
+    /// sent to the client.
     BytesSent,
-    /// `PROTOCOL`.
+    /// `%PROTOCOL%` expands to the client's HTTP version, such as `HTTP/1.1`.
     Protocol,
-    /// `RESPONSE_CODE`.
+    /// `%RESPONSE_CODE%` expands to the HTTP status code, or to 0 if there was no response.
     ResponseCode,
-    /// `RESPONSE_CODE_DETAILS`.
+    /// `%RESPONSE_CODE_DETAILS%` expands to the reason for the response status, such as `via_upstream`.
     ResponseCodeDetails,
-    /// `CONNECTION_TERMINATION_DETAILS`.
+    /// `%CONNECTION_TERMINATION_DETAILS%` expands to the reason why the connection was terminated.
     ConnectionTerminationDetails,
-    /// `RESPONSE_FLAGS`.
+    /// `%RESPONSE_FLAGS%` expands to the short names of the request's Envoy response flags, such as `UH`.
     ResponseFlags,
-    /// `RESPONSE_FLAGS_LONG`.
+    /// `%RESPONSE_FLAGS_LONG%` expands to the long names of the request's Envoy response flags, such as
+    /// `NoHealthyUpstream`.
     ResponseFlagsLong,
-    /// `UPSTREAM_HOST`, `UPSTREAM_REMOTE_ADDRESS`.
+    /// `%UPSTREAM_HOST%` and `%UPSTREAM_REMOTE_ADDRESS%` both expand to the address and port of the selected upstream
+    /// host.
     UpstreamHost,
-    /// `UPSTREAM_REMOTE_ADDRESS_WITHOUT_PORT`.
+    /// `%UPSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%` expands to the IP address of the selected upstream host.
     UpstreamHostIp,
-    /// `UPSTREAM_CLUSTER`.
+    /// `%UPSTREAM_CLUSTER%` expands to the name of the upstream cluster.
     UpstreamCluster,
-    /// `UPSTREAM_LOCAL_ADDRESS`.
+    /// `%UPSTREAM_LOCAL_ADDRESS%` expands to the proxy's own address and port on the upstream connection.
     UpstreamLocalAddress,
-    /// `UPSTREAM_TRANSPORT_FAILURE_REASON`.
+    /// `%UPSTREAM_TRANSPORT_FAILURE_REASON%` expands to the reason why the upstream connection failed.
     UpstreamTransportFailureReason,
-    /// `UPSTREAM_REQUEST_ATTEMPT_COUNT`.
+    /// `%UPSTREAM_REQUEST_ATTEMPT_COUNT%` expands to the number of times that the request was attempted upstream.
     UpstreamAttempts,
-    /// `DOWNSTREAM_REMOTE_ADDRESS`.
+    /// `%DOWNSTREAM_REMOTE_ADDRESS%` expands to the client's address and port. The address comes from `x-forwarded-for`
+    /// if that header is trusted.
     DownstreamRemoteAddress,
-    /// `DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT`.
+    /// `%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%` expands to the client's IP address.
     DownstreamRemoteIp,
-    /// `DOWNSTREAM_REMOTE_PORT`.
+    /// `%DOWNSTREAM_REMOTE_PORT%` expands to the client's port.
     DownstreamRemotePort,
-    /// `DOWNSTREAM_DIRECT_REMOTE_ADDRESS`.
+    /// `%DOWNSTREAM_DIRECT_REMOTE_ADDRESS%` expands to the address and port of the directly connected peer, ignoring
+    /// `x-forwarded-for`.
     DownstreamDirectRemoteAddress,
-    /// `DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT`.
+    /// `%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%` expands to the IP address of the directly connected peer.
     DownstreamDirectRemoteIp,
-    /// `DOWNSTREAM_LOCAL_ADDRESS`.
+    /// `%DOWNSTREAM_LOCAL_ADDRESS%` expands to the address and port to which the client connected.
     DownstreamLocalAddress,
-    /// `DOWNSTREAM_LOCAL_ADDRESS_WITHOUT_PORT`.
+    /// `%DOWNSTREAM_LOCAL_ADDRESS_WITHOUT_PORT%` expands to the IP address to which the client connected.
     DownstreamLocalIp,
-    /// `DOWNSTREAM_LOCAL_PORT`.
+    /// `%DOWNSTREAM_LOCAL_PORT%` expands to the port to which the client connected.
     DownstreamLocalPort,
-    /// `REQUESTED_SERVER_NAME`.
+    /// `%REQUESTED_SERVER_NAME%` expands to the TLS server name (SNI) that the client sent.
     RequestedServerName,
-    /// `ROUTE_NAME`.
+    /// `%ROUTE_NAME%` expands to the name of the route that matched the request.
     RouteName,
-    /// `FILTER_CHAIN_NAME`.
+    /// `%FILTER_CHAIN_NAME%` expands to the name of the listener filter chain that handles the connection.
     FilterChainName,
-    /// `HOSTNAME`.
+    /// `%HOSTNAME%` expands to the proxy's hostname, which comes from the `HOSTNAME` environment variable.
     Hostname,
-    /// `CONNECTION_ID`.
+    /// `%CONNECTION_ID%` expands to the ID of the client's connection.
     ConnectionId,
-    /// `STREAM_ID`.
+    /// `%STREAM_ID%` expands to the value of `StreamInfo::stream_id`, if that field is set.
     StreamId,
-    /// `GRPC_STATUS_NUMBER` if the `bool` is true, and `GRPC_STATUS` otherwise.
+    /// Expands to the response's gRPC status. The value is true for `%GRPC_STATUS_NUMBER%`, which writes the status as
+    /// a number, and false for `%GRPC_STATUS%`, which writes its name.
     GrpcStatus(bool),
-    /// `LOCAL_REPLY_BODY`.
+    /// `%LOCAL_REPLY_BODY%` expands to the body of a response that the proxy generated itself.
     LocalReplyBody,
-    /// `DYNAMIC_METADATA(FILTER:KEY:…)`.
+    /// `%DYNAMIC_METADATA(FILTER:KEY:…)%` expands to a value in the request's dynamic metadata. The fields are the name
+    /// of the filter that set it and the path of keys.
     Metadata(Arc<str>, Vec<Arc<str>>),
-    /// `DOWNSTREAM_PEER_URI_SAN`.
+    /// `%DOWNSTREAM_PEER_URI_SAN%` expands to the first URI SAN of the client certificate.
     PeerIdentity,
-    /// `TRACE_ID`.
+    /// `%TRACE_ID%` expands to the request's trace ID, if the request is sampled.
     Trace,
-    /// An Envoy operator, given by name, that never has a value in this proxy. Examples are the operators for filter
-    /// state and for most certificate fields.
+    /// An Envoy command operator that this proxy accepts but never has a value for, such as those for filter state and
+    /// most certificate fields. The field is the operator's name.
     Absent(Arc<str>),
 }
 
@@ -347,8 +359,8 @@ fn millis(value: Option<Duration>, out: &mut String) -> bool {
 }
 
 fn flags(flags: Flags, long: bool, out: &mut String) -> bool {
-    // An empty set of flags is written as `-`. This output counts as the operator's value, so the value is not reported
-    // as missing.
+    // Write the response flags and always return true. An empty set of flags is written as `-`, which counts as a value
+    // instead of as a missing one.
     if long {
         put(out, flags.long());
     } else {

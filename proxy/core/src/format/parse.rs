@@ -1,4 +1,4 @@
-//! Parser for format strings.
+//! Parser for Envoy-style format strings, which mix literal text with operators such as `%START_TIME%`.
 
 use std::sync::Arc;
 
@@ -32,8 +32,8 @@ pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, String> {
     Ok(segments)
 }
 
-/// Parses one operator, starting after its opening `%`. Returns the operator and the input that follows its closing
-/// `%`.
+/// Parses one format operator such as `%START_TIME%`. `text` starts after the opening `%`. Returns the operator and the
+/// input that follows the closing `%`.
 fn operator(text: &str) -> Result<(Segment, &str), String> {
     let name_end = text
         .find(|ch: char| !(ch.is_ascii_alphanumeric() || ch == '_'))

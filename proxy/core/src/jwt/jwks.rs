@@ -9,8 +9,8 @@ use trireme_jwt::{Dialect, Key, Token, parse_jwks};
 
 use super::parse::JwtError;
 
-/// Maximum number of cached tokens, and the maximum length of a cached token. Both are the defaults of Envoy's JWT
-/// cache.
+/// Limits of the cache of verified JWTs: the number of tokens, and the length of one token in bytes. Both limits are
+/// the defaults of Envoy's JWT cache.
 const MAX_CACHED_TOKENS: usize = 100;
 const MAX_CACHED_TOKEN_BYTES: usize = 4096;
 
@@ -38,7 +38,7 @@ impl PartialEq for Jwks {
     }
 }
 
-/// Omits the keys, which may be secrets.
+/// Prints only the number of keys, because the keys themselves may be secrets.
 impl fmt::Debug for Jwks {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} keys", self.keys.len())

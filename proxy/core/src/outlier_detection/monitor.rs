@@ -31,8 +31,8 @@ impl Bucket {
     }
 }
 
-/// The outlier detection state of one host. Workers update the counters. The host is ejected only while the detector's
-/// lock is held.
+/// The outlier detection state of one upstream host. Worker threads update the counters without a lock. Ejecting the
+/// host requires the lock of the cluster's outlier detector.
 #[derive(Debug, Default)]
 pub struct Monitor {
     ejected: AtomicBool,
@@ -70,7 +70,8 @@ impl Monitor {
         self.ejections.load(Ordering::Relaxed)
     }
 
-    /// Returns when the ejection expires. The first sweep after that time un-ejects the host.
+    /// Returns when the host's ejection expires. The first periodic outlier check (sweep) after that time un-ejects the
+    /// host.
     #[must_use]
     pub fn ejection_expiry(&self, config: &OutlierDetection) -> Nanos {
         let multiplier = self.backoff.load(Ordering::Relaxed);
@@ -169,8 +170,8 @@ impl Monitor {
         self.ejected.store(false, Ordering::Relaxed);
     }
 
-    /// Decrements the ejection time multiplier, provided that `interval` has passed since the last un-ejection. Sweeps
-    /// call this method for hosts that are not ejected.
+    /// Decrements the host's ejection time multiplier if `interval` has passed since the host was last un-ejected. The
+    /// periodic outlier check calls this method for each host that is not ejected.
     pub(super) fn decrease_backoff(&self, now: Nanos, interval: Duration) {
         let unejected_at = Nanos(self.unejected_at.load(Ordering::Relaxed));
         if unejected_at == Nanos::ZERO || now.since(unejected_at) < interval {

@@ -80,7 +80,8 @@ impl Detector {
         {
             return;
         }
-        // Ejected hosts are skipped. Hosts that this sweep has just un-ejected are considered.
+        // Returns the hosts that had at least `volume` requests and are not ejected. This includes hosts that were
+        // un-ejected earlier in this same call.
         let with_volume = |volume: u32| -> Vec<&Rate> {
             rates
                 .iter()

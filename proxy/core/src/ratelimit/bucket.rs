@@ -13,9 +13,9 @@ struct Level {
     at: Nanos,
 }
 
-/// The runtime state of a local rate limit. The state is stored in the configuration so that, as in Envoy, an unchanged
-/// limit keeps its tokens and a changed limit starts with full buckets. Any two `LimitState` values compare equal, so
-/// the state does not affect the comparison of configurations.
+/// The token buckets of a local rate limit. They are stored inside the limit's configuration. As in Envoy, an unchanged
+/// limit therefore keeps its tokens across configuration updates, and a changed limit starts with full buckets. Any two
+/// `LimitState` values compare equal, so token counts do not affect whether two configurations are equal.
 #[derive(Clone, Debug, Default)]
 pub struct LimitState(Arc<Mutex<State>>);
 
@@ -122,8 +122,8 @@ impl LimitState {
 }
 
 impl State {
-    /// Returns the bucket of a descriptor. A wildcard descriptor has a separate bucket for each distinct set of
-    /// entries.
+    /// Returns the token bucket for the configured rate limit descriptor at `index`. If that descriptor has a wildcard
+    /// value, each distinct value of the request's `entries` has its own bucket.
     fn level(&mut self, limit: &LocalRateLimit, index: usize, entries: &Entries) -> &mut Level {
         let descriptor = &limit.descriptors[index];
         // An unused bucket is full regardless of the time, so a new bucket can use time zero as its timestamp.

@@ -59,9 +59,10 @@ pub fn descriptors(
 
 enum ActionResult {
     Entry(DescriptorEntry),
-    /// The action adds no entry, and the descriptor is generated without it.
+    /// The rate limit action produces no entry. The descriptor is still generated from the entries of the other
+    /// actions.
     Skip,
-    /// The action adds no entry, and no descriptor is generated.
+    /// The rate limit action produces no entry, which causes the whole descriptor to be omitted.
     NoDescriptor,
 }
 

@@ -1,8 +1,8 @@
 //! A prefix index that narrows down which RBAC policies can match a request.
 //!
-//! Most policies match only if some attribute (the path, a principal, a claim) starts with one of a few prefixes. If a
-//! policy has several such conditions, the index uses the rarest condition, which is the condition whose prefixes
-//! appear in the fewest other policies. The index only rules policies out: every remaining candidate is still evaluated
+//! Most policies match only if some request attribute, such as the path, a principal or a JWT claim, starts with one of
+//! a few prefixes. A policy with several such conditions is indexed by only one of them: the condition whose prefixes
+//! appear in the fewest other policies. The index only rules policies out. Every remaining candidate is still evaluated
 //! in full.
 
 use std::borrow::Cow;
@@ -31,7 +31,8 @@ enum Attribute {
     Metadata(Arc<str>, Vec<Arc<str>>),
 }
 
-/// An attribute and a lowercase prefix of its value.
+/// A key of the RBAC policy index: a request attribute, and a lowercase prefix with which the attribute's value must
+/// start.
 type IndexKey = (Attribute, String);
 
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +44,8 @@ struct Entry {
     policies: Vec<usize>,
 }
 
-/// Maps attribute prefixes to policy positions.
+/// An index from prefixes of request attributes, such as the path, to the positions of the RBAC policies that require
+/// those prefixes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Index {
     /// The entries for each attribute, sorted by prefix.
@@ -86,7 +88,8 @@ impl Index {
         index
     }
 
-    /// Returns the position of the first candidate policy for which `is_match` returns true.
+    /// Returns the position of the first RBAC policy for which `is_match` returns true. Policies that the index rules
+    /// out for this request are skipped.
     pub(super) fn first_match(
         &self,
         context: &RbacContext<'_>,
@@ -162,7 +165,8 @@ fn for_each_string(value: &Value, each: &mut dyn FnMut(&str)) {
     }
 }
 
-/// Number of times that the policies use each index key.
+/// Counts how often the RBAC policies use each index key, which is a request attribute with a value prefix. The counts
+/// identify the rarest condition of each policy.
 #[derive(Default)]
 struct KeyCounts(BTreeMap<IndexKey, usize>);
 
@@ -178,8 +182,9 @@ impl KeyCounts {
         }
     }
 
-    /// Returns the index keys for `condition`: a request that satisfies the condition matches at least one of these
-    /// keys. Returns `None` if the condition cannot be indexed.
+    /// Returns the keys under which the RBAC `condition` can be indexed. Each key is a request attribute with a value
+    /// prefix. Any request that satisfies the condition matches at least one key. Returns `None` if the condition
+    /// cannot be indexed.
     fn keys_for(&self, condition: &AccessMatch) -> Option<Vec<IndexKey>> {
         match condition {
             AccessMatch::All(all) => self.rarest(all.iter().filter_map(|it| self.keys_for(it))),
@@ -198,7 +203,8 @@ impl KeyCounts {
     }
 }
 
-/// Returns the index keys of a leaf condition, or `None` if it cannot be indexed.
+/// Returns the attribute prefixes under which a single (leaf) RBAC condition can be indexed, or `None` if the condition
+/// cannot be indexed.
 fn index_keys(condition: &AccessMatch) -> Option<Vec<IndexKey>> {
     let (attribute, texts) = match condition {
         AccessMatch::Path(matcher) => (Attribute::Path, vec![matcher_prefix(matcher)?]),

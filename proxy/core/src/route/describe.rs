@@ -1,4 +1,4 @@
-//! Human-readable descriptions of matchers, for route explanations.
+//! Human-readable descriptions of route matchers, used to explain why a request does or does not match a route.
 
 use std::fmt;
 

@@ -11,19 +11,21 @@ use crate::name_index::NameIndex;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Domains {
     exact: NameIndex,
-    /// The index of the virtual host for each name in `exact`.
+    /// For each non-wildcard domain, the index of its virtual host in the route configuration. The entries are in the
+    /// same order as the names in the `exact` field.
     exact_hosts: Vec<u32>,
-    /// Wildcard domains without their `*`, grouped by length, longest first.
+    /// Wildcard domains of the form `*.suffix` (this field) and `prefix.*` (the next field), each mapped to the index
+    /// of its virtual host. The domains are stored without their `*` and grouped by length, longest first.
     suffixes: Vec<(usize, BTreeMap<Arc<str>, u32>)>,
     prefixes: Vec<(usize, BTreeMap<Arc<str>, u32>)>,
     any: Option<u32>,
 }
 
 impl Domains {
-    /// Indexes the domains of `parts`.
+    /// Builds the index from domains to virtual hosts for the route configuration in `parts`.
     ///
     /// # Errors
-    /// [`ConfigError::DuplicateDomain`].
+    /// Returns [`ConfigError::DuplicateDomain`] if a domain is listed more than once.
     pub fn new(parts: &RouteParts) -> Result<Domains, ConfigError> {
         let mut domains = Domains::default();
         let mut exact: BTreeMap<Arc<str>, u32> = BTreeMap::new();

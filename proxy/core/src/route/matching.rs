@@ -35,8 +35,9 @@ pub fn matches_string(matcher: &StringMatcher, text: &str) -> bool {
     }
 }
 
-/// Returns true if any value of a request header matches. An absent header never matches, even with `invert`. The
-/// exceptions are presence checks and matchers that set `treat_missing_as_empty`.
+/// Returns true if any value of the request header named by `matcher` matches. An absent header does not match, even if
+/// the matcher sets `invert`. Two kinds of matcher can still match an absent header: presence checks, and matchers that
+/// set `treat_missing_as_empty`.
 #[must_use]
 pub fn matches_header(matcher: &HeaderMatcher, head: &RequestHead) -> bool {
     match &matcher.key {
@@ -117,8 +118,9 @@ pub(crate) fn matches_path(path: &PathMatch, case_sensitive: bool, head: &Reques
     }
 }
 
-/// Returns true if the request meets all criteria of a route except for the route's metadata matchers. `random_value`
-/// is drawn once per request and decides `runtime_fraction` matches.
+/// Returns true if the request meets a route's match conditions. Conditions on dynamic metadata are not checked here.
+/// `random_value` is generated once per request and determines whether the request is within the route's
+/// `runtime_fraction`.
 #[must_use]
 pub fn matches_route(matches: &RouteMatch, head: &RequestHead, random_value: u64) -> bool {
     matches_path(&matches.path, matches.case_sensitive, head)

@@ -25,7 +25,8 @@ pub enum Lookup {
     Found(MatchedRoute),
 }
 
-/// A matched route within its route configuration, and the selected weighted cluster, if any.
+/// The route that matched a request, with a reference to its route configuration. If the route splits traffic between
+/// weighted clusters, this also records which cluster was selected.
 #[derive(Clone, Debug)]
 pub struct MatchedRoute {
     /// The route configuration that contains the route.
@@ -36,7 +37,8 @@ pub struct MatchedRoute {
 }
 
 /// Finds the route for a request. `random_value` is generated once per request. It decides `runtime_fraction` matches
-/// and selects the weighted cluster. `internal` is true if the client counts as internal.
+/// and selects the weighted cluster. `internal` is true for an internal client, which is exempt when a virtual host
+/// requires TLS only from external clients.
 #[must_use]
 pub fn find(
     configuration: &Arc<RouteConfiguration>,
@@ -202,7 +204,8 @@ impl MatchedRoute {
         }
     }
 
-    /// Applies the route's host and path rewrites to a request, for route explanations.
+    /// Applies the route's host and path rewrites to a request. This is used to show the rewritten request when
+    /// explaining a routing decision.
     pub fn rewrite(&self, head: &mut RequestHead) {
         if let Some(forward) = self.forward() {
             rewrite::rewrite_authority(self, head, false);
@@ -210,7 +213,8 @@ impl MatchedRoute {
         }
     }
 
-    /// Returns the subset labels of the route action and the weighted cluster, sorted by key.
+    /// Returns the endpoint labels that select the load balancing subset for this route, sorted by key. The labels of
+    /// the selected weighted cluster override those of the route.
     #[must_use]
     pub fn labels(&self) -> Vec<(Arc<str>, Arc<str>)> {
         let Some(forward) = self.forward() else {
@@ -231,8 +235,8 @@ impl MatchedRoute {
         labels
     }
 
-    /// Returns the resource from which the route was generated. Falls back to the resource from which the virtual host
-    /// was generated.
+    /// Returns the API resource, such as a VirtualService, from which the route was generated. If the route does not
+    /// record one, returns the resource from which its virtual host was generated.
     #[must_use]
     pub fn origin(&self) -> Option<&Origin> {
         self.route()
@@ -265,8 +269,8 @@ impl MatchedRoute {
         .unwrap_or(&[])
     }
 
-    /// Returns the filter overrides of each level, most specific first: weighted cluster, route, virtual host and route
-    /// configuration.
+    /// Returns the per-filter configuration overrides that apply to this route. The order is most specific first:
+    /// weighted cluster, route, virtual host, route configuration.
     pub fn overrides(&self) -> impl Iterator<Item = &FilterOverrides> {
         self.weighted()
             .map(|weighted| &weighted.filters)
@@ -291,8 +295,9 @@ impl MatchedRoute {
             .find_map(|level| level.local_rate_limit.as_ref())
     }
 
-    /// Returns the CORS policies, most specific first. They come from the filter overrides or, if no override has a
-    /// CORS policy, from the deprecated `cors` fields of the route and the virtual host.
+    /// Returns the CORS policies that apply to this route, most specific first. They normally come from the per-filter
+    /// configuration overrides. If no override has a CORS policy, they come from the deprecated `cors` fields of the
+    /// route and the virtual host.
     #[must_use]
     pub fn cors(&self) -> Vec<&Arc<CorsPolicy>> {
         let by_filter: Vec<_> = self

@@ -23,7 +23,7 @@ pub struct TraceStep {
     pub subject: String,
     /// The result of examining the item.
     pub result: String,
-    /// The resource from which the item was generated.
+    /// The API resource, such as a VirtualService, from which this virtual host or route was generated.
     pub origin: Option<Origin>,
 }
 
@@ -128,7 +128,9 @@ fn matched(route: &Route, lookup: &Lookup, head: &RequestHead) -> String {
         RouteAction::Redirect(redirect) => {
             format!("matches: redirects with {}", redirect.status.as_u16())
         }
-        RouteAction::NonForwarding => "matches: non-forwarding action, 503".to_owned(),
+        RouteAction::NonForwarding => {
+            "matches: responds with 503 because the route has a non-forwarding action".to_owned()
+        }
         RouteAction::Forward(_) => {
             let Lookup::Found(matched_route) = lookup else {
                 return "matches".to_owned();
@@ -164,7 +166,7 @@ fn mismatch(
         && !fraction.covers(random_value)
     {
         return Some(format!(
-            "not in the selected fraction of requests ({} of {})",
+            "the request is not in the selected fraction of requests ({} of {})",
             fraction.numerator, fraction.denominator
         ));
     }

@@ -1,5 +1,6 @@
-//! Connection pool admission: the rules that Envoy's pools apply under a cluster's circuit breakers. The pool itself,
-//! with its sockets and idle lists, belongs to the runtime.
+//! Connection pool admission: decides whether a request gets a connection, waits or is rejected by the cluster's
+//! circuit breakers. The rules are those of Envoy's connection pools. The pools themselves, with their sockets and idle
+//! connections, are in the proxy's runtime crate.
 
 use std::sync::Arc;
 
@@ -15,8 +16,8 @@ use crate::planted;
 pub struct PoolView {
     /// Whether a connection can accept a stream immediately.
     pub ready: bool,
-    /// The total stream capacity of all connections that are still being opened. An HTTP/1 connection has a capacity of
-    /// one stream.
+    /// Number of requests that the connections still being opened will be able to carry at once. An HTTP/1 connection
+    /// counts as one.
     pub connecting_capacity: u32,
     /// Number of pending requests.
     pub pending: u32,
@@ -29,9 +30,10 @@ pub struct PoolView {
 pub enum Admission {
     /// The request gets a stream on a ready connection.
     Attach(Lease),
-    /// The request is queued. If a connection permit is included, the pool must open a connection.
+    /// The request is queued until a connection is available. If the `ConnectionPermit` is `Some`, the connection pool
+    /// must also open a new connection.
     Wait(PendingPermit, Option<ConnectionPermit>),
-    /// A circuit breaker rejects the request, and the caller must report an overflow.
+    /// A circuit breaker rejects the request. The caller must fail the attempt with Envoy's `overflow` reset reason.
     Overflow,
 }
 
@@ -92,7 +94,8 @@ pub fn admit(
     )
 }
 
-/// Acquires a lease for a stream on a ready connection. Returns `None` if `max_requests` is reached.
+/// Counts a request as active on an established connection to `host`. The returned `Lease` holds the request's circuit
+/// breaker slot. Returns `None` if the cluster has reached `max_requests`.
 #[must_use]
 pub fn attach(cluster: &ClusterState, host: &Arc<Host>, priority: Priority) -> Option<Lease> {
     let Some(request) = cluster.breaker.try_acquire(priority, Resource::Requests) else {

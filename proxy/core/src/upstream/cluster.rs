@@ -17,12 +17,12 @@ use crate::outlier_detection::{Detector, EjectionEvent, Outcome};
 use crate::planted;
 use crate::time::Nanos;
 
-/// Maximum number of cached hosts in an original destination cluster. At the limit, idle hosts are evicted. (Envoy
-/// evicts hosts that were not used within its cleanup interval.)
+/// Maximum number of hosts that an Envoy `ORIGINAL_DST` cluster caches, one per destination address. At the limit, idle
+/// hosts are evicted. Envoy instead evicts hosts that were not used within its cleanup interval.
 const MAX_ORIGINAL_DESTINATIONS: usize = 4096;
 
-/// The runtime state of one cluster. A configuration or endpoint update creates a new state. The new state shares its
-/// hosts, circuit breaker counts, statistics and outlier detector with the previous state.
+/// The runtime state of one upstream cluster. Each configuration or endpoint update creates a new `ClusterState`. The
+/// new value takes over the hosts, circuit breaker counts, statistics and outlier detector of the previous one.
 #[derive(Debug)]
 pub struct ClusterState {
     /// The cluster configuration.
@@ -143,7 +143,8 @@ impl ClusterState {
         self.detector.as_ref()?.report(host, outcome, now, rng)
     }
 
-    /// Returns the host for an original destination, creating it if necessary.
+    /// Returns the host that an `ORIGINAL_DST` cluster uses for the client's original destination `address`. Creates
+    /// the host if it is not cached.
     fn destination(&self, address: SocketAddr, now: Nanos) -> Option<Arc<Host>> {
         let address = match self.config.original_dst_port {
             Some(port) => SocketAddr::new(address.ip(), port),

@@ -1,5 +1,5 @@
-//! An upstream host. The host is shared by all workers, and by all versions of the configuration in which the host
-//! appears.
+//! An upstream host (one endpoint of a cluster). All worker threads share the same `Host`, and so do all versions of
+//! the configuration in which the host appears.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::time::Nanos;
 pub struct Host {
     /// The address of the host.
     pub address: SocketAddr,
-    /// The hostname for automatic host rewriting, if any.
+    /// The hostname that replaces the request's authority if the route sets Envoy's `auto_host_rewrite`.
     pub hostname: Option<Arc<str>>,
     /// The endpoint labels.
     pub labels: Arc<Labels>,
@@ -22,7 +22,7 @@ pub struct Host {
     pub locality: Arc<Locality>,
     /// The priority level of the host.
     pub priority: u32,
-    /// When the host was added, for slow start.
+    /// When the host was added to the cluster. Slow start ramps up the host's traffic from this time.
     pub created: Nanos,
     /// The outlier detection state.
     pub monitor: Monitor,
@@ -135,7 +135,8 @@ impl Host {
         self.health.store(endpoint.health as u8, Ordering::Relaxed);
     }
 
-    /// Returns true if `endpoint` describes this host, apart from its weight and health.
+    /// Returns true if `endpoint` has the same priority, locality, hostname and labels as this host, so that the host
+    /// can be reused. Weight and health may differ.
     pub(super) fn matches_endpoint(
         &self,
         endpoint: &Endpoint,

@@ -13,9 +13,9 @@ use crate::time::Nanos;
 /// The hosts of one priority.
 #[derive(Clone, Debug, Default)]
 pub struct PriorityHosts {
-    /// The hosts. The hosts of each locality are stored contiguously.
+    /// All hosts at this priority level, ordered so that the hosts of one locality are adjacent.
     pub hosts: Vec<Arc<Host>>,
-    /// The localities.
+    /// The localities at this priority level, each with the index range of its hosts.
     pub localities: Vec<LocalityHosts>,
 }
 
@@ -26,7 +26,7 @@ pub struct LocalityHosts {
     pub locality: Arc<Locality>,
     /// The locality weight. With locality-weighted load balancing, a locality with weight zero receives no traffic.
     pub weight: u32,
-    /// The range of this locality's hosts within the priority's host list.
+    /// The indexes of this locality's hosts in `PriorityHosts::hosts`, which lists all hosts of one priority level.
     pub range: Range<usize>,
 }
 
@@ -52,8 +52,9 @@ impl Default for HostSet {
     }
 }
 
-/// Maximum number of priorities in a cluster. The control plane sends one priority per locality, and each priority adds
-/// a comparison to every request. Priority numbers beyond the limit are merged into the last priority.
+/// Maximum number of priority levels in a cluster. The control plane sends one priority level per locality, and each
+/// level adds a comparison to the host selection of every request. Endpoints with a priority number beyond the limit
+/// are placed in the last level.
 const MAX_PRIORITIES: u32 = 128;
 
 impl HostSet {

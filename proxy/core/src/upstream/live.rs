@@ -49,14 +49,15 @@ impl LiveConfig {
         .update(snapshot, now)
     }
 
-    /// Returns the successor of this configuration. Unchanged clusters are shared, and changed clusters keep their
-    /// hosts, circuit breaker counts and ejections.
+    /// Returns a new `LiveConfig` for the updated `snapshot`. Unchanged clusters share their runtime state with `self`.
+    /// Changed clusters keep their hosts, circuit breaker counts and outlier ejections.
     #[must_use]
     pub fn update(&self, snapshot: Snapshot, now: Nanos) -> LiveConfig {
         if planted::is_enabled(planted::Bug::NonAtomicSubsetSwitch)
             && !self.snapshot.routes.is_empty()
         {
-            // Planted bug: apply the new routes now, but delay the newly referenced clusters until the next update.
+            // Deliberate bug for the simulator to detect: apply the new routes now, but delay the clusters that they
+            // add until the next update.
             let mut clusters = BTreeMap::clone(&snapshot.clusters);
             clusters.retain(|name, _| {
                 self.snapshot.clusters.contains_key(name) || self.is_routed_to(name)
@@ -94,8 +95,9 @@ impl LiveConfig {
                     }
                     _ => {
                         let state = OnceLock::new();
-                        // Build the state eagerly if the cluster is in use or uses slow start. Slow start depends on
-                        // the time at which each host was added, so that time must be recorded now.
+                        // A cluster's runtime state is normally built on first use. Build it now if the cluster is
+                        // already in use or uses slow start. Slow start depends on when each host was added, so that
+                        // time must be recorded now.
                         if let Some(old) = previous.and_then(|slot| slot.state.get()) {
                             let _ = state.set(Arc::new(ClusterState::new(
                                 cluster.clone(),
@@ -147,7 +149,8 @@ impl LiveConfig {
         }))
     }
 
-    /// Returns the clusters whose state has been created.
+    /// Returns the clusters that have runtime state. The state is created on first use, so clusters that were never
+    /// used are normally omitted.
     pub fn in_use(&self) -> impl Iterator<Item = &Arc<ClusterState>> {
         self.slots.iter().filter_map(|slot| slot.state.get())
     }

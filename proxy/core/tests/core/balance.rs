@@ -18,7 +18,8 @@ use trireme_proxy_core::upstream::{ActiveRequest, ClusterState, HostSet};
 
 use crate::fixtures::{address, cluster, endpoints, rng};
 
-/// Host weights of the recorded Envoy run, which had eight backends on consecutive ports from `127.0.0.1:19301`.
+/// Host weights with which the expected load balancer results were recorded from a real Envoy. That Envoy had eight
+/// backends on consecutive ports, starting at `127.0.0.1:19301`.
 const WEIGHTS: [u32; 8] = [1, 2, 3, 4, 1, 1, 5, 1];
 
 fn golden(lb: LbPolicy, weights: &[u32]) -> ClusterState {
@@ -126,9 +127,9 @@ fn twox(text: &str) -> u64 {
     twox_hash::XxHash64::oneshot(0, text.as_bytes())
 }
 
-/// Returns true if, at every point in `sequence`, each host has been picked as often as its weight implies, with a
-/// tolerance of three picks. The exact sequence is not checked. In both Envoy and this proxy, the order of picks with
-/// equal scheduler deadlines depends on floating-point rounding.
+/// Returns true if `sequence`, a string of selected host indexes, is evenly weighted. At every point, each host's pick
+/// count must be within three of the count that its weight implies. The exact order is not checked, because in both
+/// Envoy and this proxy the order of tied hosts depends on floating-point rounding.
 fn is_even(sequence: &str) -> bool {
     let sum: u32 = WEIGHTS.iter().sum();
     let mut picks = [0u32; 8];
@@ -166,7 +167,8 @@ fn weighted_round_robin_matches_envoy() {
     }
 }
 
-/// With weights 3 and 1, every cycle picks host A three times and host B once.
+/// With weights 3 and 1, the earliest deadline first (EDF) scheduler picks host A three times and host B once in every
+/// four picks.
 #[test]
 fn edf_gives_aaab() {
     let weights = [3.0, 1.0];
@@ -185,7 +187,8 @@ fn edf_gives_aaab() {
 }
 
 proptest! {
-    /// Over whole cycles, each entry gets its share of the picks. Within a cycle, no entry deviates far from its share.
+    /// Over whole cycles, the earliest deadline first (EDF) scheduler picks each entry in proportion to its weight. One
+    /// cycle has as many picks as the sum of the weights. Within a cycle, no entry deviates far from its proportion.
     #[test]
     fn edf_keeps_proportions(weights in prop::collection::vec(1u32..20, 1..8)) {
         let sum: u32 = weights.iter().sum();
@@ -220,7 +223,8 @@ proptest! {
         }
     }
 
-    /// Priority loads always sum to 100, and are only assigned to priorities with available hosts.
+    /// The traffic percentages of all priority levels sum to 100. Unless every level is in panic mode, only levels with
+    /// available hosts receive traffic.
     #[test]
     fn priority_loads_sum_to_100(priorities in prop::collection::vec((0usize..5, 0usize..5, 0usize..5), 1..5)) {
         let members = members(&priorities);
@@ -371,12 +375,12 @@ fn panic_requires_low_health_and_low_total_availability() {
     };
     assert_eq!(view(50.0, &[(4, 0, 6)]).panic, [true]);
     assert_eq!(view(50.0, &[(5, 0, 5)]).panic, [false]);
-    // With overprovisioning, a priority is fully available if at least 72% of its hosts are healthy, so it does not
-    // enter panic mode at any threshold.
+    // The overprovisioning factor of 1.4 makes a priority level with at least 72% healthy hosts count as fully
+    // available. Such a level does not enter panic mode at any panic threshold.
     assert_eq!(view(90.0, &[(75, 0, 25)]).panic, [false]);
     // The second priority takes the load that the first priority cannot serve, so neither enters panic mode.
     assert_eq!(view(50.0, &[(1, 0, 9), (10, 0, 0)]).panic, [false, false]);
-    // Zero disables panic.
+    // A panic threshold of zero disables panic mode, even if no host is healthy.
     assert_eq!(view(0.0, &[(0, 0, 10)]).panic, [false]);
     assert_eq!(view(0.0, &[(0, 0, 10)]).loads, loads(&[0], &[0]));
     // If all hosts are down, load is distributed by host count.
@@ -460,8 +464,8 @@ fn weighted_least_request_accounts_for_active_requests() {
     let cluster = state(config);
     let counts = tally(&cluster, 9_000, 5);
     assert!(counts[&address(1)].abs_diff(6_000) <= 1, "{counts:?}");
-    // With three active requests, the host with the higher configured weight has half the effective weight of the other
-    // host.
+    // The least request load balancer divides a host's weight by its active requests plus one. With three active
+    // requests, the host with the higher configured weight ends up with half the effective weight of the other host.
     let heavy = cluster
         .members
         .iter()
@@ -492,7 +496,8 @@ fn slow_start_ramps_up_new_hosts() {
     let cluster = ClusterState::new(Arc::new(config), Some(more), Some(&old), later);
     let count = |at: Nanos| {
         let mut rng = rng(1);
-        // Consume the picks that were scheduled with the earlier weights.
+        // Discard 100 host selections, because the load balancer scheduled them with the weights that applied before
+        // time `at`.
         for _ in 0..100 {
             let _ = cluster.choose(&LbContext::default(), at, &mut rng);
         }

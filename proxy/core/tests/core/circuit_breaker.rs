@@ -96,8 +96,8 @@ fn state(threshold: Threshold) -> ClusterState {
     ClusterState::new(Arc::new(config), endpoints, None, Nanos::ZERO)
 }
 
-/// The scenario of Istio's circuit breaking task: with limits of one connection and one pending request, the third
-/// request is rejected.
+/// Reproduces the "Circuit Breaking" task in Istio's documentation: with limits of one connection and one pending
+/// request, the third concurrent request is rejected.
 #[test]
 fn third_request_overflows_one_connection_and_one_pending() {
     let cluster = state(Threshold {
@@ -138,7 +138,8 @@ fn third_request_overflows_one_connection_and_one_pending() {
     }
 }
 
-/// A pool without connections may exceed the limit by exactly one connection.
+/// A connection pool that has no connections may open one connection even if that exceeds `max_connections`. It may not
+/// open a second one.
 #[test]
 fn pool_without_connections_may_exceed_limit() {
     let cluster = state(Threshold {

@@ -1,6 +1,6 @@
-//! A test driver without sockets. The driver simulates HTTP/1 connection pools. A test or a random generator decides
-//! when connections open, respond and close. The driver performs effects as the proxy does, and checks the invariants
-//! after every step.
+//! A test driver that runs the proxy's request state machine (`Exchange`) without sockets. The driver simulates HTTP/1
+//! connection pools. A test or a random generator decides when connections open, respond and close. The driver executes
+//! the actions that the state machine requests, as the real proxy does, and checks the invariants after every step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -138,7 +138,7 @@ impl Driver {
         )
     }
 
-    /// Reports an event.
+    /// Passes `event` to the state machine of the request with index `request`, and executes the resulting actions.
     pub fn on(&mut self, request: usize, event: Event<'_>) {
         let mut effects = Vec::new();
         let mut context = Context {
@@ -191,7 +191,7 @@ impl Driver {
         }
     }
 
-    /// Completes the response.
+    /// Signals the end of the upstream response body for `request`, and returns its connection to the pool.
     pub fn end(&mut self, request: usize) {
         self.on(request, Event::ResponseEnd);
         self.release(request, true);
@@ -209,7 +209,8 @@ impl Driver {
         self.on(request, Event::DownstreamDisconnect);
     }
 
-    /// Advances the time, firing every deadline and sweep that becomes due.
+    /// Advances the simulated time by `duration`. Fires every request timer and runs every outlier detection sweep that
+    /// becomes due.
     pub fn advance(&mut self, duration: Duration) {
         let end = self.now.after(duration);
         loop {
@@ -332,7 +333,8 @@ impl Driver {
         self.on(request, Event::Attached(lease));
     }
 
-    /// Ends a request's attempt, and keeps or closes its connection.
+    /// Ends the current upstream attempt of `request`. The attempt's connection returns to the pool if `keep` is true,
+    /// and is closed otherwise.
     fn release(&mut self, request: usize, keep: bool) {
         let attempt = std::mem::replace(&mut self.requests[request].attempt, Attempt::None);
         let Some((cluster, host)) = self.requests[request].host.clone() else {
@@ -512,8 +514,8 @@ impl Driver {
         self.check_limits();
     }
 
-    /// Checks that no limit is exceeded. The connection limit may be exceeded by one connection per host, because an
-    /// empty pool may always open a connection.
+    /// Checks that no circuit breaker limit is exceeded. The connection limit may be exceeded by one connection per
+    /// host, because a host's connection pool may always open its first connection.
     pub fn check_limits(&self) {
         for cluster in self.live.in_use() {
             let breaker = &cluster.breaker;
@@ -543,7 +545,8 @@ impl Driver {
         }
     }
 
-    /// Closes everything and checks that no permit is still held.
+    /// Disconnects all clients and drops all connection pools. Then checks that every circuit breaker permit has been
+    /// released.
     pub fn close(mut self) {
         for request in self.open() {
             self.disconnect(request);

@@ -1,5 +1,5 @@
-//! Golden tests against the responses that Envoy 1.40 gave for the same routes and upstreams: statuses, headers,
-//! bodies, response flags and details.
+//! Golden tests that compare this proxy's responses with those recorded from Envoy 1.40 for the same routes and
+//! upstreams. They compare statuses, headers, bodies, response flags and response code details.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -279,7 +279,8 @@ fn driver() -> Driver {
     Driver::new(configuration(), connection(hcm), 1)
 }
 
-/// Formats a response like the golden strings: status, flags, details, sorted headers without `server`, and body.
+/// Formats a response for comparison with the text recorded from Envoy. The output has the status, response flags,
+/// response code details, sorted headers and body. The `server` header is omitted.
 fn format_response(driver: &Driver, request: usize) -> String {
     let tracked = &driver.requests[request];
     let (status, headers, body) = match (tracked.replies.first(), &tracked.forwarded) {
@@ -629,8 +630,8 @@ fn generated_hash_cookie_matches_envoy() {
     driver.on(request, Event::Time);
 }
 
-/// Covers a second recorded Envoy run: header-controlled faults, weighted clusters, local reply mapping and header
-/// sanitizing.
+/// Compares four features with responses recorded from Envoy: header-controlled fault injection, weighted clusters,
+/// local reply mapping and header sanitizing.
 #[test]
 fn faults_mappers_and_header_sanitizing_match_envoy() {
     let fault = |abort: FaultAbort| FilterOverrides {

@@ -1,4 +1,5 @@
-//! Tests of individual exchange behaviors: retries, faults, mirrors, rate limits, timeouts and upgrades.
+//! Tests of the proxy's request state machine (`Exchange`), one feature at a time: retries, fault injection, mirroring,
+//! rate limits, timeouts and upgrades.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -294,8 +295,8 @@ fn a_delay_comes_before_an_abort() {
     driver.close();
 }
 
-/// Delays and aborts are independent, so the probability of each of the four combinations is the product of the
-/// individual probabilities.
+/// Fault injection decides independently whether to delay a request and whether to abort it. The probability of each of
+/// the four combinations is therefore the product of the two individual probabilities.
 #[test]
 fn delays_and_aborts_are_independent() {
     let fault = HttpFilter::Fault {
@@ -473,7 +474,7 @@ fn ejection_causes_local_reply_that_names_its_origin() {
     let mut driver = driver_of(vec![with_outlier_detection], forward("c"), Vec::new());
     let request = driver.get("/");
     driver.respond(request, 500, &[], true);
-    // With panic mode disabled, no host can be selected.
+    // The only host has been ejected and panic mode is disabled, so the load balancer has no host for this request.
     let rejected = driver.get("/");
     let reply = &driver.requests[rejected].replies[0];
     assert_eq!(reply.flags, Flags::NO_HEALTHY_UPSTREAM);

@@ -23,7 +23,8 @@ pub fn address(n: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, n], 80))
 }
 
-/// Returns endpoints with the given weights, numbered from 1, in one locality with priority 0.
+/// Returns one endpoint per entry of `weights`, with the addresses `10.0.0.1:80`, `10.0.0.2:80` and so on. All
+/// endpoints are in one locality with priority 0.
 pub fn endpoints(name: &str, weights: &[u32]) -> Endpoints {
     let labels = Arc::new(Labels::default());
     let mut endpoints = Endpoints::new(name);

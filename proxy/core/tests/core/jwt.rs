@@ -13,7 +13,7 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::jwt::{Jwks, JwtError, authenticate};
 use trireme_proxy_core::metadata::Metadata;
 
-/// A JWKS with one unsupported key and the HMAC secret `abc`.
+/// A JWKS with two keys: a key of an unsupported type, and an HMAC key whose secret is `abc`.
 const KEYS: &str = r#"{"keys": [{"kty": "strange"}, {"kty": "oct", "k": "YWJj"}]}"#;
 
 fn rules(keys: &str) -> JwtAuthentication {

@@ -121,8 +121,8 @@ fn ejection_time_grows_and_decays() {
         }
         assert_eq!(now.since(ejected_at), Duration::from_secs(expected_secs));
     };
-    // Each ejection starts at the time of a sweep, so it lasts a whole number of sweep intervals: 30 s, 60 s, then the
-    // maximum of 70 s.
+    // Each ejection here starts at the time of a periodic outlier check (sweep), so it lasts a whole number of sweep
+    // intervals. Successive ejections last 30 s, 60 s and then the maximum of 70 s.
     expect_ejection_for(30);
     expect_ejection_for(60);
     expect_ejection_for(70);
@@ -207,7 +207,8 @@ fn gateway_and_local_failures_are_counted_separately() {
     ));
 }
 
-/// The example in Envoy's source: success rates of 50, 100, 100, 100 and 100 give a threshold of 52.
+/// Uses the example from Envoy's source code: hosts with success rates of 50%, 100%, 100%, 100% and 100% give an
+/// ejection threshold of 52%, so the first host is an outlier.
 #[test]
 fn success_rates_find_the_outlier() {
     let cluster = state(
@@ -302,7 +303,7 @@ fn removed_host_loses_its_ejection_state() {
         Nanos::ZERO,
     );
     assert!(!hosts(&readded)[9].is_ejected());
-    // Late results for the removed host have no effect.
+    // Failures that are reported for a host after it was removed from the cluster do not cause an ejection.
     assert!(fail(&readded, &host, 20, Nanos::ZERO).is_none());
 }
 
@@ -324,8 +325,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// The number of ejected hosts never exceeds the cap after an ejection. A host is un-ejected by the first sweep
-    /// after its ejection expires, and at no other time.
+    /// After any ejection, the share of ejected hosts is at most `max_ejection_percent`. A host is un-ejected by the
+    /// first periodic outlier check (sweep) after its ejection expires, and at no other time.
     #[test]
     fn ejections_stay_within_bounds(
         count in 1u8..30,

@@ -1,5 +1,5 @@
-//! Checks that the tests detect each planted bug: with the bug enabled, a property that normally holds must be violated
-//! within a fixed number of random seeds.
+//! Checks that the property tests can detect each deliberately planted bug. With a bug enabled, a property that
+//! normally holds must be violated within a fixed number of random seeds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ fn setting() -> Parameters {
     }
 }
 
-/// Returns true if a random run of the driver satisfies all invariants.
+/// Runs 400 random events through the simulated proxy, and returns true if no invariant check panics.
 fn driver_invariants_hold(seed: u64) -> bool {
     catch_unwind(AssertUnwindSafe(|| {
         let setting = setting();
@@ -121,7 +121,7 @@ fn update_is_atomic(_seed: u64) -> bool {
     next.cluster("v2", Nanos::ZERO).is_some()
 }
 
-/// Number of seeds within which each bug must be found.
+/// Number of random seeds to try for each deliberately planted bug. At least one seed must expose the bug.
 const SEEDS: u64 = 40;
 
 #[test]

@@ -1,4 +1,5 @@
-//! Property tests that feed random events to the driver, which checks the invariants after every step.
+//! Property tests that send random events to a simulated proxy (`Driver`). The driver checks the proxy's invariants
+//! after every event.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -208,8 +209,9 @@ pub fn random_event(driver: &mut Driver, setting: &Parameters) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// For any order of events, every request gets exactly one response, limits are respected, retries stay within the
-    /// policy and avoid previous hosts, and no permit is held at the end.
+    /// For any order of events, every request gets exactly one response and the circuit breaker rules are respected.
+    /// Retries stay within the retry policy and avoid hosts that were already attempted. All circuit breaker permits
+    /// are released by the end.
     #[test]
     fn exchange_invariants_hold(setting in any_parameters(), seed: u64, steps in 1usize..400) {
         let mut driver = setting.driver(seed);

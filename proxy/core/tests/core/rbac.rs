@@ -19,7 +19,8 @@ use trireme_proxy_core::rbac::{RbacContext, denial_details};
 
 use crate::speed::measure;
 
-/// Calls `check` with a request that has `word` in its path, in a header, in its client's namespace and in a JWT claim.
+/// Calls `check` with a request that contains `word` in four places: the path, a header, the client's namespace and a
+/// JWT claim.
 fn as_caller<T>(word: &str, check: impl FnOnce(&RbacContext<'_>) -> T) -> T {
     let mut head = RequestHead::get("shop", &format!("/{word}")).expect("valid");
     for value in ["other", word] {
@@ -139,8 +140,8 @@ proptest! {
     }
 }
 
-/// Each policy requires the GET method and has one condition that no other policy has. Only the last policy matches.
-/// The time limit is the same as in the `speed` tests.
+/// Measures the evaluation of 100 RBAC policies, of which only the last matches. Each policy requires the GET method
+/// and has one condition that no other policy has. The time limit is 100 µs, as in the tests in `speed.rs`.
 #[test]
 fn hundred_policies_evaluate_quickly() {
     let get = StringMatcher {

@@ -144,7 +144,7 @@ fn a_request_costs_microseconds_at_most() {
     assert!(request_nanos < bound && choose < bound);
 }
 
-/// The configuration of 10,000 endpoints takes about one megabyte.
+/// Checks that 10,000 `Endpoint` values take at most 1.5 MB of memory. They currently take about 1 MB.
 #[test]
 fn endpoints_are_compact() {
     let per_item = size_of::<trireme_proxy_core::config::Endpoint>();

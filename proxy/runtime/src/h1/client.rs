@@ -1,6 +1,6 @@
-//! An HTTP/1.1 upstream connection. The connection carries one request at a time and has no task of its own. During a
-//! request, the task that awaits the response drives the connection. While the connection is idle, its owner monitors
-//! it with [`Connection::poll_idle`].
+//! An HTTP/1.1 upstream connection. The connection carries one request at a time and has no Tokio task of its own.
+//! During a request, the task that awaits the response performs the connection's I/O. While the connection is idle, the
+//! connection pool calls [`Connection::poll_idle`] to detect that the upstream has closed it.
 
 use std::any::Any;
 use std::future::Future;
@@ -53,7 +53,7 @@ pub struct Connection {
     pub guard: Option<Box<dyn Any>>,
 }
 
-/// A pool that accepts reusable connections.
+/// A connection pool that takes back an HTTP/1.1 connection for reuse after a response has completed.
 pub trait Recycler {
     /// Returns a connection to the pool.
     fn recycle(&self, connection: Box<Connection>);
@@ -191,7 +191,8 @@ impl Future for ResponseFuture {
             Poll::Ready(Err(SendError::Request(error))) => {
                 return Poll::Ready(Err(SendError::Request(error)));
             }
-            // The upstream may have sent a response before it closed, so keep reading.
+            // The request is not completely written, because the write failed or is blocked. Read anyway: the upstream
+            // may have sent a response early or just before closing the connection.
             Poll::Ready(Err(_)) | Poll::Pending => false,
         };
         loop {
@@ -262,7 +263,8 @@ impl Future for ResponseFuture {
     }
 }
 
-/// An empty body that holds an upgraded connection's resources until its tunnel ends.
+/// An empty response body for an upgraded connection, such as a WebSocket. It only exists to keep the connection's
+/// resources, such as its circuit breaker permit, alive until the tunnel ends.
 struct GuardBody {
     _guard: Option<Box<dyn Any>>,
 }

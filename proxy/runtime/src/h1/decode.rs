@@ -23,7 +23,7 @@ pub enum BodyError {
     /// The body is longer or shorter than its `Content-Length`.
     #[error("the body length does not match Content-Length")]
     Length,
-    /// The exchange was cancelled.
+    /// The request that this body belongs to was cancelled.
     #[error("cancelled")]
     Cancelled,
 }

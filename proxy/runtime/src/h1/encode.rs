@@ -64,8 +64,9 @@ fn content_length(headers: &Headers) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// Writes a response head and returns the body's framing. `body_length` is the length of the body, if known. The
-/// encoder chooses the framing itself. It reads the framing headers in `headers` only to learn the body's length.
+/// Writes an HTTP/1.1 response head to `output`, and returns how the body must be delimited: by length, chunked, or by
+/// closing the connection. `body_length` is the length of the body, if known. This function chooses the framing itself.
+/// Any framing headers in `headers` are used only to learn the body's length.
 pub(super) fn response_head(
     output: &mut Vec<u8>,
     status: StatusCode,

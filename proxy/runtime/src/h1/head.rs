@@ -70,8 +70,8 @@ impl HeadError {
     }
 }
 
-/// An incremental search for the end of a head. The search never rescans bytes, so a head that arrives in many small
-/// pieces costs no more than a head that arrives at once.
+/// Finds the empty line that ends an HTTP/1.1 head while the head is still arriving. Bytes are never rescanned, so a
+/// head that arrives in many small pieces costs no more than a head that arrives at once.
 #[derive(Clone, Copy, Debug)]
 pub struct HeadEnd {
     scanned: usize,
@@ -135,7 +135,8 @@ impl HeadEnd {
     }
 }
 
-/// Skips ahead 16 bytes at a time while those bytes cannot contain an empty line.
+/// Speeds up the search for the empty line that ends an HTTP head. Starting at `at`, skips 16-byte blocks that cannot
+/// contain an empty line, and returns the offset at which to continue.
 fn skip_lines(buffer: &[u8], mut at: usize) -> usize {
     while let Some(bytes) = buffer.get(at..).and_then(<[u8]>::first_chunk::<17>) {
         // The loop is branchless so that it compiles to a few SIMD instructions.
@@ -163,7 +164,7 @@ pub struct RequestHead {
     pub http_10: bool,
     /// All headers, including the framing headers.
     pub headers: Headers,
-    /// Decoder for the body's framing.
+    /// Decoder for the request body, set up for the framing (`Content-Length` or chunked) that the headers declare.
     pub body: Decoder,
     /// True if the client waits for 100 (Continue).
     pub expects_continue: bool,
@@ -180,7 +181,8 @@ pub struct ResponseHead {
     pub status: StatusCode,
     /// All headers, including the framing headers.
     pub headers: Headers,
-    /// Decoder for the body's framing.
+    /// Decoder for the response body, set up for the way the body is delimited: by `Content-Length`, by chunked
+    /// encoding or by connection close.
     pub body: Decoder,
     /// True if the connection cannot be reused.
     pub close: bool,
@@ -228,15 +230,17 @@ pub fn has_token(headers: &Headers, name: &HeaderName, token: &str) -> bool {
     tokens(headers, name).any(|part| part.eq_ignore_ascii_case(token.as_bytes()))
 }
 
-/// A `Connection` header that lists this many header names or more is rejected, as in Envoy.
+/// Limit on the number of header names in a request's `Connection` header. As in Envoy, a request that lists this many
+/// names or more is rejected.
 const MAX_CONNECTION_TOKENS: usize = 10;
-/// The headers that `Connection` must not list. A proxy strips every header that `Connection` lists. The headers in
-/// this array identify the client to the next hop, so stripping them could make the next hop mistake the client for a
-/// different client.
+/// Header names that a client may not list in its `Connection` header. A proxy strips every header that `Connection`
+/// lists. The headers in this array identify the client to the next hop, so stripping them could let the client be
+/// mistaken for a different one.
 const PROTECTED_HEADERS: [&str; 3] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
 
-/// Returns true if the `Connection` header is acceptable. Listing a header in `Connection` asks the proxy to remove
-/// that header, which clients may not do for every header.
+/// Returns true if a request's `Connection` header is acceptable. That header lists other headers for the proxy to
+/// remove. It may not list a pseudo-header or one of `PROTECTED_HEADERS`, and it must list fewer than
+/// `MAX_CONNECTION_TOKENS` names.
 fn connection_header_is_valid(headers: &Headers) -> bool {
     for (index, name) in tokens(headers, &CONNECTION).enumerate() {
         let forwarded = PROTECTED_HEADERS

@@ -36,7 +36,8 @@ const WRITE_COALESCE_BYTES: usize = 16 * 1024;
 /// How long the proxy reads and discards input after the final response before it resets the connection. Envoy calls
 /// this a delayed close.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of bytes that are drained during a delayed close.
+/// Maximum number of bytes that the proxy reads and discards after its final response, before it closes the connection
+/// (Envoy's delayed close).
 const MAX_LINGER_BYTES: usize = 1024 * 1024;
 
 /// A request as received from the client.
@@ -80,7 +81,7 @@ pub enum Ended {
     Rejected(HeadError),
     /// The idle timeout or the head timeout expired.
     TimedOut,
-    /// The connection was upgraded to a tunnel, which has ended.
+    /// The connection was upgraded to another protocol, such as WebSocket, and the resulting tunnel has closed.
     Upgraded,
     /// A message could not be completed.
     Aborted,
@@ -140,8 +141,8 @@ impl Shared {
         error
     }
 
-    /// Returns `Ready` when the client disconnects. Until then, this method reads input ahead, up to
-    /// `MAX_READ_AHEAD_BYTES`.
+    /// Returns `Ready` when the client disconnects. Detecting a disconnect requires reading from the socket, so any
+    /// pipelined input is buffered, up to `MAX_READ_AHEAD_BYTES`.
     fn poll_disconnected(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.transport.input.len() < MAX_READ_AHEAD_BYTES {
             match ready!(self.transport.poll_fill(context)) {
@@ -287,8 +288,8 @@ async fn write_body(
                     Poll::Ready(Ok(())) => {}
                     Poll::Ready(Err(_)) => return Poll::Ready(WriteResult::Aborted),
                     Poll::Pending if complete => {
-                        // Drop the body, so that a stalled client does not keep its stream slot on a shared upstream
-                        // connection.
+                        // The whole response is buffered, but the client is not reading it. Drop the response body now,
+                        // so that it does not keep occupying a stream on a shared upstream HTTP/2 connection.
                         body = Body::Empty;
                         return Poll::Pending;
                     }
@@ -300,8 +301,8 @@ async fn write_body(
                     return Poll::Ready(WriteResult::Complete);
                 }
             }
-            // `shared` must not be borrowed here. If the handler echoes the request body as the response body, polling
-            // the body borrows `shared` too.
+            // The `shared` `RefCell` must not be borrowed during this call. A handler may return the request body as
+            // the response body, and polling a request body borrows `shared` too.
             match Pin::new(&mut body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data()
@@ -487,7 +488,8 @@ where
                 &mut tunnel::NoopCounter,
             )
             .await;
-            // Drop the body only now. Dropping it ends the exchange, and the exchange must last as long as the tunnel.
+            // Drop the response body only after the tunnel has closed. Dropping the body marks the request as finished,
+            // and an upgrade request must stay active for as long as its tunnel.
             drop(body);
             return Ended::Upgraded;
         }

@@ -10,7 +10,8 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 
 use crate::net::Stream;
 
-/// Maximum size of one read. The scratch buffer is per worker rather than per connection, so it can be large.
+/// Maximum number of bytes per socket read. All connections of a worker thread read into one shared scratch buffer, so
+/// this size can be large.
 const READ_BYTES: usize = 64 * 1024;
 
 thread_local! {

@@ -41,7 +41,7 @@ pub struct Sender(Shared);
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        // Wake the driver, which exits once the last handle to the connection is dropped.
+        // Wake the connection's I/O task, so that it can exit if this was the last handle to the connection.
         self.0.borrow_mut().wake_driver();
     }
 }
@@ -53,7 +53,8 @@ pub struct Driver {
     coalescer: WriteCoalescer,
 }
 
-/// Starts an HTTP/2 connection to an upstream. The caller must spawn the returned driver.
+/// Starts an HTTP/2 connection to an upstream. Returns a `Sender` for requests and a `Driver` future that performs the
+/// connection's I/O. The caller must spawn the `Driver`.
 #[must_use]
 pub fn connect(io: Stream, http2: &Http2Options) -> (Sender, Driver) {
     let options = Options {
@@ -130,10 +131,11 @@ impl Sender {
         self.0.borrow().max_streams()
     }
 
-    /// Sends a request, with an optional `extra` hop-by-hop header. Dropping the returned future cancels the request.
+    /// Sends a request on this HTTP/2 connection. `extra` is an optional additional header for this hop. Dropping the
+    /// returned future cancels the request.
     ///
     /// # Errors
-    /// Returns the body if the connection does not accept new requests.
+    /// If the connection does not accept new requests, gives `body` back so that the caller can use another connection.
     pub fn send(
         &self,
         head: &RequestHead,
@@ -267,7 +269,8 @@ impl Driver {
             {
                 return Poll::Ready(());
             }
-            // The driver holds the only reference, so no new requests can be sent.
+            // If this I/O task holds the only reference to the connection, every `Sender` has been dropped and no new
+            // requests can be sent.
             let unreferenced = Rc::strong_count(&self.shared) == 1;
             if connection.streams.is_empty() && (unreferenced || connection.is_closing()) {
                 return Poll::Ready(());
@@ -303,7 +306,7 @@ impl Future for Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        // Fail all remaining streams, because nothing will drive the connection.
+        // The connection's I/O task is being dropped, so the remaining streams can make no progress. Fail them all.
         self.shared.borrow_mut().on_eof();
     }
 }

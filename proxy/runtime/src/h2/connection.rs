@@ -1,6 +1,7 @@
-//! HTTP/2 connection state for both clients and servers: frames, streams and flow-control windows. The driver performs
-//! the socket I/O. Stream handlers consume received data and append to the output buffer. The buffer is flushed after
-//! all handlers have been polled.
+//! HTTP/2 connection state for both clients and servers: frames, streams and flow-control windows. Two kinds of code
+//! use this state. The driver is the future that performs the socket I/O. A stream handler serves one stream: it
+//! consumes received data and appends frames to the output buffer. The driver flushes that buffer after all handlers
+//! have been polled.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -29,10 +30,10 @@ const MAX_UNSENT_CONTROL_BYTES: usize = 256 * 1024;
 /// Number of locally reset streams whose IDs are remembered, so that frames that arrive for these streams after the
 /// reset can be ignored.
 const MAX_REMEMBERED_RESETS: usize = 1024;
-/// The limit that protects against the Rapid Reset attack (CVE-2023-44487): the maximum number of early stream resets
-/// per `EARLY_RESET_WINDOW`. A reset is early if the stream has no response yet and was opened less than
-/// `EARLY_RESET_WINDOW` ago. Each completed response allows one more early reset. Envoy has a similar rule: it closes a
-/// connection when half of 500 streams are reset within a second of being opened.
+/// Protects against the HTTP/2 Rapid Reset attack (CVE-2023-44487) by limiting the number of early stream resets within
+/// each `EARLY_RESET_WINDOW`. A reset is early if the stream has no response yet and is younger than that window. Each
+/// completed response allows one more early reset. Envoy has a similar rule: it closes a connection when half of 500
+/// streams are reset within a second of being opened.
 const MAX_EARLY_RESETS: u32 = 250;
 pub(super) const EARLY_RESET_WINDOW: Duration = Duration::from_secs(1);
 
@@ -127,15 +128,16 @@ pub struct Connection {
     /// ID of the next locally opened stream, or `None` when IDs are exhausted.
     next_stream_id: Option<u32>,
     pub(super) send_window: Window,
-    /// The time at which `send_window` reached zero, or `None` if the peer has replenished the window since then.
+    /// The time at which the connection-level send window reached zero, or `None` if the peer has replenished the
+    /// window since then. This is used to detect a stalled connection.
     pub(super) exhausted_since: Option<Instant>,
     /// DATA bytes received since the last connection-level WINDOW_UPDATE.
     unreported: u32,
     peer: PeerSettings,
     /// Streams that are waiting for the connection window or for output buffer space.
     pub(super) blocked: Vec<u32>,
-    /// The stream that sent DATA most recently. This stream is woken after all other blocked streams, so that a bulk
-    /// transfer cannot starve them.
+    /// ID of the stream that most recently sent a DATA frame. When blocked streams can send again, this stream is woken
+    /// last, so that a bulk transfer cannot starve the others.
     pub(super) last_sender: u32,
     resets: VecDeque<u32>,
     early_resets: u32,
@@ -219,7 +221,7 @@ impl Connection {
         }
     }
 
-    // ---- Driver interface ----
+    // Methods for the driver, which is the future that performs the connection's socket I/O.
 
     /// Reads once and processes the received frames. Returns 0 at EOF. Returns `Pending` if there is no input, and also
     /// while reading is paused because too much output is unsent.
@@ -321,7 +323,9 @@ impl Connection {
         into.append(&mut self.new_requests);
     }
 
-    /// Marks the driver as running (`Some`) or parked (`None`). A running driver does not need to be woken.
+    /// Records whether the connection's I/O task (the driver) is currently being polled. The driver passes its context
+    /// when a poll starts, and `None` when the poll ends. Streams do not need to wake the driver while it is being
+    /// polled.
     pub(super) fn driving(&mut self, context: Option<&mut Context<'_>>) {
         self.driving = context.is_some();
         if let Some(context) = context {
@@ -332,12 +336,12 @@ impl Connection {
         }
     }
 
-    /// Wakes the driver so that it writes new output.
+    /// Wakes the connection's I/O task so that it writes newly queued frames to the socket.
     pub(super) fn wake_driver(&mut self) {
         if !self.driving
             && let Some(waker) = &self.driver
         {
-            // One wake-up is enough until the driver runs again.
+            // Treat the I/O task as already running, so that further calls do not wake it again before its next poll.
             self.driving = true;
             waker.wake_by_ref();
         }
@@ -415,7 +419,8 @@ impl Connection {
         }
     }
 
-    /// Returns true if neither side may open new streams.
+    /// Returns true if the connection accepts no new streams, because it has failed, received a GOAWAY or sent its
+    /// final GOAWAY.
     pub(super) fn is_closing(&self) -> bool {
         self.error.is_some()
             || self.goaway_received
@@ -469,7 +474,7 @@ impl Connection {
         Some(stream_id)
     }
 
-    // ---- Stream handler interface ----
+    // Methods for stream handlers, each of which reads and writes the data of one stream.
 
     /// Returns the number of bytes that a stream may send immediately. If the result is 0, the stream must wait to be
     /// woken.
@@ -482,8 +487,8 @@ impl Connection {
         let buffer_space = MAX_UNSENT_BYTES.saturating_sub(unsent);
         let shared = self.send_window.available().min(buffer_space);
         let limit = stream_window.min(shared).min(self.peer.max_payload);
-        // A stream whose own window is exhausted need not be added to `blocked`, because the WINDOW_UPDATE for that
-        // stream will wake it.
+        // Add the stream to the `blocked` list only if it is waiting for the connection window or for buffer space. If
+        // its own window is exhausted, the WINDOW_UPDATE for that stream will wake it.
         if stream_window > 0 && limit == 0 && !stream.blocked {
             stream.blocked = true;
             self.blocked.push(stream_id);
@@ -550,8 +555,8 @@ impl Connection {
         self.wake_driver();
     }
 
-    /// Removes a stream whose handler has finished. If the handler had not finished sending, the stream is reset with
-    /// `abort_reason`.
+    /// Removes an HTTP/2 stream after the code that served it has finished. If the local side of the stream was not
+    /// completely sent, queues a RST_STREAM with `abort_reason`.
     pub(super) fn release(&mut self, stream_id: u32, abort_reason: Reason) {
         let Some(stream) = self.streams.remove(&stream_id) else {
             return;
@@ -563,9 +568,9 @@ impl Connection {
             if !stream.sent {
                 self.remember_reset(stream_id, abort_reason);
             } else if !stream.received {
-                // Reset the stream to stop the peer from sending. In the server role, the local endpoint has responded
-                // without needing the rest of the request (§8.1). In the client role, the local endpoint does not want
-                // the rest of the response.
+                // Everything has been sent, but the peer is still sending, so reset the stream. A server reaches this
+                // point when it has responded without needing the rest of the request (RFC 9113 §8.1). A client reaches
+                // it when it does not want the rest of the response.
                 let reason = match self.role {
                     Role::Server => Reason::NO_ERROR,
                     Role::Client => Reason::CANCEL,
@@ -577,7 +582,8 @@ impl Connection {
             }
         }
         if self.streams.is_empty() {
-            // The driver may be waiting for the last stream to end.
+            // Wake the connection's I/O task, which may be waiting for the last stream to end so that it can close the
+            // connection.
             self.wake_driver();
         }
     }

@@ -49,9 +49,10 @@ impl Window {
     }
 }
 
-/// Adds the consumed `bytes` to `unreported`. Returns a WINDOW_UPDATE increment once `unreported` reaches half the
-/// window. With this threshold, few WINDOW_UPDATE frames are needed, and the sender can use the other half of the
-/// window while the update is in transit.
+/// Decides when to send a WINDOW_UPDATE. `unreported` counts the received bytes that have been consumed since the last
+/// update, and `bytes` is added to it. Once the count reaches half of `window`, it is reset and returned as the
+/// increment to send. This threshold keeps updates rare, and lets the sender use the other half of the window while an
+/// update is in transit.
 pub fn report(unreported: &mut u32, bytes: usize, window: u32) -> Option<u32> {
     *unreported = unreported.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
     if *unreported == 0 || *unreported < window / 2 {

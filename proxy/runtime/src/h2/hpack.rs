@@ -221,7 +221,8 @@ const STATIC: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-/// A table entry: a field and the lengths that determine its size.
+/// An entry of the HPACK static or dynamic table: the parsed field, and the lengths of its name and value, from which
+/// HPACK computes the entry's size.
 #[derive(Clone, Debug)]
 struct Entry {
     field: Field,

@@ -8,7 +8,7 @@ use trireme_proxy_core::headers::Headers;
 
 use super::hpack::Field;
 
-/// `Keep-Alive` and `Proxy-Connection` are also hop-by-hop headers.
+/// Names of two hop-by-hop headers that HTTP/2 forbids and for which the `http` crate has no constants.
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 /// Extra capacity for headers that the proxy adds, which avoids a reallocation.
@@ -203,7 +203,9 @@ impl Block {
             PathAndQuery::from_static("/")
         } else {
             if self.protocol.is_some() && (method != Method::CONNECT || !connect_protocol) {
-                return malformed(":protocol requires CONNECT with extended CONNECT enabled");
+                return malformed(
+                    "the :protocol pseudo-header is allowed only in a CONNECT request, and only if extended CONNECT is enabled",
+                );
             }
             if self.scheme.is_none() {
                 return malformed("missing :scheme");

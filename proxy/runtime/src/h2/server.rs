@@ -27,9 +27,10 @@ use crate::poll_on_wake::PollOnWake;
 
 /// Maximum number of reads per poll, so that other tasks on the worker are not starved.
 const MAX_READS_PER_POLL: u32 = 4;
-/// How long input is drained after GOAWAY before the connection is reset (Envoy's delayed close).
+/// How long the proxy reads and discards input after sending GOAWAY, before it resets the connection. Envoy calls this
+/// a delayed close.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of bytes that are drained during a delayed close.
+/// Maximum number of bytes that the proxy reads and discards after sending GOAWAY, before it closes the connection.
 const MAX_LINGER_BYTES: usize = 1024 * 1024;
 
 /// Settings for a downstream connection.
@@ -44,7 +45,8 @@ pub struct ServerConfig {
     pub keepalive_timeout: Duration,
     /// Signal to drain the connection.
     pub drain: Drain,
-    /// True while a stream's handler is being dropped because the client reset the stream.
+    /// A flag that the server sets while it drops a request's handler because the client reset the stream. The
+    /// handler's `Drop` code reads it to distinguish a stream reset from a lost connection.
     pub resetting: Rc<Cell<bool>>,
 }
 

@@ -26,9 +26,10 @@ use crate::h1::BodyError;
 /// Maximum number of 1xx responses before the final response. A peer that sends more is treated as abusive.
 const MAX_INFORMATIONAL: u32 = 16;
 
-/// A received chunk that is smaller than `SMALL_CHUNK_BYTES` is appended to the previous chunk, until the merged chunk
-/// reaches `MERGED_CHUNK_BYTES`. Merging is needed because each queued chunk has a fixed memory overhead. Without
-/// merging, a peer that fills its window with one-byte frames would use far more memory than the window size.
+/// Thresholds for merging received DATA chunks in a stream's queue. A chunk smaller than `SMALL_CHUNK_BYTES` is
+/// appended to the previous chunk, until that chunk reaches `MERGED_CHUNK_BYTES`. Each queued chunk has a fixed memory
+/// overhead. Without merging, a peer that sends one-byte frames could use far more memory than the flow-control window
+/// allows.
 const SMALL_CHUNK_BYTES: usize = 256;
 const MERGED_CHUNK_BYTES: usize = 16 * 1024;
 
@@ -60,8 +61,8 @@ impl Lost {
     }
 }
 
-/// Time at which a stream was opened. Its `Debug` output omits the value, so that stream states can be compared as
-/// text.
+/// Time at which a stream was opened. The `Debug` output omits the time, so that tests can compare the `Debug` output
+/// of streams from different runs.
 pub(super) struct OpenedAt(Instant);
 
 impl OpenedAt {
@@ -213,7 +214,7 @@ impl Stream {
     }
 }
 
-/// A connection, shared between its driver and its streams.
+/// An HTTP/2 connection's state, shared by the task that performs its socket I/O and the handles of its streams.
 pub type Shared = Rc<RefCell<Connection>>;
 
 /// The owning handle of a stream. Dropping the handle releases the stream, and resets the stream if it is unfinished.
@@ -279,12 +280,14 @@ impl Handle {
 pub struct Incoming {
     connection: Shared,
     stream_id: u32,
-    /// For a response body: the stream's handle and the unsent part of the request body.
+    /// Set only if this is a response body. Holds the handle that keeps the stream open, and any part of the request
+    /// body that still has to be sent.
     owner: Option<Box<(Handle, Option<Outgoing>)>>,
 }
 
 impl Incoming {
-    /// Creates a request body. The stream's handle remains with the request handler.
+    /// Creates the body of a request received on `stream_id`. The body does not own the stream: the code that sends the
+    /// response keeps the stream's `Handle`.
     pub(super) fn for_request(connection: &Shared, stream_id: u32) -> Self {
         Self {
             connection: connection.clone(),
@@ -426,7 +429,8 @@ impl Outgoing {
                 }
                 let length = limit.min(self.chunk.len());
                 let end = last && length == self.chunk.len();
-                // `sendable` guarantees that both windows are large enough.
+                // Deduct the frame's length from the flow-control windows of the stream and the connection. This cannot
+                // fail, because `length` is within the limit that `Connection::sendable` returned.
                 let _ = stream.send_window.take(length) && connection.send_window.take(length);
                 if connection.send_window.available() == 0 {
                     connection.exhausted_since = Some(Instant::now());

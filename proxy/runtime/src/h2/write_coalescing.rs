@@ -19,18 +19,21 @@ pub(super) struct WriteCoalescer {
 }
 
 impl WriteCoalescer {
-    /// Starts a poll of the driver. A write that the previous poll deferred becomes due.
+    /// Must be called each time the connection's I/O task is polled. If the previous poll deferred a socket write, that
+    /// write can no longer be deferred.
     pub(super) fn begin_poll(&mut self) {
         self.due = std::mem::take(&mut self.deferred);
     }
 
-    /// Returns true if a write is deferred. The driver will then be polled again and does not need to be woken.
+    /// Returns true if a socket write is currently deferred. The connection's I/O task is then already scheduled to run
+    /// again, so streams do not need to wake it.
     pub(super) fn is_deferred(&self) -> bool {
         self.deferred
     }
 
-    /// Returns true if the write should be deferred. The driver is then woken after the worker has run its other tasks
-    /// and polled for I/O. A connection with a single stream never defers.
+    /// Returns true if the connection's pending output should be written later, so that more streams can add to it. In
+    /// that case, the calling task is woken after the worker thread has run its other tasks and polled for I/O. A
+    /// connection with a single stream never defers a write.
     pub(super) fn should_defer(
         &mut self,
         connection: &Connection,
@@ -45,7 +48,8 @@ impl WriteCoalescer {
             return false;
         }
         if !std::mem::replace(&mut self.deferred, true) {
-            // The first poll of `yield_now` only schedules a deferred wake-up.
+            // Poll `yield_now` once for its side effect: Tokio wakes this task again after it has run the other tasks
+            // and polled for I/O.
             let _ = pin!(tokio::task::yield_now()).poll(context);
         }
         true

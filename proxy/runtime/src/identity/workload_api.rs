@@ -25,8 +25,8 @@ use crate::{h2, tls};
 
 /// Path of the socket in Istio pods.
 pub const SOCKET: &str = "/var/run/secrets/workload-spiffe-uds/socket";
-/// Maximum number of connections, and also the maximum number of streams per connection. A process normally has one
-/// connection with one or two streams.
+/// Maximum number of connections to the SPIFFE Workload API socket. The same limit applies to the number of streams on
+/// each connection. An application normally has one connection with one or two streams.
 const MAX_CALLERS: u32 = 64;
 /// Delay after a failed `accept`, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -103,7 +103,8 @@ fn grpc_error(status: u16, message: &'static str) -> Response {
 }
 
 fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
-    // The specification requires this header as a defence against SSRF.
+    // The SPIFFE Workload API specification requires clients to send this header, as a defence against server-side
+    // request forgery (SSRF).
     if request
         .headers
         .get("workload.spiffe.io")
@@ -120,7 +121,7 @@ fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
         _ => {
             return grpc_error(
                 UNIMPLEMENTED,
-                "only FetchX509SVID and FetchX509Bundles are served",
+                "this Workload API server implements only FetchX509SVID and FetchX509Bundles",
             );
         }
     };

@@ -1,4 +1,5 @@
-//! Network access for the node proxy, used on a thread that has entered a pod's network namespace.
+//! Network access for the ambient-mode node proxy, which serves each pod from a thread that has entered the pod's
+//! network namespace.
 
 use std::io;
 use std::net::SocketAddr;

@@ -22,14 +22,15 @@ const DNS_PORT: u16 = 53;
 const MAX_ADDRESSES: usize = 256;
 /// Maximum size of a UDP response without EDNS (RFC 1035). Truncated responses are retried over TCP.
 const MAX_UDP_BYTES: usize = 512;
-/// The default and maximum value of each `resolv.conf` option, as a `(default, maximum)` pair. The values are those of
-/// the C library.
+/// The `resolv.conf` options `ndots`, `timeout` and `attempts`, each as a `(default, maximum)` pair. The values are the
+/// same as in the C library's resolver.
 const NDOTS: (usize, usize) = (1, 15);
 const TIMEOUT_SECS: (usize, usize) = (5, 30);
 const ATTEMPTS: (usize, usize) = (2, 5);
 
 thread_local! {
-    /// The worker's system resolver. It is loaded on the first DNS lookup, because most proxies never perform a lookup.
+    /// This thread's DNS resolver, configured from `/etc/resolv.conf` and `/etc/hosts`. It is created on the first
+    /// lookup, because most proxies never resolve a name.
     static SYSTEM: OnceCell<Rc<Resolver>> = const { OnceCell::new() };
 }
 
@@ -194,7 +195,8 @@ impl Resolver {
                 });
             }
         }
-        // Report `NotFound` only if no query failed, because a server that failed to answer might know the name.
+        // No candidate name had any address. Report `NotFound` only if no DNS query failed, because a server that timed
+        // out or returned an error might know the name.
         Err(error.unwrap_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, format!("{name} does not exist"))
         }))

@@ -64,9 +64,10 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
             Ok(())
         };
         if let Err(error) = v4.and(v6) {
-            // Making the socket transparent fails if the process lacks a capability such as `CAP_NET_ADMIN`. This is
-            // not fatal, because connections that are redirected by NAT still report their original destination.
-            tracing::debug!(%error, %address, "failed to make the listening socket transparent");
+            // Setting `IP_TRANSPARENT` fails if the process lacks a capability such as `CAP_NET_ADMIN`. This is not
+            // fatal: only TPROXY needs the option, and connections that are redirected by NAT still report their
+            // original destination.
+            tracing::debug!(%error, %address, "failed to enable transparent proxying on the listening socket");
         }
     }
     socket.bind(&address.into())?;
@@ -103,9 +104,9 @@ fn original_destination(stream: &TcpStream, local: SocketAddr) -> SocketAddr {
         .map_or(local, unmapped)
 }
 
-/// Switches a host-local connection, such as a connection from a sidecar to its application, to Reno congestion
-/// control. A host-local path has no packet loss or queueing, but the host's default algorithm would still update its
-/// estimates for the path on every packet. With BBR, those updates account for one seventh of the CPU cost of a
+/// Switches a connection that stays within the host, such as one from a sidecar to its application, to Reno congestion
+/// control. Such a connection has no packet loss or queueing, but the host's default algorithm would still update its
+/// path estimates on every packet. If that algorithm is BBR, the updates account for one seventh of the CPU cost of a
 /// message.
 fn use_reno(socket: &impl AsFd) {
     // Reno is built into every kernel and available to unprivileged users.
@@ -138,10 +139,12 @@ impl Listener for SystemListener {
     }
 }
 
-/// Returns the source address to bind for the destination's IP family. If `source` is one of `INBOUND_SOURCES` but its
-/// family differs from the destination's, returns the `INBOUND_SOURCES` address of the destination's family. This keeps
-/// connections working while the configuration does not list all pod IPs yet. Without a source address from
-/// `INBOUND_SOURCES`, the connection would be intercepted again and loop forever.
+/// Returns the source address to bind when connecting to `destination`. This is `source` if both addresses have the
+/// same IP family.
+///
+/// If the families differ and `source` is one of `INBOUND_SOURCES` (127.0.0.6 or ::6), returns the other of those two
+/// addresses. This case arises while the configuration does not list all pod IPs yet. Only those two addresses are
+/// exempt from traffic interception, so with any other source the connection would loop back into the proxy forever.
 fn source_for(destination: SocketAddr, source: SocketAddr) -> Option<SocketAddr> {
     if source.is_ipv4() == destination.is_ipv4() {
         return Some(source);

@@ -24,19 +24,22 @@ use crate::poll_coalescing;
 /// Maximum size of a write that is batched. Larger writes are sent immediately, because copying them would cost more
 /// than batching saves.
 const MAX_MESSAGE_BYTES: usize = 2048;
-/// How long the last message of a closed connection may wait for space in the kernel's send buffer. The value matches
-/// the kernel's `tcp_fin_timeout`.
+/// How long the proxy keeps trying to send batched bytes after their connection was closed, while the kernel's send
+/// buffer is full. The value matches the kernel's `tcp_fin_timeout`.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Data that was written to a [`Socket`] but has not yet been passed to the kernel. At most one message is pending per
 /// socket.
 struct Unsent {
-    /// The socket. It stays open as long as `bytes` is not empty.
+    /// The socket to which the pending bytes must be sent. The descriptor is guaranteed to be open as long as the
+    /// `bytes` field is not empty.
     socket: RawFd,
-    /// A duplicate file descriptor. It keeps the socket open for the pending bytes after the socket's owner is dropped.
+    /// A duplicate of the socket's file descriptor, created if the connection is dropped while bytes are still pending.
+    /// It keeps the socket open until those bytes are sent.
     orphaned: Option<OwnedFd>,
     bytes: Vec<u8>,
-    /// The error that caused a pending message to be lost. The next write to the socket returns this error.
+    /// The error with which a deferred send failed, losing the pending bytes. The next write to the socket returns this
+    /// error.
     failed: Option<io::ErrorKind>,
     /// Task that waits for the socket to become writable.
     waiting: Option<AbortHandle>,
@@ -65,7 +68,8 @@ impl WriteBatch {
 }
 
 impl Unsent {
-    /// Writes as much as the kernel accepts. The only error returned is `WouldBlock`.
+    /// Sends as many of the pending bytes as the kernel accepts. Returns `WouldBlock` if the send buffer is full. Any
+    /// other error is stored in `failed` instead of being returned.
     fn send(&mut self) -> io::Result<()> {
         while !self.bytes.is_empty() {
             // SAFETY: `bytes` is not empty, so the socket is open.
@@ -94,8 +98,8 @@ impl Unsent {
     }
 }
 
-/// Spawns a task that sends a message once its socket is writable. The message is thus sent even if the socket's owner
-/// never polls the socket again.
+/// Spawns a task that sends the pending bytes in `message` once the socket is writable. The bytes are thus sent even if
+/// the code that wrote them never polls the socket again.
 fn send_later(message: &Message) -> io::Result<()> {
     let mut unsent = message.borrow_mut();
     let socket = TcpStream::from_std(unsent.duplicate_socket()?.into())?;
@@ -118,9 +122,9 @@ fn send_later(message: &Message) -> io::Result<()> {
     Ok(())
 }
 
-/// The task that sends this thread's batched messages. The task never returns. It is woken by the first message of a
-/// batch, but runs only after all tasks that were already waiting to run. The messages that those tasks write therefore
-/// join the same batch.
+/// Runs the task that sends this thread's deferred socket writes as one batch. This function never returns. The first
+/// deferred write wakes the task, but Tokio runs it only after all tasks that were already scheduled. The writes of
+/// those tasks therefore join the same batch.
 pub async fn run() {
     std::future::poll_fn(|context| {
         WRITE_BATCH.with_borrow_mut(|batch| {
@@ -140,12 +144,14 @@ pub async fn run() {
 /// A TCP connection whose small writes may be batched. `flush` does not force the batched writes to be sent, but
 /// `shutdown` does.
 pub struct Socket {
-    /// This field is declared before `stream` so that it is dropped while the socket is still open.
+    /// The bytes that were written but not yet sent. This field is declared before `stream`, so that its `Drop` code
+    /// runs while the socket is still open.
     unsent: UnsentGuard,
     stream: TcpStream,
 }
 
-/// The socket owner's reference to the pending message. Dropping it hands unsent bytes over to the batch.
+/// A `Socket`'s reference to its written but unsent bytes. If bytes are still pending when the guard is dropped, they
+/// are left to the thread's write batch, which sends them later.
 struct UnsentGuard(Message);
 
 impl Socket {
@@ -163,7 +169,8 @@ impl Socket {
         }
     }
 
-    /// Returns true if no bytes are pending and none were lost.
+    /// Returns true if everything written to this socket has been passed to the kernel: no bytes are waiting in the
+    /// write batch, and no deferred send has failed.
     pub fn has_sent_all(&self) -> bool {
         let unsent = self.unsent.0.borrow();
         unsent.bytes.is_empty() && unsent.failed.is_none()
@@ -185,7 +192,8 @@ impl Socket {
         Poll::Ready(unsent.failed.map_or(Ok(()), |kind| Err(kind.into())))
     }
 
-    /// Adds a message to the batch. Returns false if batching is not running on this thread.
+    /// Copies `bytes` into this thread's write batch, to be sent later. Returns false, and queues nothing, if the task
+    /// that sends the batches is not running on this thread.
     fn enqueue(&self, bytes: &[u8]) -> bool {
         WRITE_BATCH.with_borrow_mut(|batch| {
             if batch.sender.is_some() {

@@ -1,11 +1,12 @@
 //! Per-pod worker of the node proxy: a thread that enters the pod's network namespace and acts as its sidecar.
 //!
-//! The enrollment file `order.json` is a JSON object with these keys:
+//! The node agent describes the pod in the enrollment file `order.json`, a JSON object with these keys:
 //!
-//! - `network`: path of the network namespace.
-//! - `mark`: firewall mark for the worker's connections.
-//! - `variables`, `labels`: what a sidecar gets from its environment and the downward API.
-//! - `resolv_conf`, `hosts`: contents of the pod's files.
+//! - `network`: path of the pod's network namespace.
+//! - `mark`: firewall mark for the worker's outgoing connections.
+//! - `variables`: the environment variables that a sidecar container would have.
+//! - `labels`: the pod's labels, which a sidecar would read from the downward API.
+//! - `resolv_conf`, `hosts`: contents of the pod's `/etc/resolv.conf` and `/etc/hosts`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -91,7 +92,8 @@ impl PodWorker {
             .context("the enrollment file has no `network` field")?;
         enter_netns(Path::new(network))
             .with_context(|| format!("failed to enter the network namespace {network}"))?;
-        // A DestinationRule can name any file as a TLS key, so this thread must not be able to read the node's files.
+        // Confine this thread to the pod's own directory. A DestinationRule can name any file as a TLS key, so the
+        // thread must not be able to read the node's files.
         chroot_thread(&self.directory.join("root"))
             .context("failed to chroot to the pod's root directory")?;
         let variable = |name: &str| enrollment["variables"][name].as_str().unwrap_or_default();
@@ -120,7 +122,8 @@ impl PodWorker {
         let control = admin::Control {
             shared: shared.clone(),
             drain,
-            // Requests to `/quitquitquit` are ignored, because no container waits for the node proxy to exit.
+            // Nothing watches this token, so requests to `/quitquitquit` have no effect. Unlike a sidecar container,
+            // the node proxy does not have to exit for a pod to finish.
             quit: CancellationToken::new(),
         };
         for (port, scope) in PORTS {
@@ -172,8 +175,8 @@ impl PodWorker {
             let reason = match (worker.shared.is_ready(), worker.failed_binds()) {
                 (true, None) => return self.set_state(true.into()),
                 (_, Some(address)) => format!("a process in the pod already listens on port {}", address.port()),
-                (false, None) => "no configuration received from the control plane; a network policy that restricts the pod's \
-                     egress must allow the servers' API port"
+                (false, None) => "no configuration received from the control plane; if a NetworkPolicy restricts the pod's \
+                     egress, it must allow traffic to the API server port"
                     .to_owned(),
             };
             self.set_state(reason.into());

@@ -94,7 +94,8 @@ fn json(members: &[(Arc<str>, Format)], info: &StreamInfo<'_>, out: &mut String)
         format.write(info, "-", &mut text);
         let operator = format.as_operator();
         let value = match operator {
-            // For response flags, `-` is a value (no flags) rather than a missing field.
+            // Log the response flags as a string even if they are `-`, which means "no flags". For other fields, `-`
+            // means that the value is missing and becomes JSON null.
             Some(Operator::ResponseFlags) => serde_json::Value::String(text),
             Some(_) if text == "-" => serde_json::Value::Null,
             Some(operator) if operator.is_number() => text

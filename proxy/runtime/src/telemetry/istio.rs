@@ -13,8 +13,8 @@ pub const BUCKETS: [f64; 19] = [
     0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1e3, 2.5e3, 5e3, 1e4, 3e4, 6e4, 3e5, 6e5,
     1.8e6, 3.6e6,
 ];
-/// Maximum number of series per worker. Normal combinations of workloads, statuses and flags stay far below this limit.
-/// Once the limit is reached, new series are recorded with `unknown` labels.
+/// Maximum number of Istio metric series (distinct label sets) per worker thread. Normal traffic stays far below this
+/// limit. At the limit, traffic that would create a new series is recorded with `unknown` label values.
 const MAX_SERIES: usize = 4096;
 /// Maximum length of a label value. The limit is needed because clients can control some label values.
 const MAX_VALUE_BYTES: usize = 256;
@@ -97,7 +97,8 @@ pub fn system_cluster(name: &str) -> Option<&'static str> {
     SYSTEM_CLUSTERS.into_iter().find(|known| *known == name)
 }
 
-/// Returns the system cluster that corresponds to one of Istio's catch-all routes for unknown hosts.
+/// Returns the cluster name to report in metrics for one of Istio's two catch-all routes, `block_all` and `allow_any`,
+/// which handle unknown hosts. Returns `None` for any other route name.
 #[must_use]
 pub fn system_cluster_of_route(name: &str) -> Option<&'static str> {
     match name {
@@ -150,7 +151,8 @@ pub struct Labels {
     pub mtls: bool,
     /// The peer's verified identity.
     pub principal: Option<Arc<str>>,
-    /// Metric overrides to apply when the series is scraped.
+    /// Configured customizations of this series, such as added or removed labels. They are applied when the metrics are
+    /// scraped.
     pub overrides: Vec<MetricOverride<Box<str>>>,
 }
 
@@ -165,8 +167,8 @@ pub fn overrides(all: &[MetricOverride], info: &StreamInfo<'_>) -> Vec<MetricOve
 }
 
 impl std::hash::Hash for Labels {
-    /// Label values that are stored in an `Arc` are hashed by pointer instead of by content, because that is cheaper.
-    /// As a result, equal values in different `Arc`s form separate series. Such series are merged when the metrics are
+    /// Hashes the workload and service labels by `Arc` pointer instead of by content, because that is cheaper. Equal
+    /// values in different `Arc`s therefore form separate metric series. Such series are merged when the metrics are
     /// scraped.
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         fn address<T, H: std::hash::Hasher>(shared: Option<&Arc<T>>, state: &mut H) {

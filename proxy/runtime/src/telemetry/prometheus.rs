@@ -117,7 +117,8 @@ fn format_labels(metric: &str, labels: &Labels, local: Option<&str>) -> Option<E
 pub fn istio(all: &BTreeMap<Labels, Series>, local: Option<&str>, out: &mut String) {
     // Merge series that become identical after overrides remove a label.
     let series = |name: &str| {
-        // Overrides refer to a metric without its `istio_` prefix.
+        // Metric overrides in the configuration name a metric without the `istio_` prefix, so strip the prefix before
+        // matching.
         let metric = name.trim_start_matches("istio_");
         let mut merged = BTreeMap::<EncodedLabels, Series>::new();
         for (labels, series) in all {
@@ -188,7 +189,8 @@ pub fn dry_runs(shared: &Shared, out: &mut String) {
 pub fn envoy(shared: &Shared, out: &mut String) {
     let live = shared.live();
     let mut labels = Vec::new();
-    // The samples of each metric: an index into `labels`, and the value.
+    // Samples grouped by metric name. Each sample holds the index of its cluster's label set in `labels`, and its
+    // value.
     let mut by_name: BTreeMap<String, Vec<(usize, u64)>> = BTreeMap::new();
     for cluster in live.in_use() {
         let index = labels.len();

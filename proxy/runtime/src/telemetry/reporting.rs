@@ -1,6 +1,6 @@
-//! Live traffic reports for the dashboard, `trireme mesh top` and `trireme mesh tap`. Traffic data is collected only
-//! while the control plane server subscribes to it. The data is sent once a second, together with the spans for the
-//! server's trace store. Without a subscription, no timer runs.
+//! Reports live traffic data to the control plane, for the dashboard and for `trireme mesh top` and `trireme mesh tap`.
+//! The proxy collects this data only while the connected control plane server subscribes to it. A report is sent once a
+//! second. Reports also carry the trace spans that the server stores. Without a subscription, no timer runs.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,8 +26,8 @@ use crate::xds::grpc::{self, Requests, Responses, StreamError};
 /// gRPC statuses that count as server failures: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and
 /// DATA_LOSS.
 const GRPC_FAILURES: [u8; 6] = [2, 4, 12, 13, 14, 15];
-/// The gRPC status that a server returns if it does not support reports, because it runs an older release or is a
-/// different control plane.
+/// The gRPC status code UNIMPLEMENTED. A control plane server returns it if it does not accept traffic reports, because
+/// it runs an older release or is not a Trireme server.
 const UNIMPLEMENTED: &str = "12";
 /// Delay before a closed report stream is reopened on the same connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
@@ -59,8 +59,8 @@ impl Reports {
         self.wakeup.notify_one();
     }
 
-    /// Records a finished request. `bytes` is the combined size of the request and response bodies. `span` is set if
-    /// the span is to be sent to the trace store of the control plane servers.
+    /// Adds a finished request to the next traffic report for the control plane. `bytes` is the combined size of the
+    /// request and response bodies. `span` is `Some` if the request's trace span must be sent to the control plane too.
     #[inline]
     pub fn record(
         &self,
@@ -224,8 +224,9 @@ fn ejected(shared: &Shared) -> Vec<Ejected> {
     all
 }
 
-/// Returns the totals for TCP connections since the proxy started. TCP connections are long-lived, so counting each
-/// connection only when it closes would report its traffic too late. These totals are sampled periodically instead.
+/// Returns the TCP connection and byte counts of each traffic flow, accumulated since the proxy started. The traffic
+/// reports sample these totals periodically. TCP connections are long-lived, so counting each one only when it closes
+/// would report its traffic too late.
 fn connections(shared: &Shared) -> BTreeMap<FlowKey, Counts> {
     let mut all = BTreeMap::<FlowKey, Counts>::new();
     for (labels, series) in shared.istio() {
@@ -296,7 +297,8 @@ async fn send_reports(shared: &Shared, requests: Requests) -> Result<Infallible,
     }
 }
 
-/// Applies the server's subscriptions, and clears them when the stream ends.
+/// Receives the control plane server's subscriptions, which specify what traffic data the proxy must report. Dropping
+/// the guard clears the current subscription.
 struct SubscriptionGuard<'a>(&'a Reports);
 
 impl SubscriptionGuard<'_> {

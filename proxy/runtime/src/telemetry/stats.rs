@@ -127,8 +127,8 @@ impl Codes {
 }
 
 statistics!(
-    /// Cluster statistics that the core does not track. Each name is the part of Envoy's stat name that follows
-    /// `cluster.NAME.`.
+    /// Per-cluster connection statistics that this crate tracks in addition to the counters in `trireme_proxy_core`.
+    /// Each name is the part of Envoy's stat name that follows `cluster.NAME.`.
     ClusterStats, ClusterStat {
         ConnectionActive = "upstream_cx_active",
         ConnectionHttp1Total = "upstream_cx_http1_total",
@@ -197,7 +197,7 @@ pub struct DryRunStat {
     pub kind: &'static str,
     /// Stat prefix of the connection manager or TCP proxy.
     pub stat_prefix: Arc<str>,
-    /// Stat prefix of the shadow rules.
+    /// The stat prefix configured for the dry-run (shadow) RBAC rules that produced the result.
     pub prefix: Arc<str>,
     /// The dry run's result: `allowed` or `denied`.
     pub result: &'static str,
@@ -294,8 +294,8 @@ pub fn write(shared: &Shared, out: &mut String) {
             .as_ref()
             .unwrap_or(&cluster.config.name);
         let prefix = format!("cluster.{name}");
-        // Skip the counters for status classes, such as 2xx. They are written from `codes` below, together with the
-        // counters for individual statuses.
+        // Skip the counters for status classes, such as `upstream_rq_2xx`. They are written a few lines below, together
+        // with the counters for individual statuses.
         for (counter, value) in cluster
             .stats
             .iter()

@@ -1,9 +1,10 @@
-//! The relay: a fast path in which one task forwards the small messages of all busy tunnels on a loaded worker.
+//! The relay: one task per worker thread that forwards small messages for many TCP tunnels at once. It is a fast path
+//! that is used only under high load.
 //!
 //! Waking a tunnel's own task for each message adds about 10% to the CPU time that the kernel needs to move the
-//! message. A busy tunnel between two plain TCP sockets therefore lends its sockets to the relay. The relay first reads
-//! from all ready sockets and then writes the data. On EOF, a full socket buffer or a large message, the relay stops
-//! serving that tunnel, and the tunnel's own task takes over.
+//! message. A busy tunnel between two plain TCP sockets therefore hands its sockets to the relay. The relay first reads
+//! from all ready sockets and then writes the data. The tunnel's own task takes the sockets back on EOF, on a full
+//! socket buffer or on a large message.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -29,8 +30,8 @@ use super::{ByteCounter, Outcome, SCRATCH, Side};
 use crate::net::write_batch::Socket;
 use crate::poll_coalescing;
 
-/// Interval at which a tunnel collects its byte counts from the relay. The tunnel takes its sockets back if no data has
-/// moved during an interval.
+/// Interval at which a tunnel that has handed its sockets to the shared relay task collects its byte counts from that
+/// task. The tunnel takes its sockets back if no data has moved during an interval.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The size of each read in the relay. If a read returns this many bytes, more data may be left in the socket.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024;
@@ -41,14 +42,15 @@ const MAX_EVENTS: usize = 128;
 /// second side.
 struct Pair {
     sockets: [TcpStream; 2],
-    /// Bytes read from each socket and not yet counted.
+    /// Number of bytes read from each of the two sockets that have not yet been added to the tunnel's metrics.
     read: [u64; 2],
-    /// Bytes that each socket could not accept.
+    /// For each of the two sockets, the bytes that could not be written because its send buffer was full.
     unsent: [Vec<u8>; 2],
-    /// The time of the first side's last message. It is cleared when the second side responds.
+    /// When socket 0 last sent data that socket 1 has not yet answered. This is used to measure the response time.
     request_time: Option<Instant>,
     last_activity: Instant,
-    /// True once the relay has stopped reading from this pair.
+    /// True once the shared relay task has stopped reading from these two sockets, so that the tunnel's own task must
+    /// take them back.
     stopped: bool,
     failed: Option<Outcome>,
     tunnel: Waker,
@@ -112,17 +114,19 @@ fn failure(side: usize, error: &io::Error) -> Outcome {
 
 type Pairs = Rc<RefCell<Slab<Pair>>>;
 
-/// Splits a token into the pair's key and the side. A token is `2 * key + side`.
+/// Splits a `mio` event token into the slab key of a socket pair and the index of the socket within that pair (0 or 1).
+/// A token is `2 * key + index`.
 fn split_token(token: Token) -> (usize, usize) {
     (token.0 / 2, token.0 % 2)
 }
 
-/// A message's source socket and its range in the scratch buffer.
+/// Data that has been read but not yet forwarded: the token of the socket that it came from, and its byte range in the
+/// shared read buffer.
 type Message = (Token, Range<usize>);
 
-/// Forwards one message from each readable socket. This function uses rustix instead of libc, because rustix inlines
-/// its system calls. After a system call, the CPU is likely to mispredict return addresses, and libc's wrappers would
-/// add two more function returns at that point.
+/// Reads one message from each readable socket and writes it to the other socket of the same tunnel. This function uses
+/// rustix instead of libc, because rustix inlines its system calls. The CPU is likely to mispredict function returns
+/// right after a system call, and libc's wrappers would add two more returns.
 fn forward_ready(
     events: &Events,
     pairs: &mut Slab<Pair>,
@@ -169,7 +173,8 @@ async fn run(mut poll: AsyncFd<mio::Poll>, pairs: Pairs) {
     }
 }
 
-/// A worker's relay. It exists as long as at least one tunnel uses it.
+/// Handle to the task that forwards data for all busy tunnels of one worker thread. The task runs as long as at least
+/// one tunnel holds this handle.
 struct Relay {
     registry: Registry,
     pairs: Pairs,
@@ -205,7 +210,8 @@ impl Drop for Relay {
     }
 }
 
-/// A socket pair that is on loan to the relay. Dropping the loan closes the sockets.
+/// A tunnel's handle to its two sockets while the shared relay task forwards their data. Dropping the handle closes the
+/// sockets.
 struct Loan<'a> {
     relay: Rc<Relay>,
     key: usize,
@@ -254,7 +260,8 @@ impl<'a> Loan<'a> {
         forward + backward > 0
     }
 
-    /// Takes the pair back from the relay. Returns `None` on later calls.
+    /// Removes the tunnel's two sockets from the shared relay task and returns them. Returns `None` if they have
+    /// already been removed.
     fn end(&mut self) -> Option<Pair> {
         let pair = self.relay.pairs.borrow_mut().try_remove(self.key)?;
         self.count.record(pair.read[0], pair.read[1]);
@@ -295,8 +302,9 @@ fn both<T>([first, second]: [io::Result<T>; 2]) -> Result<[T; 2], Outcome> {
     ])
 }
 
-/// Lends two sides that pass [`is_eligible`] to the relay. When the loan ends, returns the sides and the time at which
-/// data last moved.
+/// Hands both connections of a tunnel to the shared relay task, which forwards their data. Both must satisfy
+/// [`is_eligible`]. When the relay stops serving the tunnel, returns the connections and the time at which data last
+/// moved.
 pub async fn lend(
     sides: [Side; 2],
     count: &mut dyn ByteCounter,

@@ -199,7 +199,8 @@ impl ResourceStore {
         }
     }
 
-    /// Returns the resources that warming is still waiting for.
+    /// Returns the endpoints, routes and secrets that a cluster or listener refers to and that the proxy is still
+    /// waiting to receive.
     #[must_use]
     pub fn missing(&self) -> Vec<(Kind, Arc<str>)> {
         let mut missing = Vec::new();

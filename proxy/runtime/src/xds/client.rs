@@ -112,16 +112,17 @@ struct Client {
     renewing: bool,
 }
 
-/// Receives configuration updates indefinitely. Connects only to the servers in `options`, and does not track which
-/// servers are members of the cluster.
+/// Runs the xDS client, which receives configuration updates indefinitely. It connects only to the servers in `options`
+/// and does not discover other control plane servers.
 pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>, options: Options) {
     let options = Rc::new(options);
     let servers = Servers::new(net.clone(), options.clone(), None, None);
     run_on(shared, net, options, Rc::new(servers)).await;
 }
 
-/// Like [`run`], but also tracks which servers are members of the cluster, and fails over if the current server loses
-/// quorum. The member list is saved in `state_file`, so that it survives restarts.
+/// Runs the xDS client like [`run`], but also discovers the other control plane servers. The client fails over to one
+/// of them if the current server loses quorum. The list of servers is saved in `state_file`, so that it survives
+/// restarts.
 pub async fn run_tracking_members(
     shared: Arc<Shared>,
     net: Rc<dyn Net>,
@@ -195,8 +196,9 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
     }
 }
 
-/// Combines a received certificate with the proxy's private key, if the certificate was issued for the proxy's CSR.
-/// Servers of older releases ignore the CSR. They generate a key themselves and send that key with the certificate.
+/// Adds the proxy's private key to a workload certificate that was received over SDS and issued for the proxy's CSR.
+/// Other resources are returned unchanged. Control plane servers of older releases ignore the CSR and send a key of
+/// their own with the certificate.
 fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
     if let Parsed::Secret(secret) = &mut parsed
         && let SecretContent::IssuedChain(chain) = secret.content.clone()
@@ -207,7 +209,7 @@ fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
         };
         let key = key.ok_or_else(|| {
             format!(
-                "secret {:?}: has no private_key, and its certificate does not match the proxy's CSR",
+                "secret {:?} has no private_key, and its certificate does not match the proxy's CSR",
                 secret.name
             )
         })?;
@@ -295,8 +297,9 @@ impl Client {
         Ok(key)
     }
 
-    /// Runs one stream. Uses `connection` if it is `Some`, and opens a new connection otherwise. Returns the server to
-    /// fail over to if `server` has lost quorum, or `None` if a certificate renewal needs a new stream.
+    /// Runs one xDS stream to `server`, over `connection` if it is `Some` and over a new connection otherwise. If
+    /// `server` loses quorum, returns `Some` with the server to fail over to. Returns `None` if the stream must be
+    /// reopened to renew the workload certificate.
     async fn run_stream(
         &mut self,
         server: &str,
@@ -320,8 +323,9 @@ impl Client {
         let (servers, usable) = (self.servers.clone(), CancellationToken::new());
         let mut failover = Box::pin(servers.wait_for_failover(server, &sender, &usable));
         if self.listeners_received {
-            // Before resubscribing, wait for the server to report that it has quorum. A server that is isolated from
-            // the cluster could replace the proxy's current configuration with an older configuration.
+            // The proxy already has a configuration, so wait for this server to report that it has quorum before
+            // subscribing again. A server that is isolated from the other control plane servers could send an older
+            // configuration.
             tokio::select! {
                 biased;
                 target = &mut failover => return Ok(Some(target)),

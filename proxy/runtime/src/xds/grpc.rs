@@ -23,9 +23,9 @@ use crate::h2;
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum number of queued outgoing messages: one ACK per resource type, plus subscriptions.
 const MAX_OUTGOING: usize = 64;
-/// The header that tells a server to keep the stream open when the server loses quorum. The server does not have to
-/// close the stream to force a failover, because the proxy switches by itself once it finds another server that has
-/// quorum.
+/// Request header that tells a control plane server to keep the xDS stream open when the server loses quorum. The
+/// server does not need to close the stream to force a failover. The proxy switches by itself once it finds another
+/// server that has quorum.
 const CLIENT_FAILOVER: HeaderName = HeaderName::from_static("trireme-client-failover");
 /// Size of the prefix of a gRPC message: the compression flag and the length.
 pub const PREFIX_BYTES: usize = 5;

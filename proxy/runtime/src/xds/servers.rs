@@ -1,7 +1,8 @@
-//! Server selection for the xDS client: member tracking, and failover from a server that has lost quorum.
+//! Chooses the control plane server to which the xDS client connects. This module tracks the list of servers, and fails
+//! over when the current server loses quorum.
 //!
-//! The proxy leaves a server without quorum only if it finds another server that has quorum. While no server has
-//! quorum, the current stream stays open and certificates are still renewed.
+//! The proxy disconnects from a server that has lost quorum only after it has found another server that has quorum.
+//! While no server has quorum, the current xDS stream stays open and certificates are still renewed.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -17,15 +18,17 @@ use crate::h2;
 use crate::net::Net;
 
 const MEMBERS_PATH: &str = "/trireme.v1.Members/Watch";
-/// Timeout for connecting to a server and receiving its first report of members and quorum. A server takes up to 2 s to
-/// detect that it has no quorum.
+/// Timeout for connecting to a control plane server and receiving its first status message, which lists the servers and
+/// says whether it has quorum. A server takes up to 2 s to detect that it has no quorum.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Backoff between searches for a server with quorum. While the cluster has no quorum, all proxies keep searching. The
-/// maximum backoff therefore determines the rate of TLS handshakes that the surviving servers must handle.
+/// Initial and maximum backoff between searches for a control plane server that has quorum. While no server has quorum,
+/// all proxies keep searching. The maximum backoff therefore determines the rate of TLS handshakes that the surviving
+/// servers must handle.
 const MIN_SEARCH_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(16);
 
-/// The `trireme.v1.MemberList` message.
+/// The `trireme.v1.MemberList` protobuf message, in which a control plane server reports whether it has quorum and
+/// lists the addresses of all servers.
 #[derive(Clone, PartialEq, prost::Message)]
 struct MemberList {
     #[prost(bool, tag = "1")]
@@ -34,7 +37,7 @@ struct MemberList {
     addresses: Vec<String>,
 }
 
-/// An open connection to a server that has quorum.
+/// A failover target: the address of a control plane server that has quorum, and an open connection to it.
 pub(super) struct Target {
     pub address: String,
     pub sender: h2::Sender,
@@ -44,7 +47,8 @@ pub(super) struct Target {
 struct Rotation {
     configured: Vec<String>,
     known: KnownServers,
-    /// Number of attempts made at load balancers (index 0) and at the other addresses (index 1).
+    /// Connection attempt counters, used to go through each group of addresses in turn. Index 0 is for load balancer
+    /// addresses, and index 1 is for addresses of individual servers.
     attempts: [usize; 2],
 }
 
@@ -53,11 +57,12 @@ impl Rotation {
         self.known.candidates(&self.configured)
     }
 
-    /// Returns the address to try after `failed`.
+    /// Returns the control plane address to try after the connection to `failed` has ended. `healthy` is true if that
+    /// connection had worked for a while.
     ///
     /// The address of a load balancer or Service is preferred, because it spreads proxies over the servers and may be
-    /// the only reachable address. Such an address is tried next in two cases: after a stream that was `healthy`, and
-    /// after a failed attempt to connect to a member directly.
+    /// the only reachable address. Such an address is tried next if `healthy` is true, or if `failed` is the address of
+    /// an individual server.
     fn next(&mut self, failed: &str, healthy: bool) -> String {
         let all = self.candidates();
         let (others, rest): (Vec<_>, Vec<_>) =
@@ -79,8 +84,8 @@ pub(super) struct Servers {
     net: Rc<dyn Net>,
     options: Rc<Options>,
     rotation: RefCell<Rotation>,
-    /// A random number that makes different proxies choose different members and spread their connection attempts over
-    /// time. `None` if members are not tracked.
+    /// A random number that makes different proxies choose different control plane servers and spread their connection
+    /// attempts over time. `None` if this proxy does not track the list of servers.
     seed: Option<u8>,
     file: Option<ServersFile>,
     unsaved: Cell<bool>,
@@ -135,12 +140,12 @@ impl Servers {
         grpc::subscribe(sender, https, server, MEMBERS_PATH, &()).await
     }
 
-    /// Tracks the cluster's members through the membership reports that `server` sends. Completes when `server` has
-    /// lost quorum and another server has quorum.
+    /// Waits until the control plane server `server` has lost quorum and another server has quorum, and returns that
+    /// other server. In the meantime, updates the list of known servers from the membership reports that `server`
+    /// sends.
     ///
-    /// The `usable` token is cancelled to signal that the caller may use `server`. The token is cancelled when `server`
-    /// reports that it has quorum, or when `server` turns out not to send membership reports, which is the case for
-    /// servers before version 0.2.0.
+    /// Cancels the `usable` token to tell the caller that it may use `server`. This happens when `server` reports that
+    /// it has quorum. It also happens if `server` sends no membership reports, like servers before version 0.2.0.
     pub async fn wait_for_failover(
         &self,
         server: &str,
@@ -190,15 +195,15 @@ impl Servers {
         }
     }
 
-    /// Probes the addresses until a server reports quorum. Only one address is probed at a time, so that a proxy holds
-    /// at most one extra connection.
+    /// Tries the known control plane addresses until a server reports that it has quorum, and returns a connection to
+    /// that server. Only one address is tried at a time, so that a proxy holds at most one extra connection.
     async fn search(&self, current: &str, seed: u8) -> Target {
         let mut order = self.rotation.borrow().candidates();
         let known = self.rotation.borrow().known.clone();
         let start = usize::from(seed) % order.len();
         order.rotate_left(start);
-        // Skip the current address unless it may be a load balancer, because a new connection to a load balancer may
-        // reach another server.
+        // Leave out `current`, whose server has lost quorum. Keep it if it may be a load balancer, because a new
+        // connection to a load balancer may reach another server.
         order.retain(|it| it != current || known.others.contains(it));
         order.sort_by_key(|it| (!known.others.contains(it), !known.members.contains(it)));
         let mut backoff = MIN_SEARCH_BACKOFF;

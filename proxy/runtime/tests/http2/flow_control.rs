@@ -1,4 +1,5 @@
-//! Flow control: a stalled stream buffers one stream window at most and does not block other streams.
+//! HTTP/2 flow control tests. A stream whose data is not being read must buffer at most one stream window and must not
+//! block other streams.
 
 use std::future::poll_fn;
 
@@ -6,8 +7,8 @@ use trireme_proxy::h2::{STREAM_WINDOW_BYTES, Sender};
 
 use super::*;
 
-/// The number of stalled streams. It is large enough that the stream windows add up to many times the connection
-/// window.
+/// Number of HTTP/2 streams whose data the tests leave unread. It is large enough that their stream windows add up to
+/// many times the connection window.
 const STALLED_STREAMS: usize = 40;
 
 /// Sends exactly `bytes` bytes. Each chunk is sent only after the peer has granted enough window for it.
@@ -36,7 +37,8 @@ async fn drain(mut body: h2::RecvStream) -> usize {
     length
 }
 
-/// Connects the proxy's client to an `h2` server that passes each response stream to the test.
+/// Connects the proxy's HTTP/2 client to a server built with the `h2` crate. Returns the client and a channel that
+/// yields the server's send stream for each response, so that the test can write the response bodies.
 async fn upstream() -> (
     Sender,
     tokio::sync::mpsc::UnboundedReceiver<h2::SendStream<Bytes>>,
@@ -79,7 +81,8 @@ fn unread_responses_do_not_block_an_upstream_connection() {
         stream.send_data(large.clone(), true).expect("data");
         assert!(body.collect().await.expect("body").to_bytes() == large);
 
-        // The stalled streams were granted no further window, and they resume without losing data.
+        // The streams that were left unread must not have been granted more flow-control window. Once they are read,
+        // they must deliver all their data.
         for (body, mut stream) in stalled {
             assert_eq!(stream.capacity(), 0);
             stream.send_data(Bytes::from("end"), true).expect("data");
@@ -119,8 +122,9 @@ fn unread_uploads_do_not_block_a_downstream_connection() {
     });
 }
 
-/// Checks that every DATA byte is credited back to the connection window exactly once. The test covers padding bytes,
-/// and DATA frames on streams that are stalled, were reset by either side, or have already ended.
+/// Checks that every received DATA byte is returned to the HTTP/2 connection's flow-control window exactly once. The
+/// test includes padding bytes. It also includes DATA frames on streams that are not being read, that either side has
+/// reset, or that have already ended.
 #[test]
 fn every_data_byte_returns_to_the_connection_window_once() {
     let padded = [&[255][..], &[0; 16_383]].concat();

@@ -1,4 +1,5 @@
-//! Tests with hand-built client frames: RFC 9113 error codes, flow control in both directions, floods and draining.
+//! Tests of the HTTP/2 server that send it hand-built frames. They cover RFC 9113 error codes, flow control in both
+//! directions, frame floods and draining.
 
 use std::time::Duration;
 
@@ -407,7 +408,7 @@ fn handles_pings_settings_padding_and_unknown_frames() {
             .await;
         let (status, body) = client.response(1).await;
         assert_eq!((status.as_u16(), &*body), (200, &b"POST shop /x 4 1"[..]));
-        // A header block split over three frames.
+        // The server must accept a header block that is split over one HEADERS frame and two CONTINUATION frames.
         let block = head("GET", "/in/pieces", &[]);
         client
             .send(&[
@@ -475,8 +476,8 @@ fn server_respects_client_windows() {
             .await;
         let first = client.wait_for(DATA).await;
         assert_eq!((first.payload.len(), first.flags), (10, 0));
-        // Shrinking the initial window below the amount already sent makes the stream window negative. A WINDOW_UPDATE
-        // of 5 bytes is then not enough to allow more data.
+        // Set SETTINGS_INITIAL_WINDOW_SIZE to 0. The server has already sent 10 bytes, so the stream's window becomes
+        // negative. A WINDOW_UPDATE of 5 bytes is then not enough to allow more data.
         client
             .send(&[setting(4, 0), frame(WINDOW_UPDATE, 0, 1, &[0, 0, 0, 5])])
             .await;
@@ -637,7 +638,8 @@ fn drain_sends_goaway_and_finishes_streams() {
             (i32::MAX.unsigned_abs(), Reason::NO_ERROR)
         );
         let ping = client.wait_for(PING).await;
-        // The client sends this request as if it had not yet seen the first GOAWAY, so the request is still served.
+        // Open a new stream after the server's first GOAWAY, as a client would that has not seen that GOAWAY yet. The
+        // server must still accept this stream, so its final GOAWAY names stream 3.
         client
             .send(&[get(3, "/crossing"), frame(PING, 1, 0, &ping.payload)])
             .await;

@@ -1,4 +1,5 @@
-//! HTTP/2 integration tests, with hand-built frames and with the `h2` crate as client and as server.
+//! Integration tests of the proxy's HTTP/2 implementation. Some tests send hand-built frames, and others use the `h2`
+//! crate as the peer.
 
 mod flow_control;
 mod frames;
@@ -108,7 +109,8 @@ async fn handle(request: Request, body: Body) -> Response {
     }
 }
 
-/// Serves one in-memory connection. Returns the client's end and the server task.
+/// Starts the proxy's HTTP/2 server on an in-memory connection. Returns the client's end of the connection and the
+/// server's task.
 fn spawn_server(
     config: ServerConfig,
 ) -> (

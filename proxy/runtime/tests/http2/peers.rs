@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Several large bodies pass concurrently through the flow-control windows of both sides.
+/// Checks that several large bodies can be transferred concurrently in both directions, subject to the HTTP/2
+/// flow-control windows of the client and the server.
 #[test]
 fn large_bodies_pass_both_ways() {
     run(async {
@@ -40,7 +41,7 @@ fn large_bodies_pass_both_ways() {
 
 type Peer = h2::server::Connection<DuplexStream, Bytes>;
 
-/// Connects the proxy's client to an `h2` server.
+/// Connects the proxy's HTTP/2 client to a server built with the `h2` crate, and returns both.
 async fn upstream() -> (trireme_proxy::h2::Sender, Peer) {
     let (ours, peer_io) = tokio::io::duplex(1 << 20);
     let (sender, driver) = trireme_proxy::h2::connect(Box::new(ours), &Http2Options::default());
@@ -188,7 +189,8 @@ fn map(list: &[(String, Vec<u8>)]) -> HeaderMap {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Round-trips headers between the `h2` crate's HPACK codec and the proxy's, using both dynamic tables.
+    /// Checks that headers are unchanged after passing between the `h2` crate's HPACK codec and the proxy's codec. The
+    /// test exercises the dynamic tables of both directions.
     #[test]
     fn headers_round_trip_through_h2_crate(lists in some_headers()) {
         run(async {
@@ -242,8 +244,8 @@ proptest! {
         }
     }
 
-    /// Corrupts a valid byte sequence at random and splits it into segments. Decoding never panics, and the result does
-    /// not depend on the segment size.
+    /// Corrupts a valid sequence of HTTP/2 frames at random and feeds it to the server in pieces. Decoding must not
+    /// panic, and the result must not depend on the size of the pieces.
     #[test]
     fn corrupt_input_does_not_panic(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),

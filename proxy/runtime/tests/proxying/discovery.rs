@@ -326,8 +326,8 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
             vec![("back", eds_cluster("back"))],
             &[],
         );
-        // The proxy subscribes to endpoints before it ACKs the clusters, so that a server can send the endpoints before
-        // the routes.
+        // The proxy must subscribe to a cluster's endpoints before it ACKs the cluster. This order lets an xDS server
+        // send the endpoints before any route that uses the cluster.
         assert_eq!(
             control_plane
                 .request(Kind::Endpoint)
@@ -372,7 +372,8 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
         }
         assert_eq!(get(at, "/").await.body, "well");
 
-        // The NACK names the invalid resource, and the last valid version stays active.
+        // Send a route configuration that has a duplicate domain. The proxy's NACK must name the invalid resource, and
+        // the last valid version must stay active.
         control_plane.send(
             Kind::Route,
             "r2",

@@ -24,7 +24,8 @@ const NAME: &str = "api.example.com.";
 /// The TTL of every record. One second is the shortest TTL that the proxy honours.
 const TTL_SECS: u32 = 1;
 
-/// A DNS server for a single name. If `record` is set to 0.0.0.0, the server answers that the name does not exist.
+/// A test DNS server that knows a single name, whose address is in `record`. If `record` is 0.0.0.0, the server answers
+/// that the name does not exist.
 struct NameServer {
     resolver: Resolver,
     record: Rc<Cell<Ipv4Addr>>,
@@ -63,7 +64,7 @@ async fn name_server() -> NameServer {
     }
 }
 
-/// The real network with a custom resolver.
+/// A `Net` implementation that uses real sockets, but resolves names with the given resolver instead of the system's.
 struct CustomResolverNet(Resolver);
 
 impl Net for CustomResolverNet {

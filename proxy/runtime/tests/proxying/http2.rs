@@ -232,7 +232,7 @@ fn drain_sends_goaway_and_finishes_streams() {
     });
 }
 
-/// Encodes a frame.
+/// Encodes an HTTP/2 frame from its type, flags, stream ID and payload.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len())
         .expect("the length should fit in its field")

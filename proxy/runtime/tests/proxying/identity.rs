@@ -43,8 +43,8 @@ impl Mesh {
         }
     }
 
-    /// Waits for the next CSR. The first CSR on a stream arrives with the CDS request, and later CSRs arrive with SDS
-    /// requests.
+    /// Waits for the proxy's next certificate signing request (CSR), which is attached to an xDS request of type
+    /// `kind`. The first CSR on a stream is attached to the CDS request, and later CSRs are attached to SDS requests.
     async fn next_csr(&self, kind: Kind) -> String {
         let node = loop {
             if let Some(node) = self.plane.request(kind).await.node {
@@ -56,8 +56,8 @@ impl Mesh {
             .to_owned()
     }
 
-    /// Sends a certificate that expires `ttl_secs` after the proxy's start. Returns the NACK message if the proxy
-    /// rejects it.
+    /// Signs the PEM-encoded CSR in `request` and sends the certificate to the proxy. The certificate expires
+    /// `ttl_secs` after the proxy's start. Returns the NACK message as the error if the proxy rejects the certificate.
     async fn issue(&self, request: &str, ttl_secs: u64) -> Result<rcgen::Certificate, String> {
         let mut csr = CertificateSigningRequestParams::from_pem(request).expect("valid CSR");
         csr.params.subject_alt_names = vec![SanType::URI(WEB.try_into().expect("valid URI"))];

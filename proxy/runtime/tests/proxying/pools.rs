@@ -35,8 +35,8 @@ fn has_keepalive_timer(port: u16) -> bool {
 
 #[test]
 fn tcp_keepalive_is_enabled_only_when_configured() {
-    /// How many times the kernel's socket table is read. The table is not read atomically, so a single read may miss a
-    /// line.
+    /// Maximum number of times that the test reads `/proc/thread-self/net/tcp` to find a socket. That file is not read
+    /// atomically, so a single read may miss a line.
     const ATTEMPTS: usize = 20;
     run(async {
         for keepalive in [None, Some(TcpKeepalive::default())] {

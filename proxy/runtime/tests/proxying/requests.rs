@@ -48,7 +48,8 @@ fn forwards_requests_and_responses() {
             );
             assert!(response.head.contains("date: "), "{}", response.head);
         }
-        // Both the downstream and the upstream connection were reused.
+        // The two requests were sent on one client connection, and the proxy must have reused one upstream connection
+        // for them.
         assert_eq!(back.connections.get(), 1);
         let received = back.requests.borrow();
         for expected in [

@@ -1,4 +1,5 @@
-//! Stalled clients and upstreams do not block other requests that share a connection or a pool with them.
+//! Tests that a client or upstream that stops reading does not block other requests on the same connection or in the
+//! same connection pool.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -16,7 +17,8 @@ use super::support::{
     with_manager,
 };
 
-/// The number of stalled streams. It is large enough that the stream windows add up to more than the connection window.
+/// Number of HTTP/2 streams whose data the tests leave unread. It is large enough that their stream windows add up to
+/// more than the connection window.
 const STALLED_STREAMS: usize = 12;
 /// Size of a test body. It exceeds HTTP/2's initial window, so a transfer needs window updates.
 const BODY_BYTES: usize = 100_000;
@@ -248,8 +250,8 @@ fn burst_is_served_while_stalled_streams_fill_upstream_stream_limit() {
             stalled_download(&proxy).await,
             stalled_download(&proxy).await,
         ];
-        // Send all requests on one connection, so that they reach the pool together, before a new upstream connection
-        // has received its SETTINGS.
+        // Send all seven requests on one client connection, so that they reach the proxy's connection pool together.
+        // They then arrive before a new upstream connection has learned its stream limit from the upstream's SETTINGS.
         let client = Http2Client::connect(&proxy, 0).await;
         let _burst = join_all((0..7).map(|_| client.request("/endless", 0))).await;
         assert_served(&proxy).await;
@@ -296,8 +298,8 @@ fn a_connection_whose_upstream_withholds_its_window_is_avoided_if_limits_allow()
             let (_response, stream) = client.post("/unread").await;
             tokio::task::spawn_local(flood(stream));
             wait_for_stat(&proxy, "cluster.back.upstream_rq_active", 1).await;
-            // Send requests without a body until the pool tries to open another connection. These requests must be
-            // served both before and after that attempt.
+            // Send requests without a body until the pool notices that its connection is stalled and tries to open
+            // another one. These requests must succeed both before and after that attempt.
             let overflowed = || stat(&proxy, "cluster.back.upstream_cx_overflow") > 0;
             while backend.connections.get() == 1 && !overflowed() {
                 assert_served(&proxy).await;

@@ -273,7 +273,8 @@ pub async fn read_request(stream: &mut TcpStream, rest: &mut Vec<u8>) -> Option<
     }
 }
 
-/// Starts an upstream that sends the result of `respond` for each request.
+/// Starts a test upstream that calls `respond` with the text of each request and sends the returned string as the raw
+/// HTTP response. An empty string closes the connection.
 pub async fn responding(respond: impl Fn(&str) -> String + 'static) -> Upstream {
     let respond = Rc::new(respond);
     upstream(move |mut stream, seen| {

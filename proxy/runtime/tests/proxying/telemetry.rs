@@ -1,5 +1,5 @@
-//! Tests for metric labels of requests that reach no service, metric overrides, and closing listeners through the drain
-//! signal.
+//! Tests of three proxy behaviors: the metric labels of requests that reach no service, metric overrides, and closing
+//! listeners when the proxy drains.
 
 use std::sync::Arc;
 

@@ -74,7 +74,8 @@ fn server_first_protocol_is_not_delayed() {
         })
         .await;
         let address = reserve_address();
-        // The inspectors are enabled, but no filter chain depends on their result, so the proxy does not wait for data.
+        // Enable the TLS and HTTP inspectors on a listener whose only filter chain does not depend on their result. The
+        // proxy must connect upstream without waiting for the client to send data.
         let mut inspecting = listener("tcp", address, vec![chain(tcp("back"))]);
         inspecting.listener_filters = ListenerFilters {
             tls_inspector: true,

@@ -175,7 +175,7 @@ pub(super) fn text(format: &core::SubstitutionFormatString) -> ParseResult<Forma
         Some(Proto::JsonFormat(_)) => {
             return Err(invalid_field(
                 "json_format",
-                "is not supported here by this proxy",
+                "is not supported in this context by this proxy",
             ));
         }
         None => return Err(reason("must have a format")),

@@ -205,8 +205,8 @@ fn bind(message: &core::BindConfig) -> ParseResult<UpstreamBind> {
     if source.address == ANY_ADDRESS {
         return Ok(UpstreamBind::Any);
     }
-    // Extra source addresses are ignored. A source address of one IP family does not affect connections to endpoints of
-    // the other family.
+    // Use only `source_address`, and ignore Envoy's `extra_source_addresses`. The source address applies only to
+    // endpoints of its own IP family, so it does not affect connections to endpoints of the other family.
     ip(&source.address)
         .map(UpstreamBind::Address)
         .at("source_address.address")
@@ -277,7 +277,8 @@ pub(super) fn original_dst(
     config: &proto::cluster::OriginalDstLbConfig,
     cluster: &mut Cluster,
 ) -> ParseResult<()> {
-    /// Envoy's default header for the original destination.
+    /// The request header from which an Envoy `ORIGINAL_DST` cluster reads the upstream address, unless the cluster
+    /// names another header.
     const HEADER: &str = "x-envoy-original-dst-host";
     unsupported(config.metadata_key.is_some(), "metadata_key")?;
     if config.use_http_header {

@@ -108,7 +108,10 @@ fn locality_endpoints(
     if message.priority > MAX_PRIORITY {
         return Err(invalid_field(
             "priority",
-            format!("{} must be at most {MAX_PRIORITY}", message.priority),
+            format!(
+                "must be at most {MAX_PRIORITY}, but is {}",
+                message.priority
+            ),
         ));
     }
     use proto::locality_lb_endpoints::LbConfig;
@@ -206,7 +209,8 @@ fn endpoint(
     })
 }
 
-/// Checks that priorities are contiguous from 0, because failover moves from one priority to the next.
+/// Checks that the endpoints' priority levels are numbered 0, 1, 2 and so on without gaps, because failover moves from
+/// one level to the next.
 fn check_priorities(endpoints: &Endpoints) -> ParseResult<()> {
     let priorities: std::collections::BTreeSet<u32> = endpoints
         .localities

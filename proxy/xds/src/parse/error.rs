@@ -1,5 +1,5 @@
-//! Parse errors. Each error identifies the invalid field of a rejected resource, the reason, and the Kubernetes object
-//! from which the resource was generated.
+//! Errors for rejected xDS resources. Each error identifies the invalid field and gives the reason. It also names the
+//! Kubernetes object from which the resource was generated.
 
 use std::fmt;
 
@@ -17,7 +17,8 @@ pub struct ParseError {
     /// Path of the field in the Envoy message. Empty if the error applies to the whole resource.
     pub field: String,
     pub reason: String,
-    /// The Kubernetes object from which the invalid part was generated, according to the resource's metadata.
+    /// The Kubernetes object, such as a VirtualService, that produced the invalid part of the xDS resource. It is taken
+    /// from the resource's metadata.
     pub object: Option<String>,
 }
 
@@ -107,7 +108,7 @@ impl From<UnpackError> for FieldError {
     }
 }
 
-/// Creates an error for the value being parsed.
+/// Creates a parse error with an empty field path. The callers add the path as the error propagates.
 pub(super) fn reason(reason: impl Into<String>) -> FieldError {
     FieldError {
         path: Vec::new(),
@@ -146,8 +147,8 @@ pub(super) trait ErrorContext<T> {
     fn at(self, field: &str) -> ParseResult<T>;
     /// Adds a list element to the error's path. The element is identified by `name`, or by `index` if it has no name.
     fn at_element(self, field: &str, index: usize, name: &str) -> ParseResult<T>;
-    /// Records the Kubernetes object that the metadata names as the source of the error. If a more deeply nested
-    /// message has already recorded an object, that object is kept.
+    /// Attributes the error to the Kubernetes object, such as a VirtualService, that `metadata` names. If the error is
+    /// already attributed to an object by a more deeply nested message, that object is kept.
     fn caused_by(self, metadata: Option<&Metadata>) -> ParseResult<T>;
 }
 

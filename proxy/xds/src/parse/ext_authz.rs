@@ -1,4 +1,5 @@
-//! Parses Envoy's `ext_authz` filters, and the references to the gRPC and HTTP services that filters call.
+//! Parses Envoy's `ext_authz` filters. Also parses the settings that identify an external gRPC or HTTP service for a
+//! filter to call.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use crate::pb::google::protobuf as google;
 /// Envoy's default `ext_authz` timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_millis(200);
 const STATUS_ON_ERROR: u16 = 403;
-/// The timeout to use if the configured timeout is zero. In Envoy, zero means no timeout. The value of this constant is
-/// Istio's default timeout for `ext_authz` providers.
+/// The timeout for a call to an external service whose configured timeout is zero. In Envoy, zero means no timeout.
+/// This proxy instead uses Istio's default timeout for `ext_authz` providers.
 const ZERO_TIMEOUT_FALLBACK: Duration = Duration::from_secs(600);
 
 fn timeout(configured: Option<&google::Duration>, default: Duration) -> ParseResult<Duration> {

@@ -27,7 +27,7 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
         return Err(invalid_field(
             "header.key",
             format!(
-                "{:?}: :-prefixed or host headers may not be modified",
+                "cannot modify header {:?}: pseudo-headers and the Host header may not be modified",
                 header.key
             ),
         ));
@@ -38,7 +38,8 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
         std::str::from_utf8(&header.raw_value)
             .map_err(|_| invalid_field("header.raw_value", "must be UTF-8"))?
     };
-    // As in Envoy, the deprecated `append` flag takes precedence over the default of `append_action`.
+    // If the deprecated `append` flag is set, it determines whether the header is appended or overwritten, and
+    // `append_action` is not consulted. Envoy also prefers `append` to the default `append_action`.
     #[allow(deprecated)]
     let append = option.append.as_ref().map(|append| append.value);
     let action = match (append, HeaderAppendAction::try_from(option.append_action)) {
@@ -68,8 +69,8 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
     Ok(addition)
 }
 
-/// Parses the headers to add to and remove from requests and responses, for one level of a route configuration, such as
-/// a route or a virtual host.
+/// Parses the header additions and removals for requests and for responses. The four lists belong to one level of a
+/// route configuration, such as a route or a virtual host.
 pub(super) fn changes(
     request_add: &[core::HeaderValueOption],
     request_remove: &[String],
@@ -80,7 +81,9 @@ pub(super) fn changes(
         if name.starts_with(':') || name.eq_ignore_ascii_case("host") {
             return Err(invalid_field(
                 "request_headers_to_remove",
-                format!("{name:?}: :-prefixed or host headers may not be removed"),
+                format!(
+                    "cannot remove header {name:?}: pseudo-headers and the Host header may not be removed"
+                ),
             ));
         }
     }

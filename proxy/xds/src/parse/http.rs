@@ -530,8 +530,8 @@ fn reply_filter(
             for one in &filter.filters {
                 reply_filter(one, statuses, flags)?;
             }
-            // A local reply mapper that has both statuses and response flags requires both to match, so it cannot
-            // express "status OR flag".
+            // Reject an `or_filter` that mixes status codes and response flags. This proxy's local reply mapper
+            // requires both lists to match, so it cannot express "status OR flag".
             unsupported(!statuses.is_empty() && !flags.is_empty(), "or_filter")
         }
         _ => Err(invalid_field(

@@ -19,8 +19,9 @@ use crate::pb::envoy::extensions::filters::network::http_connection_manager::v3 
 use crate::pb::google::protobuf::Any;
 use crate::{type_url, unpack};
 
-/// Istio sidecar filters that are accepted but have no effect. The proxy does not need them: it always collects stats,
-/// identifies peer workloads without a filter, and derives ALPN from the cluster.
+/// Names of Istio's HTTP filters that the proxy accepts in its configuration but does not run. Their functions are
+/// built in: the proxy always collects stats, identifies peer workloads, and derives the upstream ALPN from the
+/// cluster.
 const IGNORED_FILTERS: &[&str] = &[
     "istio.stats",
     "istio.metadata_exchange",

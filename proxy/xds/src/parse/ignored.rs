@@ -3,7 +3,7 @@
 /// The Envoy fields that [`parse`](super) ignores. Each field is listed with the reason why ignoring it does not affect
 /// request handling. All other unsupported fields are rejected.
 pub const IGNORED: &[(&str, &str)] = &[
-    // All resource types.
+    // Ignored fields that can occur in any xDS resource type.
     (
         "*.runtime_key",
         "runtime overrides are not supported, so the default value always applies",
@@ -14,13 +14,13 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "*.stat_prefix of routes, *.stats_matcher, *.track_cluster_stats, track_timeout_budgets",
-        "these only configure stats, which the proxy defines itself",
+        "these fields only configure stats, and the proxy has a fixed set of stats",
     ),
     (
         "RegexMatcher.engine_type, max_program_size",
         "the proxy has a single regex engine with its own size limit",
     ),
-    // Listeners.
+    // Ignored fields of listeners and their filters.
     (
         "Listener.drain_type",
         "listeners always drain when they change",
@@ -31,7 +31,7 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "Listener.tcp_backlog_size, tcp_fast_open_queue_length, max_connections_to_accept_per_socket_event, tcp_keepalive",
-        "socket tuning that does not affect responses",
+        "these fields only tune sockets and do not affect responses",
     ),
     (
         "Listener.ignore_global_conn_limit, bypass_overload_manager",
@@ -47,7 +47,7 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "network filters istio.metadata_exchange, istio.stats",
-        "peers are identified by address, and the proxy always collects stats",
+        "the proxy identifies peers by IP address instead of exchanging metadata, and always collects stats",
     ),
     (
         "TcpProxy.access_log_options, access_log_flush_interval, flush_access_log_on_connected",
@@ -55,11 +55,11 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "TcpProxy.max_early_data_bytes, check_drain_close",
-        "these apply only to modes that the proxy rejects",
+        "these fields apply only to TCP proxy modes that this proxy does not support",
     ),
     (
         "filters rbac: rules_stat_prefix, track_per_rule_stats, RBAC.audit_logging_options, Policy.cel_config",
-        "stats and logging settings that do not affect responses",
+        "these fields only configure stats and logging, and do not affect responses",
     ),
     (
         "JwtProvider.jwt_cache_config",
@@ -67,14 +67,14 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "ExtAuthz.validate_mutations, charge_cluster_response_stats, emit_*, filter_metadata, enable_dynamic_metadata_ingestion",
-        "an invalid header in a response is always an error; response metadata is not stored; the remaining fields \
-         only affect stats and spans",
+        "the proxy always treats an invalid header in an authorization response as an error and never stores \
+         response metadata; the remaining fields only affect stats and spans",
     ),
     (
         "network filter rbac: enforcement_type",
         "RBAC is evaluated when a connection opens, before data is sent in either direction",
     ),
-    // HTTP connection manager.
+    // Ignored fields of the HTTP connection manager and its HTTP filters.
     (
         "Route.tracing, Decorator.propagate, CustomTag.value_type, OpenTelemetryConfig.max_cache_size, set_*",
         "sampling is configured per listener and spans are exported in one format; responses are unaffected",
@@ -109,8 +109,8 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "CommonHttpProtocolOptions.max_response_headers_kb, max_connection_duration_jitter",
-        "the HTTP codec's own header size limit applies, and jitter only spreads out reconnections, so it does not \
-         affect responses",
+        "the HTTP codec applies its own header size limit; the jitter only spreads reconnections over time and \
+         does not affect responses",
     ),
     (
         "Http1ProtocolOptions.use_balsa_parser, allow_custom_methods",
@@ -122,16 +122,17 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "HTTP filters istio.stats, istio.metadata_exchange, istio.alpn, istio_authn, envoy.filters.http.grpc_stats",
-        "the proxy always collects stats, and peers are identified by address",
+        "the proxy always collects stats, and identifies peers by IP address instead of exchanging metadata",
     ),
     (
         "Router.dynamic_stats, start_child_span, suppress_grpc_request_failure_code_stats, upstream_log_options, reject_connect_request_early_data",
         "these only affect stats and spans",
     ),
-    // Routes.
+    // Ignored fields of route configurations.
     (
         "RouteConfiguration.validate_clusters",
-        "a route to a missing cluster returns 503 (NC) until the cluster is received",
+        "clusters are not validated in advance: a route to a missing cluster returns 503 with response flag NC \
+         until the proxy receives the cluster",
     ),
     (
         "RouteConfiguration.metadata, VirtualHost.virtual_clusters, WeightedCluster.runtime_key_prefix",
@@ -155,7 +156,7 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "Action.default_value of rate limits",
-        "this is the fallback for format-based values, whose action types are rejected",
+        "the default value is used only by format-based rate limit actions, which the proxy does not support",
     ),
     (
         "HttpFault.*_runtime, disable_downstream_cluster_stats",
@@ -169,7 +170,7 @@ pub const IGNORED: &[(&str, &str)] = &[
         "RateLimit.stat_prefix, metadata_namespace",
         "these only affect stats and metadata that the proxy does not read",
     ),
-    // Clusters and endpoints.
+    // Ignored fields of clusters and endpoints.
     (
         "Cluster.lrs_server, lrs_report_endpoint_metrics",
         "load is not reported to the control plane",
@@ -188,23 +189,24 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "Cluster.close_connections_on_host_health_failure, ignore_health_on_host_removal",
-        "these apply only to active health checks, which are rejected",
+        "these fields apply only to active health checks, which the proxy does not support",
     ),
     (
         "Cluster.upstream_connection_options.set_local_interface_name_on_upstream_connections, happy_eyeballs_config",
-        "each endpoint has a single address",
+        "each endpoint has a single address, so the proxy never chooses between addresses",
     ),
     (
         "CommonLbConfig.update_merge_window, ignore_new_hosts_until_first_hc",
-        "host changes are applied immediately, and active health checks are rejected",
+        "the proxy applies host changes immediately and does not support active health checks",
     ),
     (
         "ZoneAwareLbConfig.routing_enabled, min_cluster_size, locality_basis",
-        "the control plane assigns priorities to localities instead",
+        "the proxy does not use zone-aware routing; the control plane assigns priorities to localities instead",
     ),
     (
         "BindConfig.extra_source_addresses, additional_source_addresses, validate_network_namespaces",
-        "these apply to endpoints of the other IP family, where only Istio's inbound source address is supported",
+        "these fields configure source addresses for endpoints of a second IP family; for those endpoints, the \
+         proxy supports only Istio's inbound source address",
     ),
     (
         "typed_extension_protocol_options of TCP",
@@ -212,20 +214,21 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "AutoHttpConfig.alternate_protocols_cache_options",
-        "this applies only to HTTP/3, which is rejected",
+        "this field applies only to HTTP/3, which the proxy does not support",
     ),
     (
         "Endpoint.health_check_config, observability_name",
-        "active health checks are rejected, and the name is only used in stats",
+        "the proxy does not support active health checks, and observability_name is only used in stats",
     ),
-    // TLS.
+    // Ignored fields of TLS contexts and certificates.
     (
         "TlsParameters.ecdh_curves, signature_algorithms",
-        "the TLS library's defaults are used, all of which are strong",
+        "the proxy uses the TLS library's default curves and signature algorithms, all of which are secure",
     ),
     (
         "TlsCertificate.watched_directory, ocsp_staple, signed_certificate_timestamp",
-        "certificates are delivered over SDS, and stapling only matters to browsers",
+        "certificates are delivered over SDS instead of watched files, and only browsers use OCSP staples and \
+         certificate timestamps",
     ),
     (
         "UpstreamTlsContext.allow_renegotiation, max_session_keys, enforce_rsa_key_usage",
@@ -237,6 +240,6 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "CertificateValidationContext.watched_directory, only_verify_leaf_cert_crl, suppress_client_ca_list",
-        "certificates are delivered over SDS, and CRLs are rejected",
+        "certificates are delivered over SDS instead of watched files, and the proxy does not support CRLs",
     ),
 ];

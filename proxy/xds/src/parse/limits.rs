@@ -13,7 +13,8 @@ use crate::pb::google::protobuf::{self as google, UInt32Value};
 
 pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresholds> {
     let mut thresholds = Thresholds::default();
-    // As in Envoy, the first entry for each priority is used.
+    // `thresholds` may have several entries for the same routing priority (default or high). As in Envoy, only the
+    // first entry for each priority is used.
     let (mut default, mut high) = (None, None);
     for (index, one) in message.thresholds.iter().enumerate() {
         let slot = match RoutingPriority::try_from(one.priority) {

@@ -35,7 +35,8 @@ use crate::{type_url, unpack};
 const BUFFER_LIMIT_BYTES: u32 = 1 << 20;
 const LISTENER_FILTERS_TIMEOUT: Duration = Duration::from_secs(15);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Placeholder address for the API listener of a proxyless gRPC client, which has no socket.
+/// Placeholder address for an xDS listener that has no socket. Such a listener (`api_listener`) configures a proxyless
+/// gRPC client.
 const NO_ADDRESS: std::net::SocketAddr =
     std::net::SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
@@ -349,8 +350,8 @@ fn chain_match(message: &proto::FilterChainMatch) -> ParseResult<FilterChainMatc
     })
 }
 
-/// Parses a chain's network filters into its authorization filters and its terminal filter. Filters with no effect are
-/// skipped.
+/// Parses the network filters of a filter chain. Returns the authorization filters (RBAC and ext_authz) and the final
+/// filter that handles the connection, such as a TCP proxy. Filters that have no effect in this proxy are skipped.
 fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, Filter)> {
     use proto::filter::ConfigType;
     let (mut access, mut last) = (Vec::new(), Filter::Close);

@@ -248,8 +248,8 @@ fn common_lb(config: &cluster_proto::CommonLbConfig) -> ParseResult<CommonLb> {
     }
     if let Some(set) = &config.override_host_status {
         use core::HealthStatus;
-        // In `override_host_status`, only the default health statuses, `UNKNOWN` and `HEALTHY`, are supported. Envoy
-        // uses other statuses in this field only for stateful sessions.
+        // Reject `override_host_status` unless it lists only the default health statuses, `UNKNOWN` and `HEALTHY`.
+        // Envoy needs other statuses in this field only for its stateful session feature.
         let default_statuses = [HealthStatus::Unknown as i32, HealthStatus::Healthy as i32];
         let has_other_statuses = set
             .statuses

@@ -29,8 +29,8 @@ pub(super) fn regex_rewrite(rewrite: &proto::RegexMatchAndSubstitute) -> ParseRe
     })
 }
 
-/// Validates a substitution by RE2's rules: a backslash must be followed by the digit of an existing group or by
-/// another backslash.
+/// Validates the replacement string of a regex rewrite by RE2's rules. Each backslash must be followed either by
+/// another backslash or by a single digit that refers to an existing capture group of `pattern`.
 fn check_substitution(pattern: &Regex, substitution: &str) -> ParseResult<()> {
     let groups = groups(pattern.source());
     let mut chars = substitution.chars();
@@ -109,7 +109,8 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> ParseResult<HeaderMatche
             ignore_case: false,
         })
     };
-    // The deprecated specifiers are accepted because they are still in use alongside `string_match`.
+    // Accept the deprecated header match fields, such as `exact_match`, because configurations still use them as well
+    // as the newer `string_match`.
     #[allow(deprecated)]
     let specifier = match &matcher.header_match_specifier {
         None => HeaderMatch::Present(true),

@@ -116,7 +116,8 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
     })
 }
 
-/// Returns the maximum host selection attempts, or Envoy's default of 1 if the field is unset (zero).
+/// Converts a retry policy's `host_selection_retry_max_attempts`, which limits how often a retry may pick another host.
+/// Returns Envoy's default of 1 if the field is unset (zero).
 fn host_selection(attempts: i64) -> u32 {
     match u32::try_from(attempts) {
         Ok(0) | Err(_) => 1,

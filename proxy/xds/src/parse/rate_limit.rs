@@ -20,7 +20,8 @@ use crate::pb::envoy::r#type::v3 as proto;
 const MIN_FILL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 const DEFAULT_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(20);
 const TOO_MANY_REQUESTS: u16 = 429;
-/// Highest rate limit stage number. Stages start at 0.
+/// Highest value that Envoy allows for a rate limit `stage`, the number that links a route's rate limit actions to a
+/// rate limit filter. Stages start at 0.
 const MAX_STAGE: u32 = 10;
 
 fn bucket(message: &proto::TokenBucket) -> ParseResult<TokenBucket> {

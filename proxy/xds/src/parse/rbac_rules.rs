@@ -16,7 +16,8 @@ use crate::pb::envoy::r#type::matcher::v3::{PathMatcher, path_matcher};
 /// Exclusive upper bound for port numbers.
 const PORT_LIMIT: u32 = 1 << 16;
 
-/// Parses an RBAC filter into its shadow rules, followed by its enforced rules.
+/// Parses the two rule sets of an Envoy RBAC filter. The returned list has the `shadow` (dry-run) rules first and the
+/// `enforced` rules second. `prefix` is the stat prefix of the shadow rules.
 pub(super) fn parse_filters(
     enforced: Option<&proto::Rbac>,
     shadow: Option<&proto::Rbac>,

@@ -252,7 +252,11 @@ pub(super) fn route_match(message: &proto::RouteMatch) -> ParseResult<RouteMatch
         Some(PathSpecifier::PathMatchPolicy(policy)) => {
             template(policy.typed_config.as_ref()).at("path_match_policy")?
         }
-        None => return Err(reason("must have a path, prefix or expression")),
+        None => {
+            return Err(reason(
+                "must have a path, prefix or regular expression to match",
+            ));
+        }
     };
     Ok(RouteMatch {
         path,

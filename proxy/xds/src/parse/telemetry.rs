@@ -26,8 +26,9 @@ use crate::unpack;
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Envoy's default for `max_path_tag_length`.
 const MAX_PATH_BYTES: u32 = 256;
-/// The key in a filter chain's metadata that holds the configuration of Istio's stats filter. The configuration is sent
-/// as metadata instead of as a filter, because stock Envoy does not include that filter.
+/// The key in a filter chain's metadata that holds the metric overrides for Istio's stats filter. The control plane
+/// sends these settings as metadata instead of configuring the filter, because unmodified Envoy does not include that
+/// filter.
 const STATS: &str = "istio.stats";
 
 /// Envoy attributes that can be used as metric label values, with their equivalent format operators.
@@ -203,7 +204,8 @@ fn quoted(text: &str) -> Option<&str> {
         .find_map(|quote| between(text, quote, quote).filter(|it| !it.contains(quote)))
 }
 
-/// Parses the supported subset of CEL: a string literal, an attribute or a header lookup.
+/// Converts the CEL expression for a custom metric label into a format string. Only three forms are supported: a string
+/// literal, an Envoy attribute such as `request.method`, and a header lookup.
 fn expression(source: &str) -> ParseResult<Format> {
     let source = between(source, "string(", ")").unwrap_or(source).trim();
     if let Some(literal) = quoted(source) {

@@ -249,7 +249,7 @@ pub(super) fn inline(source: &core::DataSource) -> ParseResult<Arc<[u8]>> {
         SecretSource::Inline(bytes) => Ok(bytes),
         _ => Err(invalid_field(
             "filename",
-            "is not supported here by this proxy",
+            "is not supported in this context by this proxy",
         )),
     }
 }

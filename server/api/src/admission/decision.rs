@@ -1,14 +1,15 @@
-//! Caches the decisions of external admission plugins across the attempts of one write.
+//! Caches the decisions of external admission plugins, such as webhooks, while the server retries one write.
 //!
-//! A decision applies to the change that the request makes (for example, setting one field from 1 to 5), not to the
-//! whole object. The decision stays valid for a later attempt that makes the same change ([`Decision::is_valid_for`]).
-//! All other fields of the object were written by requests that passed admission themselves, so no field is stored
-//! without review. A plugin that must see the whole object uses [`DecisionScope::Object`]. A rejection is reused only
-//! if the whole object is unchanged, because a rejection fails the request and must therefore be correct for the latest
-//! state.
+//! A decision applies to the change that the request makes, such as setting one field from 1 to 5. It stays valid for a
+//! retry that makes the same change, even if other fields have changed ([`Decision::is_valid_for`]). Those other fields
+//! were written by requests that passed admission themselves, so no field is stored without review. A plugin that must
+//! see the whole object uses [`DecisionScope::Object`].
 //!
-//! A mutation is stored as a diff. The diff is reapplied to the latest object if the affected fields still have the
-//! values that the plugin saw.
+//! A rejection is reused only if the whole object is unchanged. A rejection fails the request, so it must be correct
+//! for the latest state.
+//!
+//! A plugin's mutation is cached as a diff. The diff is reapplied to the latest object if the affected fields still
+//! have the values that the plugin saw.
 
 use std::sync::Arc;
 
@@ -38,11 +39,12 @@ pub(crate) struct PendingCall {
     plugin: Arc<dyn ExternalPlugin>,
     mutates: bool,
     input: PluginInput,
-    /// True if the plugin was already called for this write, but its cached decision is no longer valid.
+    /// True if the admission plugin was already called for this write, and must be called again because the object has
+    /// changed in a way that invalidates its decision.
     pub is_repeat: bool,
 }
 
-/// The old and new object of an attempt, as passed to a plugin.
+/// The stored object and the new object that an external admission plugin is asked to review.
 struct PluginInput {
     old: Option<Value>,
     /// The new object. Null for a delete.
@@ -103,7 +105,8 @@ impl Decision {
         Arc::ptr_eq(&self.plugin, plugin) && self.mutates == mutates
     }
 
-    /// Returns true if the decision can be reused for the given attempt.
+    /// Returns true if this cached admission decision still applies when the write is retried with the objects in
+    /// `current`.
     fn is_valid_for(&self, current: &PluginInput) -> bool {
         let same_object =
             || Diff::between(self.input.full_object(), current.full_object()).is_empty();
@@ -120,7 +123,8 @@ impl Decision {
     }
 }
 
-/// The cached decisions for one write, at most one per plugin.
+/// The decisions that external admission plugins, such as webhooks, have made for one write. They are cached so that a
+/// retry of the write can reuse them. Each plugin has at most one decision.
 #[derive(Default)]
 pub(crate) struct Decisions(Vec<Decision>);
 
@@ -130,8 +134,9 @@ impl Decisions {
         all.find(|decision| decision.is_from(plugin, mutates))
     }
 
-    /// Applies the plugin's cached decision to an attempt. Returns true if the decision changed the object. Returns
-    /// `Halt::Undecided` if there is no valid decision.
+    /// Reuses the decision that the external admission `plugin` made earlier for this write: applies its mutation to
+    /// the object in `review`, or returns its rejection. Returns true if the object was changed. Returns
+    /// `Halt::Undecided` if no cached decision is still valid, in which case the plugin must be called.
     pub(super) fn apply_cached(
         &self,
         plugin: &Arc<dyn ExternalPlugin>,
@@ -161,7 +166,8 @@ impl Decisions {
         Ok(!mutation.is_empty())
     }
 
-    /// Calls the plugin and caches its decision.
+    /// Calls the external admission plugin named in `call`, and caches its decision for the next attempt to commit
+    /// `write`.
     pub async fn call_plugin(&mut self, write: &Write<'_>, call: PendingCall) {
         let PendingCall {
             plugin,

@@ -7,7 +7,7 @@
 use serde_json::{Map, Value};
 use trireme_model::meta::map_mut;
 
-/// Fields of `metadata` that the server rewrites on every attempt.
+/// Fields of `metadata` that the server sets each time it attempts a write. Diffs between objects ignore these fields.
 const SERVER_SET_FIELDS: [&str; 4] = [
     "creationTimestamp",
     "generation",
@@ -46,7 +46,8 @@ impl Diff {
             for field in &change.path {
                 found = match found {
                     Some(Value::Object(map)) => map.get(field),
-                    // A parent of the field is not a map.
+                    // The diff does not apply, because a value on the path to the changed field is not a JSON object in
+                    // `object`.
                     Some(_) => return false,
                     None => None,
                 };

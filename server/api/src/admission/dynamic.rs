@@ -2,12 +2,12 @@
 //! built-in plugins.
 //!
 //! Each server watches the webhook and policy configuration in its local replica of the store ([`configuration`]). A
-//! write is sent to the webhooks and policies whose rules match it, with the object converted to the API version that
-//! each of them requests ([`admission_request`]). [`MutatingAdmission`] runs the mutating policies and webhooks
-//! sequentially. Then [`ValidatingAdmission`] runs the validating policies and webhooks.
+//! write is sent to every webhook and policy whose rules match it. Each one receives the object in the API version that
+//! it requests ([`admission_request`]). [`MutatingAdmission`] runs the mutating policies and webhooks sequentially.
+//! Then [`ValidatingAdmission`] runs the validating policies and webhooks.
 //!
-//! Writes to admissionregistration.k8s.io itself are exempt from dynamic admission, so that a broken configuration can
-//! always be repaired. [`exemptions`] lists the requests that bypass an unresponsive webhook.
+//! Writes to admissionregistration.k8s.io objects are exempt from dynamic admission, so that a broken configuration can
+//! always be repaired. [`exemptions`] lists the requests that are admitted even if a webhook does not respond.
 
 mod admission_request;
 mod cel_authorizer;
@@ -47,10 +47,12 @@ enum Step {
     Webhook(usize),
 }
 
-/// A step that must be reinvoked if a later step changes the object (`reinvocationPolicy: IfNeeded`).
+/// A mutating admission policy or webhook that has run and has `reinvocationPolicy: IfNeeded`. It must run again if a
+/// later policy or webhook changes the object.
 struct Reinvocation {
     step: Step,
-    /// The object as it was after the step ran.
+    /// The object as this mutating policy or webhook left it. It is compared with the final object to decide whether to
+    /// run the policy or webhook again.
     object_after: Value,
 }
 
@@ -96,7 +98,9 @@ impl ExternalPlugin for MutatingAdmission {
         if invoked.is_empty() {
             return Ok(());
         }
-        // Reinvoke at most once: two steps that undo each other's changes would otherwise loop forever.
+        // Run the built-in mutating plugins again, and then each `IfNeeded` policy or webhook whose result has since
+        // been changed. Do this only once, because two webhooks that undo each other's changes would otherwise loop
+        // forever.
         review.rerun_builtin();
         for Reinvocation { step, object_after } in invoked {
             if !Diff::between(&object_after, review.object()).is_empty() {
@@ -171,7 +175,8 @@ impl ExternalPlugin for ValidatingAdmission {
             || webhooks.any(|it| matches_rules(it, review, &kinds))
     }
 
-    /// Validation must see the exact object that is stored.
+    /// Validating webhooks and policies must see the exact object that is stored. A retried write therefore reuses
+    /// their decision only if the whole object is unchanged.
     fn decision_scope(&self) -> DecisionScope {
         DecisionScope::Object
     }

@@ -28,8 +28,8 @@ mod validation;
 
 use super::{BuiltinPlugin, dynamic};
 
-/// The mutating plugins. If they leave the object identical to the stored object, the request is a no-op and the
-/// validating plugins are skipped.
+/// The built-in mutating admission plugins, in execution order. If the object is identical to the stored object after
+/// mutation, the request is a no-op and the validating plugins are skipped.
 pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &namespace_lifecycle::NamespaceLifecycle,
     &crd::CrdLifecycle,
@@ -53,7 +53,8 @@ pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &service_warnings::Warnings,
     &resource_quota::Recount,
     &dynamic::TypeChecking,
-    // Dynamic admission runs next, followed by the server's other external plugins.
+    // Mutating admission policies and webhooks run after this list, followed by any mutating `ExternalPlugin`s that the
+    // server was configured with.
 ];
 
 /// The validating plugins. They see the object as it will be stored and do not change it. The exception is the first
@@ -73,7 +74,8 @@ pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &host_ownership::Settings,
     &ingress_class_history::FormerIngressClasses,
     &resource_quota::ResourceQuota,
-    // Dynamic admission runs next, followed by the server's other external plugins.
+    // Validating admission policies and webhooks run after this list, followed by any validating `ExternalPlugin`s that
+    // the server was configured with.
 ];
 
 #[cfg(test)]

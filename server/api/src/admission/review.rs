@@ -1,4 +1,5 @@
-//! The admission review: the state of one write attempt as it passes through the admission chain.
+//! Defines `Review`, the request and object that admission plugins inspect and modify. A new `Review` is created each
+//! time the server attempts a write.
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -44,7 +45,8 @@ impl Options<'_> {
     }
 }
 
-/// The attributes of a write that stay constant across its attempts.
+/// The attributes of an API write request that stay the same when the server retries the write, for example after a
+/// conflict.
 pub(crate) struct Write<'a> {
     pub context: &'a AdmissionContext,
     pub identity: &'a Identity,
@@ -128,7 +130,8 @@ pub struct Review<'a> {
     pub(super) old: Option<&'a Value>,
     pub(super) object: Value,
     pub(super) feedback: Feedback,
-    /// Additional preconditions and writes, committed in the same transaction as the object.
+    /// Preconditions and extra store writes that admission plugins add, such as the allocation of a Service's IP. They
+    /// are committed in the same transaction as the object.
     pub(super) txn: Txn,
     now: jiff::Timestamp,
 }
@@ -260,7 +263,8 @@ impl<'a> Review<'a> {
         });
     }
 
-    /// Reserves `key` for the object. The commit fails if the key exists.
+    /// Creates the store key `key`, with the written object's own key as its value, in the same transaction as the
+    /// object. This reserves a unique resource such as a Service IP. The commit fails if `key` already exists.
     pub(super) fn reserve_key(&mut self, key: String) {
         let owner = self.write.target.key();
         self.require_revision(key.clone(), 0);
@@ -270,13 +274,15 @@ impl<'a> Review<'a> {
         });
     }
 
-    /// Runs the object through the admission chain.
+    /// Runs the object through the mutating and validating admission plugins. `decisions` holds the cached results of
+    /// external plugins such as webhooks.
     ///
     /// Returns false if the request is an update that changes nothing. Such an update is not validated, because the
     /// validation rules may have become stricter since the object was stored.
     ///
-    /// If `track` is set, the changed fields are recorded in `managedFields` before the plugins run. Fields that
-    /// plugins add therefore have no owner, and server-side apply can change them without a conflict.
+    /// If `track` is true, the fields that the client changed are recorded in `managedFields` before the plugins run.
+    /// Fields that plugins add therefore have no field manager, and server-side apply can change them without a
+    /// conflict.
     pub(crate) fn admit(&mut self, decisions: &Decisions, track: bool) -> Result<bool, Halt> {
         self.prepare()?;
         if track && let Options::Write(options) = self.write.options {
@@ -303,9 +309,9 @@ impl<'a> Review<'a> {
     /// Applies defaults and the fields that the server sets. Idempotent.
     fn prepare(&mut self) -> Result<(), Status> {
         let (kind, new) = (&self.write.kind, &mut self.object);
-        // Normalize zero values, except in writes by system components. These components must read back exactly what
-        // they wrote. For example, the Deployment controller compares a ReplicaSet's pod template with the Deployment's
-        // pod template, and normalizing only one template would make the two differ.
+        // Normalize fields that have zero values, such as an empty string or `false`. Skip this for writes by system
+        // components, which must read back exactly what they wrote. For example, the Deployment controller compares a
+        // ReplicaSet's pod template with the Deployment's, and normalizing only one of the two would make them differ.
         if !self.write.identity.is_system_component()
             && (self.old.is_some() || self.write.target.subresource_name().is_empty())
         {
@@ -417,7 +423,8 @@ impl<'a> Review<'a> {
     }
 }
 
-/// Returns an RNG seeded from the object's UID, so that every attempt of a write generates the same values.
+/// Returns a random number generator that is seeded from the object's UID. Admission plugins use it so that a retried
+/// write generates the same random values, such as a Service's IP.
 pub(super) fn seeded_rng(object: &Value) -> SmallRng {
     // Hash the UID with FNV-1a, so that the seed depends on the whole UID.
     let seed = meta::uid(object)

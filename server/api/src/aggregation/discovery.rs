@@ -12,8 +12,8 @@ use trireme_model::aggregation::documents::{RemoteGroupVersion, extract_openapi}
 
 use super::{Aggregation, Remote, fetch};
 
-/// How long a fetch result is cached, including a failure. Discovery requests therefore wait for an unresponsive
-/// extension API server at most once in this period.
+/// How long a discovery or OpenAPI document from an extension API server is cached. A failed fetch is cached for the
+/// same time. An unresponsive extension API server therefore delays discovery requests at most once in this period.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The cached documents, keyed by APIService name and document type. Each APIService has at most three entries: its

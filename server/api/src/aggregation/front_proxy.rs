@@ -1,8 +1,9 @@
-//! Front-proxy (request header) authentication to extension API servers. A dedicated CA signs the aggregator's client
-//! certificate. The CA is stored in a Secret that all Trireme servers share. As in Kubernetes, the
-//! `extension-apiserver-authentication` ConfigMap publishes the CA certificate and the header names.
+//! Provides the client certificate with which this API server authenticates to extension API servers, so that they
+//! trust its `X-Remote-*` identity headers. Kubernetes calls this front-proxy or request header authentication.
 //!
-//! Deleting the Secret rotates the CA. Extension API servers read the new CA certificate from the ConfigMap.
+//! A dedicated CA signs the certificate. The CA is stored in a Secret that all Trireme servers share. As in Kubernetes,
+//! extension API servers read the CA certificate and the header names from the `extension-apiserver-authentication`
+//! ConfigMap. Deleting the Secret rotates the CA, and the ConfigMap then publishes the new CA certificate.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -29,7 +30,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3600);
 pub(super) struct Certificate(Mutex<Option<Issued>>);
 
 struct Issued {
-    /// The revision of the CA Secret.
+    /// The store revision of the front-proxy CA Secret that signed this client certificate. A different revision means
+    /// that the certificate must be reissued.
     revision: Revision,
     issued_at: Instant,
     live: Arc<ReloadableCertificate>,

@@ -9,8 +9,8 @@ use trireme_model::{Value, meta};
 
 use super::{Aggregation, PATH_ESCAPES, Remote, call, fetch};
 
-/// Maximum number of objects of one kind that are deleted one by one in each finalization attempt. The namespace
-/// controller retries the finalization until the remaining objects are deleted.
+/// Maximum number of an extension API server's objects of one kind that are deleted individually in one attempt to
+/// finalize a namespace. The namespace controller repeats the attempt until no objects remain.
 const PAGE_SIZE: usize = 100;
 
 /// Deletes the objects that extension API servers store in the namespace. Fails as long as any such objects remain. An

@@ -21,8 +21,8 @@ pub(crate) const TOKEN_AUDIENCE: &str = "istio-ca";
 
 /// The keys and state needed to authenticate a request.
 pub(crate) struct Authenticator {
-    /// The store, from which the authenticator reads service accounts, the objects that tokens are bound to, and
-    /// bootstrap tokens.
+    /// The cluster's object store. The authenticator reads three things from it: ServiceAccounts, the objects to which
+    /// tokens are bound, and bootstrap token Secrets.
     store: Store,
     /// Authorizes impersonation.
     authorizer: Arc<Authorizer>,
@@ -68,8 +68,8 @@ pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError>
     Ok(Identity::new(user, groups))
 }
 
-/// The path prefix of the Envoy gRPC services. Tokens with the audience `TOKEN_AUDIENCE` are valid only for these
-/// services.
+/// The path prefix of the gRPC services that mesh proxies call, such as xDS. A proxy's service account token, which has
+/// the audience `istio-ca`, is accepted only for these paths.
 const MESH_SERVICES: &str = "/envoy.service.";
 
 fn mesh_audiences(authenticator: &Authenticator) -> [&str; 2] {
@@ -112,7 +112,8 @@ fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Status> {
     Ok(Some(token.trim()))
 }
 
-/// The service account token with which a proxy opened a stream. Stored in the request extensions.
+/// The service account token with which a mesh proxy opened an xDS stream. It is stored in the HTTP request's
+/// extensions, so that the stream's handler can check later whether the token is still valid.
 #[derive(Clone)]
 pub struct MeshToken {
     authenticator: Arc<Authenticator>,
@@ -190,7 +191,8 @@ pub(crate) async fn authenticate_bootstrap_or_oidc(
     if let Some(identity) = bootstrap_identity(authenticator, id, secret)? {
         return Ok(Some(identity));
     }
-    // The token may just have been created through another server, so catch up and check again.
+    // This server's replica has no valid Secret for the bootstrap token. The Secret may just have been created through
+    // another server, so catch up with the cluster and check again.
     authenticator
         .store
         .ensure_fresh(Freshness::Linearizable)

@@ -1,5 +1,5 @@
-//! Authorization chain: `system:masters` is always allowed, nodes are checked by the Node authorizer, and all other
-//! decisions fall to RBAC.
+//! Request authorization. Members of `system:masters` are always allowed. Requests from nodes are checked by the Node
+//! authorizer first. RBAC decides every request that has not been allowed by then.
 
 pub(crate) mod node;
 pub(crate) mod rbac;
@@ -18,7 +18,7 @@ use crate::request::identity::Identity;
 use crate::storage::store::{Store, WatchCache, spawn_watch_cache};
 use rbac::Policy;
 
-/// Storage key prefix of the four RBAC kinds.
+/// Storage key prefix of Roles, ClusterRoles, RoleBindings and ClusterRoleBindings.
 const RBAC_PREFIX: &str = "/registry/rbac.authorization.k8s.io/";
 /// How long an RBAC write request waits for the change to take effect on this server, so that the client's next request
 /// is authorized with the new rules. The cached rules lag behind the store by at most one watch event.
@@ -111,7 +111,8 @@ impl Authorizer {
         })
     }
 
-    /// Waits until the rules reflect the write at `revision`.
+    /// Waits until this server authorizes requests with the RBAC change that was stored at `revision`. Logs a warning
+    /// and returns after `SYNC_TIMEOUT`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut rules = self.rules.clone();
         let reached = rules.wait_for(|rules| rules.revision >= revision);

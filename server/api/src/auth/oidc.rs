@@ -17,7 +17,8 @@ use trireme_model::authentication::{Anonymous, Configuration, InvalidConfigurati
 use crate::request::identity::Identity;
 use jwks::{JwksCache, JwksSource};
 
-/// The trusted OIDC issuers and the anonymous authentication setting.
+/// The API server's current AuthenticationConfiguration: the trusted OIDC issuers, and the paths for which anonymous
+/// requests are allowed.
 pub(crate) struct Issuers {
     /// The cluster's service account issuer, which no OIDC issuer may use.
     cluster_issuer: String,

@@ -15,7 +15,8 @@ use crate::storage::store::Store;
 
 pub(crate) const KEYS_PATH: &str = "/openid/v1/jwks";
 
-/// Allowed clock skew between the issuing and the verifying server. Certificates are backdated by the same amount.
+/// How far in the future a service account token's `nbf` claim may be, to allow for clock skew between the server that
+/// issued the token and the server that verifies it. The cluster's certificates are backdated by the same amount.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 3600;
 
 /// The subject, audiences and expiry of a token to be issued.
@@ -119,8 +120,9 @@ impl TokenKey {
         self.key.sign(&claims, &self.random)
     }
 
-    /// Returns the claims of an unexpired token that this cluster signed for one of `audiences`. The API server's own
-    /// audience is the [`issuer`](Self::issuer).
+    /// Verifies a service account token and returns its claims. Returns `None` unless this cluster signed the token, it
+    /// has not expired, and it is intended for one of `audiences`. Tokens for the API server itself have the
+    /// [`issuer`](Self::issuer) URL as their audience.
     pub fn verify(&self, token: &str, audiences: &[&str], now: Timestamp) -> Option<Claims> {
         let token = Token::parse(token, Dialect::Standard, &[SigningKey::ALGORITHM]).ok()?;
         if !token.is_signed_by(self.key.public_key()) {
@@ -161,7 +163,8 @@ impl Claims {
         all.is_some_and(|all| all.iter().any(|candidate| candidate == audience))
     }
 
-    /// Returns the token's identity if its service account and bound object still exist on the local replica.
+    /// Returns the user that this service account token authenticates. Returns `None` if this server's replica of the
+    /// store no longer contains the ServiceAccount, or the object (such as a pod) to which the token is bound.
     pub fn identity(&self, store: &Store) -> Option<Identity> {
         let private = &self.private;
         let text = |value: &Value, field: &str| {

@@ -30,7 +30,8 @@ use crate::storage::store::Store;
 const API_SERVICE: &str = "kubernetes";
 const API_NAMESPACE: &str = "default";
 const API_PORT: u16 = 443;
-/// Maximum number of attempts for a bootstrap write that races with other servers.
+/// Maximum number of attempts to write one of the cluster's initial objects. A write is retried if it conflicts with a
+/// concurrent write by another server.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// The settings that determine the bootstrap objects.
@@ -117,8 +118,9 @@ pub(crate) async fn ensure(
             object["spec"]["ports"][0]["targetPort"] = port.into();
         }
         if *kind == *kinds::NAMESPACE && meta::name(&object) == SETTINGS_NAMESPACE {
-            // The annotation is stored only if this call creates the Namespace. In an upgraded or restored cluster, the
-            // Namespace already exists, so the cluster keeps its host ownership mode.
+            // Make new clusters enforce hostname ownership between namespaces, by annotating the `kube-system`
+            // Namespace. The annotation is stored only if this call creates the Namespace. An upgraded or restored
+            // cluster already has the Namespace, and so keeps its existing setting.
             meta::set_annotation(&mut object, MODE_ANNOTATION, ENFORCE);
         }
         let role = (*kind == *kinds::CLUSTER_ROLE).then(|| object.clone());

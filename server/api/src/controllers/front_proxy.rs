@@ -69,8 +69,8 @@ fn configuration(client_ca: &str, front_proxy_ca: &str) -> Value {
     })
 }
 
-/// Returns the Role for reading the ConfigMap, and its default binding. Extension API servers bind their service
-/// accounts to this Role.
+/// Returns the Role that allows reading the `extension-apiserver-authentication` ConfigMap, and the default RoleBinding
+/// for that Role. Extension API servers bind their own service accounts to the Role.
 fn reader() -> [Value; 2] {
     let metadata = json!({
         "name": READER,

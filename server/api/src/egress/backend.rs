@@ -6,7 +6,7 @@ use rand::seq::IteratorRandom;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-/// A proxy target in the form `[SCHEME:]NAME[:PORT]`.
+/// The target of a `proxy` subresource request, parsed from the form `[SCHEME:]NAME[:PORT]`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Address<'a> {
     pub tls: bool,
@@ -40,7 +40,7 @@ impl Address<'_> {
     }
 }
 
-/// The endpoint to which a connection is made.
+/// The pod or host that the API server connects to when it proxies a request or calls a Service.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Backend {
     Pod {
@@ -74,7 +74,7 @@ pub(crate) fn for_pod(address: &Address<'_>, pod: &Value) -> Result<Backend, Sta
             "pod {name} does not have a host assigned"
         )));
     }
-    // Without an explicit port, use the first declared container port.
+    // If the request names no port, use the first container port that the pod declares.
     let first = list(pod, &["spec", "containers"])
         .flat_map(|container| list(container, &["ports"]))
         .find_map(|port| port_of(port, "containerPort"))

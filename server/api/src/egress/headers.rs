@@ -1,4 +1,4 @@
-//! Hop-by-hop headers and redirects in proxied responses.
+//! Removes hop-by-hop headers from proxied responses, and rewrites their redirects.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 

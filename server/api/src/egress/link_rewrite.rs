@@ -1,6 +1,6 @@
 //! Rewrites root-relative links in proxied HTML so that they point under the proxy path.
 
-/// The attributes that contain a URL, sorted by element.
+/// The HTML attributes that contain a URL, listed per element and sorted by element name.
 const URL_ATTRIBUTES: &[(&str, &[&str])] = &[
     ("a", &["href"]),
     ("area", &["href"]),
@@ -30,7 +30,8 @@ const URL_ATTRIBUTES: &[(&str, &[&str])] = &[
 /// Raw text elements, whose content is not parsed for tags.
 const RAW_TEXT_ELEMENTS: [&str; 4] = ["script", "style", "textarea", "title"];
 
-/// Returns the URL with `prefix` prepended, or `None` if it needs no rewriting.
+/// Prepends `prefix` to a root-relative URL. Returns `None` if the URL is not root-relative or already starts with
+/// `prefix`.
 pub(crate) fn rewrite_url(address: &str, prefix: &str) -> Option<String> {
     let is_root_relative = address.starts_with('/') && !address.starts_with("//");
     (is_root_relative && !address.starts_with(prefix)).then(|| format!("{prefix}{address}"))
@@ -76,7 +77,8 @@ fn closing_tag_offset(text: &[u8], element: &str) -> usize {
         .unwrap_or(text.len())
 }
 
-/// Copies one opening tag to `out`, rewriting its URLs. Returns the tag's length in the input and its element name.
+/// Copies one opening HTML tag to `out`, and prepends `prefix` to the root-relative URLs in its attributes. Returns the
+/// tag's length in the input and its element name.
 fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
     let word = |from: usize, ends: &[u8]| {
         text[from..]

@@ -92,7 +92,11 @@ impl NodeClient {
         let mut request = Request::new(Full::default());
         *request.uri_mut() = format!("/tunnel/{namespace}/{pod}/{port}")
             .parse()
-            .map_err(|_| Status::bad_request("the request cannot be sent to the node"))?;
+            .map_err(|_| {
+                Status::bad_request(
+                    "cannot forward the request to the node because its path is not a valid URI",
+                )
+            })?;
         let headers = request.headers_mut();
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
@@ -141,7 +145,8 @@ where
     let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;
-    // The task ends when either side closes the connection or the client drops the response.
+    // Drive the HTTP connection in a background task. The task ends when either side closes the connection or the
+    // client drops the response.
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "upstream connection closed with an error");
@@ -167,12 +172,15 @@ pub(crate) fn stream_body<T: Send + 'static>(body: Incoming, connection: T) -> B
         .boxed_unsync()
 }
 
-/// Completes a protocol upgrade by connecting the client to the upstream that returned 101.
+/// Completes a proxied protocol upgrade after the upstream server has returned 101 Switching Protocols. A background
+/// task then copies bytes between the client and the upstream server.
 pub(crate) fn proxy_upgrade(
     client: Option<OnUpgrade>,
     mut response: Response<Incoming>,
 ) -> Result<Response<Body>, Status> {
-    let client = client.ok_or_else(|| Status::bad_request("this connection cannot be upgraded"))?;
+    let client = client.ok_or_else(|| {
+        Status::bad_request("the client connection does not support a protocol upgrade")
+    })?;
     let upstream = hyper::upgrade::on(&mut response);
     tokio::spawn(splice(client, upstream));
     Ok(response.map(|_| respond::empty()))

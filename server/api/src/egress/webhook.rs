@@ -16,7 +16,7 @@ use super::{Egress, ca_bundle, node_client};
 
 /// The maximum webhook timeout, as in kube-apiserver.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum response size, enough for a page of large objects.
+/// Maximum size of a webhook's response. It is enough for a list page of large objects.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The webhook port if the configuration specifies none.
 const DEFAULT_PORT: u16 = 443;
@@ -38,7 +38,7 @@ struct Address {
 }
 
 impl Address {
-    /// Parses a `clientConfig`.
+    /// Parses a webhook's `clientConfig`, which specifies either a Service or a URL.
     fn of(config: &Value) -> Result<Address, String> {
         let text = |value: &Value, field: &str| value[field].as_str().unwrap_or("").to_owned();
         let service = &config["service"];

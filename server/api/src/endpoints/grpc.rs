@@ -23,7 +23,8 @@ const STATUS_KEY: &str = "trireme-status-bin";
 /// Metadata key for response warnings, with one entry per warning.
 const WARNING_KEY: &str = "trireme-warning-bin";
 
-/// Returns all gRPC services of this server: the built-in ones, `others`, reflection and health.
+/// Returns all gRPC services of this server. It adds the built-in services, including reflection and health, to the
+/// services that the caller passes in `others`.
 pub(crate) fn services(handler: &Arc<Handler>, others: GrpcServices) -> GrpcServices {
     let limit = handler.limits.max_object_bytes + MESSAGE_OVERHEAD_BYTES;
     let resources = ResourcesServer::new(resources::Service::new(handler.clone()))
@@ -50,7 +51,8 @@ pub(crate) fn services(handler: &Arc<Handler>, others: GrpcServices) -> GrpcServ
 /// Extra bytes allowed in a gRPC message, on top of the maximum object size, for the message's other fields.
 const MESSAGE_OVERHEAD_BYTES: usize = 64 * 1024;
 
-/// Converts a Status to the closest gRPC code, and attaches the Status itself as metadata.
+/// Converts a Kubernetes Status to a gRPC status with the closest matching code. The original Status is attached as
+/// gRPC metadata.
 pub(crate) fn status(status: &Status) -> GrpcStatus {
     let code = match status.code {
         400 | 415 | 422 => Code::InvalidArgument,
@@ -73,7 +75,8 @@ pub(crate) fn status(status: &Status) -> GrpcStatus {
     GrpcStatus::with_metadata(code, status.message.clone(), metadata)
 }
 
-/// Adds warnings to the metadata, with the same limits as over REST.
+/// Adds API warnings to the metadata of a gRPC response. The number and length of the warnings are limited as in REST
+/// responses.
 fn add_warnings(metadata: &mut MetadataMap, warnings: &[String]) {
     for warning in warnings.iter().take(MAX_WARNINGS) {
         let truncated = &warning[..warning.floor_char_boundary(MAX_WARNING_BYTES)];

@@ -139,7 +139,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Returns `ok`, or the individual checks in Kubernetes' format if `verbose` is set or a check fails.
+/// Builds the response of a health endpoint such as `/healthz`. The body is normally `ok`. If the `verbose` parameter
+/// is set or a check fails, the body lists the individual checks in Kubernetes' format.
 fn health(request: &Request<Bytes>, store: Result<(), String>) -> Response<Body> {
     let query = request.uri().query().unwrap_or("");
     let verbose = query.split('&').any(|part| part.starts_with("verbose"));
@@ -244,7 +245,8 @@ fn openapi_v2(kinds: &Kinds, others: &[Value], request: &Request<Bytes>) -> Resp
     cached(request, "application/json", &document.hash, bytes)
 }
 
-/// Serves a document that changes only with the set of served kinds, with an ETag for client-side caching.
+/// Serves a document, such as an OpenAPI document, that changes only when the set of served kinds changes. `hash` is
+/// sent as the ETag, so that clients can cache the document.
 fn cached(
     request: &Request<Bytes>,
     content_type: &'static str,

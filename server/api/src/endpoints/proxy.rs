@@ -29,7 +29,7 @@ use crate::request::respond::{self, Body};
 use crate::request::route::Target;
 use crate::storage::store::Freshness;
 
-/// The name of the subresource.
+/// The name of the subresource that proxies HTTP requests to a pod, Service or node.
 pub(crate) const SUBRESOURCE: &str = "proxy";
 /// Maximum size of an HTML page whose links are rewritten. Larger pages are forwarded unchanged.
 const MAX_PAGE_BYTES: usize = 8 << 20;
@@ -118,7 +118,8 @@ async fn forward(
     proxy_response(client, reply, sender, &prefix).await
 }
 
-/// Splits a path into the proxy prefix and the path to forward, including its leading slash.
+/// Splits the path of a `proxy` subresource request in two. The first part ends with `/proxy`. The second part is the
+/// path to forward to the backend, and keeps its leading slash.
 fn split(path: &str) -> (&str, &str) {
     // The prefix is `/api/v1/nodes/NAME/proxy` or `/api/v1/namespaces/NAMESPACE/KIND/NAME/proxy`. Names cannot contain
     // a slash, so the end of the prefix can be found by counting path segments.
@@ -151,8 +152,11 @@ fn redirect(request: &Request<Bytes>) -> Result<Response<Body>, Status> {
         .query()
         .map(|query| format!("?{query}"))
         .unwrap_or_default();
-    let to = HeaderValue::from_str(&format!("{}/{query}", uri.path()))
-        .map_err(|_| Status::bad_request("the request path cannot be redirected"))?;
+    let to = HeaderValue::from_str(&format!("{}/{query}", uri.path())).map_err(|_| {
+        Status::bad_request(
+            "cannot redirect the request because its path is not a valid Location header value",
+        )
+    })?;
     let mut response = Response::new(respond::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
     response.headers_mut().insert(header::LOCATION, to);
@@ -210,8 +214,9 @@ where
         .map_err(unreachable_error)
 }
 
-/// Builds the upstream request. If the client requests a protocol upgrade, also returns the client's connection.
-/// `prefix` is the proxy path to report in the `X-Forwarded-*` headers. Those headers are not sent to nodes.
+/// Builds the request to send to the proxied backend. If the client requests a protocol upgrade, also returns the
+/// client's connection. `prefix` is the proxy path to report in the `X-Forwarded-*` headers. It is `None` for nodes,
+/// which do not receive those headers.
 fn upstream_request(
     request: Request<Bytes>,
     prefix: Option<&str>,
@@ -223,9 +228,9 @@ fn upstream_request(
     let uri = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     let mut upstream = Request::new(Full::new(body));
     *upstream.method_mut() = parts.method;
-    *upstream.uri_mut() = uri
-        .parse()
-        .map_err(|_| Status::bad_request("the request path cannot be proxied"))?;
+    *upstream.uri_mut() = uri.parse().map_err(|_| {
+        Status::bad_request("cannot proxy the request because its path is not a valid URI")
+    })?;
     let upgrades = parts.headers.contains_key(header::UPGRADE);
     let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {
@@ -241,7 +246,7 @@ fn upstream_request(
     if accepts_html {
         headers.remove(header::ACCEPT_ENCODING);
     }
-    // HTTP/2 carries the host in the URI authority.
+    // An HTTP/2 request carries the host in the URI authority. Copy it to the `Host` header for the HTTP/1.1 backend.
     if let Some(host) = parts.uri.authority()
         && let Ok(host) = HeaderValue::from_str(host.as_str())
     {

@@ -40,7 +40,8 @@ const PATCH_TYPES: &[&str] = &[
     "application/apply-patch+yaml",
 ];
 
-/// The metrics labels, flow control classification and audit event of a request.
+/// The data collected while a REST request runs, for use when it ends: its metrics labels, its flow control
+/// classification and its audit event.
 struct RequestRecord {
     verb: &'static str,
     resource: String,
@@ -77,7 +78,8 @@ pub(crate) async fn handle(
         classification: None,
         audit_entry: None,
     };
-    // For watches and streams, the timeout covers only the response headers.
+    // For watches and other streaming responses, the request timeout covers only the time until the response headers
+    // are ready.
     let limit = handler.limits.request_timeout;
     let wants_pretty = pretty::is_requested(&request);
     let (result, annotations) = {
@@ -153,7 +155,8 @@ async fn dispatch(
     };
     let path = request.uri().path().to_owned();
     if handler.auditor.audit().is_some() {
-        // The audit log records the body of a denied request too.
+        // The audit event records the request body even if the request is denied, so the body is decoded before
+        // authorization. If decoding may be expensive, move the request off the async runtime first.
         body::offload_if_expensive(request.body()).await;
     }
     record.audit_entry = audit::begin(&handler.auditor, impersonator.as_ref(), &identity, &request);
@@ -165,7 +168,8 @@ async fn dispatch(
             .iter()
             .try_for_each(|it| route::check_segment(it))?;
         let info = RequestInfo::parse(&request, &segments);
-        // The API Priority and Fairness seat is held until the response headers arrive.
+        // A request that is proxied to an extension API server holds one API Priority and Fairness seat until the
+        // response headers arrive. Long-running requests take no seat.
         let _permit = match info.is_long_running() {
             true => None,
             false => Some(
@@ -174,7 +178,7 @@ async fn dispatch(
                     .await?,
             ),
         };
-        // The extension API server may authorize the request again.
+        // Authorize the request before proxying it. The extension API server may then authorize it again.
         handler
             .registry
             .authorizer
@@ -329,8 +333,8 @@ impl ResourceRequest<'_> {
         let _permit = record
             .acquire_seats(self.flow_control, &self.caller, &info, self.seats(verb))
             .await?;
-        // Box the future of each verb. Otherwise, the future of every request would be as large as the largest of these
-        // futures.
+        // Box the future of each verb handler. Without boxing, every request would need as much memory as the largest
+        // handler's future.
         match verb {
             "watch" => self.watch().boxed(),
             "list" => self.list().boxed(),
@@ -682,7 +686,8 @@ impl ResourceRequest<'_> {
             .await?;
         let options = self.delete_options()?;
         let outcome = verb::delete::delete(&self.caller, &self.target, &options).await?;
-        // A graceful deletion returns the current object. A completed deletion returns a success Status.
+        // If the object was removed from the store, respond with a success Status, except for kinds that always return
+        // the object. If the object is only marked for deletion, respond with the object.
         if outcome.deleted && !delete_returns_object(&self.target.kind) {
             let object = outcome.document.into_value()?;
             let status = trireme_model::status::success(

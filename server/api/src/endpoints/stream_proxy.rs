@@ -72,9 +72,11 @@ pub(crate) async fn connect(
     let (parts, _) = request.into_parts();
     let mut upstream = Request::new(Full::default());
     *upstream.method_mut() = parts.method.clone();
-    *upstream.uri_mut() = path
-        .parse()
-        .map_err(|_| Status::bad_request("the request cannot be sent to the node"))?;
+    *upstream.uri_mut() = path.parse().map_err(|_| {
+        Status::bad_request(
+            "cannot forward the request to the node because its path is not a valid URI",
+        )
+    })?;
     for (name, value) in &parts.headers {
         if !node_client::is_credential_header(name) {
             upstream.headers_mut().append(name, value.clone());
@@ -101,7 +103,8 @@ pub(crate) async fn connect(
     Ok(response)
 }
 
-/// Returns the request's options object for admission.
+/// Builds the options object of an exec, attach or port-forward request from its query parameters. Admission receives
+/// this object as the request's object.
 fn options(subresource: &str, params: &Params) -> Value {
     if subresource == "portforward" {
         let ports = params
@@ -154,7 +157,7 @@ fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, St
         ("stderr", "error"),
         ("tty", "tty"),
     ] {
-        // Attach defaults to stdout and stderr.
+        // If an attach request omits the `stdout` or `stderr` parameter, that stream is enabled by default.
         let default = subresource == "attach" && matches!(requested, "stdout" | "stderr");
         if params.optional_flag(requested).unwrap_or(default) {
             query.append_pair(upstream, "1");
@@ -225,8 +228,8 @@ fn log_query(params: &Params, query: &mut Serializer<'_, String>) -> Result<(), 
     Ok(())
 }
 
-/// Selects the container: the container named in the request, else the default container from the pod's annotation,
-/// else the pod's only container.
+/// Selects the container for a log, exec or attach request. Uses the container that the request names, if any.
+/// Otherwise, uses the container in the pod's default-container annotation, or the pod's only container.
 fn container(requested: &str, pod: &Value) -> Result<String, Status> {
     let name = meta::name(pod);
     let names = |field: &str| -> Vec<String> {

@@ -113,7 +113,8 @@ pub(crate) fn in_version(accepted: Accepted, json: Vec<u8>) -> Vec<u8> {
     json
 }
 
-/// Relabels a response as `meta.k8s.io/v1beta1`, which differs from v1 only in `apiVersion`.
+/// Changes the `apiVersion` of a Table or PartialObjectMetadata response from `meta.k8s.io/v1` to
+/// `meta.k8s.io/v1beta1`. The two versions are otherwise identical.
 pub(crate) fn to_v1beta1(shaped: &mut Value) {
     if shaped["apiVersion"] != "meta.k8s.io/v1" {
         return;
@@ -145,7 +146,7 @@ mod tests {
             "spec": {"containers": [{"name": "c", "image": "i"}], "nodeName": "n"},
             "status": {"phase": "Succeeded", "containerStatuses": [{"name": "c", "restartCount": 2, "ready": false}]},
         });
-        // Use the storage layout, with `metadata` first.
+        // Serialize the object as the store does, with `metadata` as the first field.
         let mut raw = format!("{{\"metadata\":{}", object["metadata"]);
         for field in ["apiVersion", "kind", "spec", "status"] {
             raw += &format!(",\"{field}\":{}", object[field]);

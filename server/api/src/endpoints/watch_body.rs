@@ -22,7 +22,7 @@ struct WatchEncoder {
     watcher: Watcher,
     shape: Shape,
     include: String,
-    /// A Table watch sends the column definitions only once.
+    /// True once the Table's column definitions have been sent. A watch in Table format sends them only once.
     columns_sent: bool,
     ended: bool,
 }
@@ -121,7 +121,8 @@ impl WatchEncoder {
             Item::Event { event_type, shared } => match self.shape {
                 Shape::Full => shared.frame(*event_type),
                 Shape::Metadata => shared.partial_frame(*event_type),
-                // Table rows are not cached, because the age column depends on the current time.
+                // Unlike the other response formats, Table rows are not cached for other watchers, because the age
+                // column depends on the current time.
                 Shape::Table => self.row(event_type.name(), &shared.document(*event_type)?),
             },
             Item::Bookmark {

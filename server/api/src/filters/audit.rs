@@ -93,7 +93,7 @@ impl Audit {
 /// Creates the audit events of requests, once audit logging is enabled.
 pub(crate) struct Auditor {
     audit: OnceLock<Arc<Audit>>,
-    /// Used to identify the original user of an impersonated request.
+    /// The authenticator, which identifies the real user behind a request that uses impersonation.
     authenticator: Arc<Authenticator>,
     /// Used to obtain the authorization decision and its reason, which are recorded as audit annotations.
     authorizer: Arc<Authorizer>,

@@ -38,7 +38,8 @@ pub(crate) struct FlowControl {
     _watcher: AbortOnDropHandle<()>,
 }
 
-/// The dispatcher state and the wakers of queued requests.
+/// The shared state of API Priority and Fairness: the dispatcher, which decides when requests execute, and the wakers
+/// of the queued requests.
 struct WaitQueues {
     started: Instant,
     state: Mutex<State>,
@@ -46,12 +47,14 @@ struct WaitQueues {
 
 struct State {
     dispatcher: Dispatcher,
-    /// The wakers of queued requests, indexed by ticket number.
+    /// The wakers of queued requests. The index is the number of the `Ticket` that the dispatcher issued for the
+    /// request.
     wakers: Vec<Option<Waker>>,
 }
 
 impl State {
-    /// Removes a ticket's waker. A waker left in the table would keep the memory of the request's task allocated.
+    /// Removes and returns the waker of the queued request that `ticket` identifies. A waker that stayed in `wakers`
+    /// would keep the memory of the request's task allocated.
     fn take_waker(&mut self, ticket: Ticket) -> Option<Waker> {
         self.wakers.get_mut(ticket.number())?.take()
     }
@@ -97,8 +100,8 @@ impl WaitQueues {
     }
 }
 
-/// A request's place in a queue, or its seats once the request is executing. The permit can be dropped at any time,
-/// which releases the place or the seats.
+/// A request's claim on API Priority and Fairness. It holds a place in a queue while the request waits, and seats while
+/// the request executes. Dropping the permit at any time releases whichever it holds.
 pub(crate) struct Permit {
     queues: Arc<WaitQueues>,
     ticket: Option<Ticket>,
@@ -125,8 +128,8 @@ impl Permit {
         .await;
     }
 
-    /// Removes the request from its queue after the queue timeout has expired. The error holds the `Retry-After` value
-    /// in seconds.
+    /// Removes the request from its queue after the queue timeout has expired, and returns the `Retry-After` value in
+    /// seconds as the error. Returns the permit instead if the request has been dispatched in the meantime.
     fn time_out(mut self) -> Result<Permit, u32> {
         let Some(ticket) = self.ticket else {
             return Ok(self);
@@ -161,7 +164,8 @@ impl Drop for Permit {
     }
 }
 
-/// The classification of a new request, and whether it was dispatched, queued or rejected.
+/// The result of submitting a request to API Priority and Fairness: the request's classification, and whether it was
+/// dispatched, queued or rejected.
 pub(crate) struct Arrival {
     pub classification: Arc<Classification>,
     permit: Result<Permit, u32>,
@@ -183,7 +187,7 @@ impl Arrival {
             }
             permit => permit,
         };
-        // The message matches Kubernetes.
+        // If flow control rejected the request, return 429 with the same message as kube-apiserver.
         permit.map_err(|seconds| {
             Status::too_many_requests("Too many requests, please try again later.", seconds)
         })

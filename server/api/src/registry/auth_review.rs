@@ -137,7 +137,8 @@ fn subject(spec: &Value) -> Identity {
         .flatten()
         .filter_map(|group| group.as_str().map(str::to_owned))
         .collect();
-    // Use exactly the requested user and groups, without adding implicit groups.
+    // Evaluate the access review for exactly the user and groups in its spec. Do not add implicit groups such as
+    // `system:authenticated`.
     Identity {
         user: user.to_owned(),
         groups,

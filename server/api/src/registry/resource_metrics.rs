@@ -41,12 +41,13 @@ pub(crate) struct ResourceMetrics {
     nodes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<NodeCache>>>>,
 }
 
-/// The cached state of one node.
+/// The cached resource usage data of one node.
 #[derive(Default)]
 struct NodeCache {
-    /// The previous sample, from which the next rate is computed.
+    /// The node's previous sample of usage counters and the time it was taken. It is the baseline for the next CPU
+    /// usage rate.
     counts: Option<(Instant, NodeSample)>,
-    /// The last result and its time. The inner `None` means that the node did not respond.
+    /// The time and result of the last usage query to the node. The inner `None` means that the node did not respond.
     result: Option<(Instant, Option<Arc<NodeUsage>>)>,
 }
 
@@ -71,7 +72,8 @@ impl ResourceMetrics {
             let result = cached.result.as_ref();
             result.is_some_and(|(at, _)| at.elapsed() < MAX_BASELINE_AGE)
         };
-        // An entry is locked while its node is being queried.
+        // Keep recently used cache entries. Also keep locked entries, because an entry is locked while its node is
+        // being queried.
         self.nodes()
             .retain(|_, cached| cached.try_lock().map_or(true, |cached| is_recent(&cached)));
     }
@@ -80,7 +82,7 @@ impl ResourceMetrics {
 /// Returns the usage of a node and its pods, or `None` if the node does not respond.
 async fn node_usage(usage: &ResourceMetrics, node: &str) -> Option<Arc<NodeUsage>> {
     let cached = usage.nodes().entry(node.to_owned()).or_default().clone();
-    // Concurrent requests wait on this lock and share the result.
+    // Concurrent requests for the same node wait on this lock, and then reuse the usage that the first request fetched.
     let mut cached = cached.lock().await;
     if let Some((at, result)) = &cached.result
         && at.elapsed() < CACHE_TTL
@@ -152,12 +154,13 @@ struct MetricsQuery {
     node: String,
     /// The pod's UID. `None` for a node.
     uid: Option<String>,
-    /// The metrics object, without the usage fields.
+    /// The NodeMetrics or PodMetrics object to return, before its usage fields are filled in.
     object: Value,
 }
 
 impl MetricsQuery {
-    /// Returns `None` for a pod that is not running, because its node has no metrics for it.
+    /// Builds the metrics query for a Node or Pod object. Returns `None` for a pod that is not running, because its
+    /// node has no metrics for it.
     fn of(kind: &Kind, object: &Value) -> Option<MetricsQuery> {
         let mut metadata = json!({
             "name": meta::name(object),
@@ -226,7 +229,8 @@ fn go_duration(duration: SignedDuration) -> String {
     format!("{}s", duration.as_millis() as f64 / 1000.0)
 }
 
-/// Queries each involved node once and returns the completed metrics objects.
+/// Fetches the resource usage for `queries` and returns the resulting NodeMetrics or PodMetrics objects. Each node is
+/// queried only once, even if several queries need it.
 async fn collect_metrics(
     usage: &ResourceMetrics,
     queries: Vec<MetricsQuery>,

@@ -1,4 +1,5 @@
-//! Action subresources: binding, eviction and token requests.
+//! Subresources that perform an action instead of storing an object: pod binding, pod eviction and service account
+//! token requests.
 
 pub(crate) mod binding;
 pub(crate) mod eviction;
@@ -14,7 +15,7 @@ use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 
-/// Runs the request body of an action subresource through the admission chain.
+/// Runs the admission chain on the body of a binding, eviction or token request.
 async fn admit(
     caller: &Caller<'_>,
     target: &Target,
@@ -62,7 +63,8 @@ fn attempt(
     Ok((body, feedback))
 }
 
-/// Returns the success Status of an action.
+/// Returns the success Status that is the response to a binding or eviction request, together with any admission
+/// warnings.
 fn success(target: &Target, feedback: Feedback) -> Outcome {
     let status = json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201 });
     outcome(target, status, feedback)

@@ -1,4 +1,5 @@
-//! The API verbs. The REST and gRPC transports both build these requests.
+//! The implementations of the API verbs, such as get, create and watch. The REST and gRPC handlers both call them, with
+//! the same request types.
 
 pub(crate) mod attempts;
 pub(crate) mod create;
@@ -27,7 +28,7 @@ use crate::request::{body, offload};
 use crate::storage::document::Document;
 use crate::storage::store::Freshness;
 
-/// The registry and the identity on whose behalf a verb runs.
+/// The context in which an API verb runs: the resource registry, and the identity of the user who made the request.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     pub registry: &'a Arc<Registry>,
@@ -56,8 +57,8 @@ impl<'a> Caller<'a> {
     ) -> Result<(), Status> {
         self.authorize(verb, target, None).await?;
         body::offload_if_expensive(body).await;
-        // Kinds with CEL expressions are expensive to validate, so move the write off the async runtime. Writes by
-        // system components stay on the runtime: controllers update status often, and their writes contain only
+        // If the kind contains CEL expressions, which are expensive to validate, move the write off the async runtime.
+        // Writes by system components are exempt. Controllers update status often, and those updates contain only
         // expressions that were already validated.
         if !self.identity.is_system_component() && complexity::has_expressions(&target.kind) {
             offload::leave_runtime().await;
@@ -117,7 +118,8 @@ impl<'a> Caller<'a> {
 pub(crate) struct Outcome {
     pub document: Document,
     pub warnings: Vec<String>,
-    /// True if this request created the object. `deleted` is true if it removed the object.
+    /// True if this request created the object. The next field, `deleted`, is true if the request removed the object
+    /// from the store.
     pub created: bool,
     pub deleted: bool,
 }

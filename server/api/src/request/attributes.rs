@@ -9,10 +9,11 @@ pub(crate) struct Attributes<'a> {
     pub group: &'a str,
     pub resource: &'a str,
     pub subresource: &'a str,
-    /// `None` for cluster-scoped requests.
+    /// The namespace of the request, or `None` for a cluster-scoped request.
     pub namespace: Option<&'a str>,
     pub name: &'a str,
-    /// Set for non-resource requests. The fields above, except `verb`, are then empty.
+    /// The URL path of a non-resource request, such as `/metrics`. If it is set, the group, resource, subresource,
+    /// namespace and name are empty.
     pub path: Option<&'a str>,
     pub field_selector: Option<&'a FieldSelector>,
     pub label_selector: Option<&'a LabelSelector>,

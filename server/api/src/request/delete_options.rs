@@ -88,7 +88,8 @@ impl DeleteOptions {
         Ok(options)
     }
 
-    /// Returns the options as a DeleteOptions object, without the fields common to all request options.
+    /// Serializes the options as a Kubernetes DeleteOptions object. Fields that the options of all write requests
+    /// share, such as `dryRun`, are omitted.
     pub fn to_value(&self) -> Value {
         let mut value = json!({ "kind": "DeleteOptions" });
         if let Some(seconds) = self.grace_seconds {

@@ -62,7 +62,8 @@ impl Identity {
         self.in_group(MASTERS)
     }
 
-    /// Returns true for system components: the servers with their controllers, and the nodes.
+    /// Returns true if this identity belongs to a node or to a control plane server. A server's controllers use the
+    /// server's identity.
     pub(crate) fn is_system_component(&self) -> bool {
         let server = self.user == "system:apiserver" || self.user.starts_with("system:server:");
         self.node().is_some() || server && self.is_master()

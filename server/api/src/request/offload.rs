@@ -19,8 +19,8 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 /// this size, so they avoid the cost of switching threads.
 pub(crate) const MIN_BYTES: usize = 32 * 1024;
 
-/// Maximum number of concurrent polls on the executor, which bounds their CPU and memory use. The limit is two rather
-/// than one so that a single slow poll does not block all other polls.
+/// Maximum number of offloaded requests that executor threads poll at the same time, which bounds their CPU and memory
+/// use. The limit is two rather than one so that a single slow request does not block all others.
 const MAX_PARALLEL_POLLS: usize = 2;
 
 /// Runs CPU-bound work on another thread, within the context of the caller's tokio runtime.
@@ -40,8 +40,8 @@ impl Executor for BlockingPool {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Placement {
-    /// The current poll cannot move to the executor, either because it does not run under [`Offload::run`] or because
-    /// it already runs on the executor.
+    /// The request that this thread is polling cannot be moved off the async runtime. Either it does not run under
+    /// [`Offload::run`], or it already runs on an executor thread.
     Fixed,
     OnRuntime,
     Leaving,
@@ -51,7 +51,8 @@ thread_local! {
     static PLACEMENT: Cell<Placement> = const { Cell::new(Placement::Fixed) };
 }
 
-/// A guard that restores [`Placement::Fixed`] after a poll, even if the poll panics.
+/// A guard that resets the thread-local `PLACEMENT` to [`Placement::Fixed`] after a request has been polled, even if
+/// the poll panics.
 struct Polling;
 
 impl Drop for Polling {
@@ -60,7 +61,8 @@ impl Drop for Polling {
     }
 }
 
-/// Continues the current request on the executor. Does nothing if no executor is configured.
+/// Moves the current request off the async runtime, so that it continues on the executor for CPU-bound work. Does
+/// nothing if no executor is configured.
 pub(crate) async fn leave_runtime() {
     poll_fn(|context| {
         if PLACEMENT.get() == Placement::Fixed {
@@ -73,7 +75,8 @@ pub(crate) async fn leave_runtime() {
     .await;
 }
 
-/// Calls [`leave_runtime`] if the work involves at least [`MIN_BYTES`].
+/// Moves the current request off the async runtime with [`leave_runtime`] if the size of its input, `bytes`, is at
+/// least [`MIN_BYTES`].
 pub(crate) async fn if_large(bytes: usize) {
     if bytes >= MIN_BYTES {
         leave_runtime().await;
@@ -102,8 +105,8 @@ impl Offload {
         }
     }
 
-    /// Runs a request. The request starts on the async runtime and moves to the executor when it calls
-    /// [`leave_runtime`].
+    /// Runs a request's future to completion. The future starts on the async runtime. When it calls [`leave_runtime`],
+    /// it moves to the executor for CPU-bound work.
     pub async fn run<T: Send + 'static>(&self, mut request: BoxFuture<'static, T>) -> T {
         let on_runtime = poll_fn(|context| {
             let _polling = Polling;
@@ -124,7 +127,8 @@ impl Offload {
             self.executor.execute(Box::new(move || {
                 let mut context = Context::from_waker(&waker);
                 let polled = catch_unwind(AssertUnwindSafe(|| request.as_mut().poll(&mut context)));
-                // If the client has disconnected, the send fails and the request is dropped here.
+                // Send the request's future and the poll result back to the waiting task. If the client has
+                // disconnected, the send fails and the future is dropped here.
                 drop(sender.send((request, polled)));
                 drop(permit);
             }));
@@ -132,7 +136,8 @@ impl Offload {
                 Ok((_, Ok(Poll::Ready(output)))) => return output,
                 Ok((request, Ok(Poll::Pending))) => request,
                 Ok((_, Err(panic))) => resume_unwind(panic),
-                // The executor drops work only while the runtime shuts down, which drops this task too.
+                // The executor dropped the request without polling it. That happens only during runtime shutdown, which
+                // also drops this task, so just wait.
                 Err(_) => return std::future::pending().await,
             };
             wakeup.0.notified().await;
@@ -154,7 +159,7 @@ mod tests {
         let (finish, may_finish) = std::sync::mpsc::channel();
         let request = offload.run(Box::pin(async move {
             if_large(MIN_BYTES).await;
-            // Timers and wakeups keep working on the executor.
+            // Check that tokio timers still work after the request has moved off the async runtime.
             tokio::time::sleep(Duration::from_millis(1)).await;
             started.send(()).expect("the runtime task is still waiting");
             may_finish.recv_timeout(Duration::from_secs(60))

@@ -25,8 +25,8 @@ pub(crate) const MAX_WARNINGS: usize = 16;
 pub(crate) enum Encoding {
     Json,
     Yaml,
-    /// Protobuf is used only if the client accepts no other encoding. This server has no protobuf field numbers for the
-    /// newest API fields, so its protobuf responses omit those fields.
+    /// The Kubernetes protobuf encoding, which is used only if the client accepts no other encoding. This server has no
+    /// protobuf field numbers for the newest API fields, so its protobuf responses omit those fields.
     Protobuf,
 }
 
@@ -89,12 +89,14 @@ pub(crate) fn media_ranges(headers: &HeaderMap) -> Vec<MediaRange<'_>> {
         })
         .filter(|range| range.quality_permille > 0)
         .collect();
-    // The sort is stable, so equal qualities keep the client's order.
+    // Sort the media ranges by descending `q` value. The sort is stable, so ranges with equal values keep their order
+    // in the header.
     ranges.sort_by_key(|range| std::cmp::Reverse(range.quality_permille));
     ranges
 }
 
-/// Selects the client's most preferred encoding and shape that the server supports.
+/// Selects the response encoding and representation (full object, Table or metadata only) from the `Accept` header. The
+/// client's most preferred supported choice wins.
 pub(crate) fn negotiate(headers: &HeaderMap) -> Result<Accepted, Status> {
     choose(headers, true)
 }
@@ -195,7 +197,7 @@ pub(crate) fn document(encoding: Encoding, code: StatusCode, json: Vec<u8>) -> R
                 .and_then(|value| protobuf::encode(&value).map_err(|error| error.to_string()))
             {
                 Ok(message) => bytes(code, protobuf::MEDIA_TYPE, message),
-                // Custom resources, for example, have no protobuf encoding.
+                // Protobuf encoding fails for some objects, such as custom resources. Respond with 406 Not Acceptable.
                 Err(error) => {
                     tracing::debug!(error, "failed to encode the response as protobuf");
                     failure(&not_acceptable())

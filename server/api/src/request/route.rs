@@ -29,7 +29,8 @@ impl Target {
         }
     }
 
-    /// Resolves and validates a target from its components.
+    /// Builds the target of a request, an object or collection, from its API group, version, resource, namespace, name
+    /// and subresource. Fails if the resource is not served or a name is invalid.
     pub fn build(
         kinds: &Kinds,
         group: &str,
@@ -83,20 +84,21 @@ pub(crate) enum Route {
     Metrics,
     /// `/`, which lists the served paths.
     Index,
-    /// `/api`
+    /// The discovery path `/api`, which lists the versions of the core API group.
     CoreVersions,
-    /// `/apis`
+    /// The discovery path `/apis`, which lists the API groups.
     Groups,
-    /// `/apis/GROUP`
+    /// The discovery path `/apis/GROUP`, which lists the versions of one API group.
     Group(String),
-    /// `/api/v1` and `/apis/GROUP/VERSION`
+    /// The discovery paths `/api/v1` and `/apis/GROUP/VERSION`, which list the resources of one group version.
     Resources {
         group: String,
         version: String,
     },
-    /// `/.well-known/openid-configuration`
+    /// The path `/.well-known/openid-configuration`, which serves the OIDC discovery document for service account
+    /// tokens.
     TokenDiscovery,
-    /// `/openid/v1/jwks`
+    /// The path `/openid/v1/jwks`, which serves the public keys that verify service account tokens.
     TokenKeys,
     OpenApiV2,
     OpenApiV3Index,
@@ -207,7 +209,8 @@ fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<
         ["namespaces", namespace, plural] => (*namespace, *plural, "", ""),
         ["namespaces", namespace, plural, name] => (*namespace, *plural, *name, ""),
         ["namespaces", namespace, plural, name, part] => (*namespace, *plural, *name, *part),
-        // The rest of the path is forwarded to the backend.
+        // For the `proxy` subresource, ignore the remaining path segments here. They are forwarded to the proxied pod
+        // or Service.
         ["namespaces", namespace, plural, name, "proxy", ..] => {
             (*namespace, *plural, *name, "proxy")
         }

@@ -1,4 +1,4 @@
-//! The [`Api`] type: wires the layers together and exposes the crate's entry points.
+//! The [`Api`] type, which assembles the API server from its components and exposes the crate's entry points.
 
 use std::sync::{Arc, OnceLock};
 
@@ -157,8 +157,8 @@ impl Api {
         self.registry().crds.subscribe()
     }
 
-    /// Replaces the served kinds until the next CRD change. In-flight requests keep using the kinds that were served
-    /// when they started.
+    /// Overrides the set of resource kinds that the API server serves, until the next CRD change rebuilds it. In-flight
+    /// requests keep using the set that was served when they started.
     pub fn serve_kinds(&self, kinds: Arc<Kinds>) {
         self.registry().crds.set_kinds(kinds);
     }
@@ -195,14 +195,15 @@ impl Api {
         Box::pin(bootstrap::ensure(self.registry(), &self.bootstrap))
     }
 
-    /// Returns true if the `kubernetes` Service or its endpoints, which pods use to reach the servers, were deleted.
+    /// Returns true if the `kubernetes` Service or its endpoints have been deleted. Pods use that Service to reach the
+    /// API servers.
     pub fn is_api_service_missing(&self) -> bool {
         bootstrap::is_api_service_missing(&self.registry().store)
     }
 
-    /// Runs the APIService controller until `cancel` is cancelled. The controller registers the locally served API
-    /// groups, checks the availability of APIServices, and publishes the front-proxy CA and `client_ca` (PEM) to
-    /// extension API servers. Called by the leader.
+    /// Runs the APIService controller until `cancel` is cancelled. The leader calls this method. The controller
+    /// registers the locally served API groups and checks the availability of APIServices. It also publishes two CAs to
+    /// extension API servers: the front-proxy CA, and `client_ca` (PEM).
     pub fn run_api_service_controller<'a>(
         self: &'a Arc<Self>,
         client_ca: &'a str,
@@ -230,8 +231,8 @@ impl Api {
         ))
     }
 
-    /// Fetches the JSON document at `url`, and returns it with its cache lifetime. The host may be a Service. The caller
-    /// sets the timeout.
+    /// Fetches a JSON document for the service mesh, such as a JWKS, from `url`. Returns the document and how long it
+    /// may be cached. The URL's host may be a Service. The caller must apply a timeout.
     pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, FetchResult> {
         self.mesh_jwks.fetch_document(url)
     }

@@ -17,7 +17,8 @@ use crate::server::api::Api;
 
 const GROUP: &str = "trireme.io";
 
-/// An operation that RBAC grants individually.
+/// An administrative operation that has no Kubernetes API, such as a backup. Each operation is granted by its own RBAC
+/// rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission<'a> {
     ServerStatus,

@@ -168,15 +168,16 @@ async fn serve_tls(
         .map(|certificate| authenticate::from_certificate(certificate));
     let identity = identity.transpose()?;
     let http2 = session.alpn_protocol() == Some(b"h2");
-    // hyper's header timeout starts only after the first byte, so it does not cover a client that sends nothing. An
-    // authenticated client may keep an idle HTTP/2 connection open; all other clients must send a request within the
-    // header timeout.
+    // Only an authenticated HTTP/2 client may open a connection and leave it idle. Every other client must send its
+    // first request within the header timeout. This is enforced separately from hyper's header timeout, which starts
+    // only after the first byte.
     let allow_idle = http2 && identity.is_some();
     port.serve_connection(stream, identity, allow_idle, shutdown)
         .await
 }
 
-/// The services behind the API port, independent of the transport.
+/// The REST API, gRPC services and dashboard that are served on the API port. They can be served over any kind of
+/// connection.
 #[derive(Clone)]
 pub struct Port {
     api: Arc<Api>,
@@ -282,7 +283,8 @@ impl Port {
                 () = close.cancelled() => Ok(()),
             }
         };
-        // `FuturesUnordered` polls the future only when it is woken, rather than on every wakeup of the connection.
+        // Wrap `early_end` in a `FuturesUnordered`, so that it is polled only when its own waker fires instead of on
+        // every wakeup of the connection.
         let mut early_end = FuturesUnordered::from_iter([early_end]);
         tokio::select! {
             result = connection.as_mut() => return result,
@@ -319,7 +321,7 @@ fn handle_request(
             match tokio::time::timeout(api.handler.limits.request_timeout, read).await {
                 Ok(Ok(collected)) => collected.to_bytes(),
                 Ok(Err(error)) if error.is::<LengthLimitError>() => {
-                    // The response is the same whether or not draining completes.
+                    // Read and discard the rest of the oversized request body. Respond with 413 even if that times out.
                     let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard_body(body)).await;
                     return respond::failure(&errors::too_large(limit));
                 }

@@ -16,8 +16,8 @@ use trireme_state::{Event, EventKind, KeyValue, Revision};
 
 use crate::storage::store::{Freshness, Store, WatchCache, spawn_watch_cache};
 
-/// How long a request waits for a CRD change to take effect on this server. The served kinds lag by at most one watch
-/// event.
+/// Maximum time that a request waits for a CRD change to take effect on this server. The set of served resource kinds
+/// lags behind the stored CRDs by at most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct CrdCache {
@@ -70,13 +70,13 @@ impl CrdCache {
         if tokio::time::timeout(SYNC_TIMEOUT, synced).await.is_err() {
             tracing::warn!(
                 revision,
-                "timed out waiting for the served kinds to reflect a CRD change"
+                "timed out waiting for the API server to apply a CRD change to its served resources"
             );
         }
     }
 
-    /// Waits until the served kinds include the resource, if a CRD for the resource has been created through any
-    /// server.
+    /// Waits until this server serves the custom resource `plural` in `group`, in case its CRD was just created through
+    /// another server. Returns without waiting further if no such CRD exists.
     pub async fn wait_for_crd(&self, group: &str, plural: &str) -> Result<(), Status> {
         self.store.ensure_fresh(Freshness::Linearizable).await?;
         let key = CUSTOM_RESOURCE_DEFINITION.key("", &format!("{plural}.{group}"));
@@ -119,14 +119,15 @@ impl CrdWatcher {
         true
     }
 
-    /// Publishes the served kinds, rebuilding them if a CRD changed.
+    /// Rebuilds and publishes the set of served resource kinds if `changed` is true. Then reports that the set reflects
+    /// all CRDs up to `revision`.
     fn publish(&mut self, changed: bool, revision: Revision) {
         if changed {
             let crds = self.crds.values();
             let (kinds, rejected) = Kinds::serving(crds.filter_map(|(_, it)| it.as_ref()));
             for error in rejected {
-                // This happens, for example, for Istio's CRDs, because their kinds are built in.
-                tracing::debug!(%error, "ignoring a CRD whose kind cannot be added");
+                // A CRD is ignored if, for example, its kind is already built in, as Istio's kinds are.
+                tracing::debug!(%error, "ignoring a CRD because its kind cannot be added to the served API resources");
             }
             self.kinds.send_replace(Arc::new(kinds));
         }

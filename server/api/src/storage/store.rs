@@ -23,7 +23,8 @@ pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Polling interval while waiting for this server to reach the revision that the client requested.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum size of the `resourceVersion` field in JSON: the key, quotes and comma, plus the largest number.
+/// Maximum number of bytes that the `resourceVersion` field adds to an object's JSON. The key, quotes and comma take 21
+/// bytes, and the largest revision has 20 digits.
 const VERSION_BYTES: usize = 21 + 20;
 /// Initial capacity of the encoding buffer. Most objects fit, which avoids reallocation.
 const INITIAL_BUFFER_BYTES: usize = 4 << 10;
@@ -40,7 +41,8 @@ pub(crate) struct Store {
     caught_up: Arc<AtomicBool>,
 }
 
-/// A stored object. Its JSON contains no resourceVersion; the key's `mod_revision` serves as the resourceVersion.
+/// An object as it is kept in the store. Its JSON contains no resourceVersion. The resourceVersion is `mod_revision`,
+/// the revision at which the object's storage key was last written.
 #[derive(Clone, Debug)]
 pub(crate) struct Stored {
     pub raw: Bytes,
@@ -85,7 +87,8 @@ impl Stored {
         self.raw.len() + VERSION_BYTES
     }
 
-    /// Writes the `resourceVersion` field, then `rest`, the bytes after the opening brace of `metadata`.
+    /// Appends the `resourceVersion` field to `out`, followed by `rest`. `rest` is the part of the stored JSON that
+    /// follows the opening brace of `metadata`.
     fn write_versioned(&self, rest: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(b"\"resourceVersion\":\"");
         out.extend_from_slice(self.mod_revision.to_string().as_bytes());
@@ -105,8 +108,8 @@ impl Stored {
                 out.push(b'{');
                 self.write_versioned(&rest[..end], out);
             }
-            // The stored bytes do not have the layout that this crate writes, which can happen after a restore. Decode
-            // the object instead.
+            // The stored JSON does not start with a well-formed `metadata` field, which can happen after a restore from
+            // backup. Fall back to decoding the object.
             None => match self.value() {
                 Ok(value) => table::write(out, &value["metadata"]),
                 Err(_) => out.extend_from_slice(b"{}"),
@@ -122,8 +125,8 @@ impl Stored {
                 out.extend_from_slice(METADATA_PREFIX);
                 self.write_versioned(rest, out);
             }
-            // The stored bytes do not have the layout that this crate writes, which can happen after a restore. Decode
-            // the object instead.
+            // The stored JSON does not start with the `metadata` field, which can happen after a restore from backup.
+            // Fall back to decoding the object.
             None => match self.value() {
                 Ok(value) => out.extend_from_slice(value.to_string().as_bytes()),
                 Err(_) => out.extend_from_slice(b"{}"),
@@ -207,7 +210,8 @@ impl Store {
         self.within_limit(bytes)
     }
 
-    /// Encodes an object for storage, reusing the metadata bytes of `stored` instead of the object's own metadata.
+    /// Encodes an updated object for storage when its metadata has not changed. The metadata is copied byte for byte
+    /// from `stored`, the previous version, and the metadata in `object` is ignored.
     pub fn encode_content(&self, stored: &Stored, mut object: Value) -> Result<Bytes, Status> {
         let Some(end) = stored
             .raw
@@ -238,7 +242,8 @@ impl Store {
     /// Fails if this server has lost contact with the quorum, in which case its state is stale and will not advance.
     pub async fn check_quorum_contact(&self) -> Result<(), Status> {
         match self.replica.has_lost_quorum() {
-            // Confirm with a linearizable read before failing.
+            // The replica reports that it has lost quorum. Try a linearizable read, and fail only if that read fails
+            // too.
             true => self.ensure_fresh(Freshness::Linearizable).await,
             false => Ok(()),
         }
@@ -316,7 +321,7 @@ impl Store {
             Ok(Reply::Txn(reply)) => Ok(reply),
             Ok(Reply::Rejected { reason }) => Err(Status::internal(reason)),
             Ok(Reply::Compacted { .. }) => Err(Status::internal(
-                "received a compaction reply to a transaction",
+                "the store returned a compaction reply instead of a transaction reply",
             )),
             Err(error) => Err(propose_error(error)),
         }
@@ -325,12 +330,14 @@ impl Store {
     /// Checks readiness. The error explains why this server should not receive requests.
     pub async fn ready(&self) -> Result<(), String> {
         if self.replica.status().leader.is_none() {
-            return Err("no leader is known".to_owned());
+            return Err("this server does not know the current Raft leader".to_owned());
         }
         match tokio::time::timeout(CATCH_UP_TIMEOUT, self.replica.read_barrier()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("timed out waiting for the leader to confirm a read".to_owned()),
+            Err(_) => Err(
+                "timed out waiting for the Raft leader to confirm a linearizable read".to_owned(),
+            ),
         }
     }
 }

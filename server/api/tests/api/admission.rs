@@ -36,7 +36,8 @@ async fn slow_plugin_is_called_once_despite_three_conflicts() {
         .await
         .ok();
     assert_eq!((mutating.call_count(), validating.call_count()), (1, 1));
-    // Of the six attempts, two stopped to call a plugin, three hit a conflict, and one committed.
+    // The write took six attempts. Two stopped to call an admission plugin, three hit a conflict, and the last one
+    // committed.
     assert_eq!(mutating.attempts(), 6);
     let data = json!({"key": "2", "other-0": "x", "other-1": "x", "other-2": "x"});
     assert_eq!(changed["data"], data);
@@ -62,8 +63,8 @@ async fn slow_plugin_blocks_only_its_own_request() {
     };
     let (slow, cancelled) = (send("slow-1"), send("slow-2"));
     gate.entered.acquire_many(2).await.unwrap().forget();
-    // While the plugin blocks those two requests, other requests proceed, even if they use the same server, thread,
-    // namespace and kind.
+    // The admission plugin is now blocking the requests for `slow-1` and `slow-2`. Other requests must still complete,
+    // even if they use the same server, thread, namespace and kind.
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
@@ -132,10 +133,12 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         ("json-patch+json", &steps, &same_field, 2),
         ("apply-patch+yaml", &full_object, &other_field, 1),
         ("apply-patch+yaml", &full_object, &same_field, 2),
-        // A full update also removes the field that the concurrent write added. The update's diff against the stored
-        // object therefore changes, and the plugin is called again.
+        // This case is a PUT, selected by the empty patch type. The PUT also removes the field that the concurrent
+        // write added. Its diff against the stored object therefore changes, and the admission plugin is called a
+        // second time.
         ("", &full_object, &other_field, 2),
-        // The concurrent write changed the field that the plugin mutates.
+        // In this case, the concurrent write changes the label that the admission plugin sets, so the plugin is called
+        // a second time.
         (
             "merge-patch+json",
             &merge,
@@ -162,7 +165,8 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         assert_eq!(object["data"]["key"], "2", "{case}");
         assert_eq!(object["metadata"]["labels"]["admitted"], "yes", "{case}");
     }
-    // An update does not replace the status, so a concurrent status write does not invalidate the plugin's decision.
+    // A PUT of a Deployment does not replace its status. A concurrent status write therefore does not invalidate the
+    // admission plugin's decision, and the plugin is not called again.
     let path = format!("{DEPLOYMENTS}/d");
     cluster
         .as_user(&other, "POST", DEPLOYMENTS, deployment("d"))
@@ -196,8 +200,8 @@ async fn repeated_conflicts_return_409() {
         .patch(A, "merge-patch+json", request_body)
         .await
         .assert_error(409, "Conflict", "the object has been modified");
-    // The first conflict happened at the commit. Each later conflict invalidated the plugin's decision and caused
-    // another call, because the concurrent writer had changed the value again.
+    // The write gave up after 16 conflicts. The first was a failed commit. Each of the other 15 was a call to the
+    // admission plugin whose decision a concurrent write then invalidated.
     assert_eq!(one.call_count(), 15);
 }
 
@@ -278,15 +282,16 @@ async fn random_values_are_stable_across_attempts() {
     let cluster = cluster(&[], &[&one]).await;
     let service =
         json!({"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
-    // The token volume name, ClusterIP and node port are generated again on every attempt.
+    // A pod's token volume name, and a Service's ClusterIP and node port, are generated on every write attempt. The
+    // admission plugin must still be called only once, and must see the values that are finally stored.
     for (path, object) in [(PODS, pod("p")), (SERVICES, service)] {
         one.inject_conflicts([]);
         let created = cluster.call("POST", path, object).await.ok();
         assert_eq!(one.call_count(), 1, "{path}");
         assert_eq!(one.calls()[0]["object"]["spec"], created["spec"]);
     }
-    // A retry allocates a different IP only if a concurrent write took the IP of the first attempt. The plugin must
-    // then be called again.
+    // A retried create allocates a different ClusterIP only if a concurrent write took the IP of the first attempt. The
+    // admission plugin must then be called again with the new IP.
     let service = json!({"metadata": {"name": "t"}, "spec": {"ports": [{"port": 80}]}});
     one.inject_conflicts([vec![("TAKE", SERVICES.to_owned(), service.clone())]]);
     let created = cluster.call("POST", SERVICES, service).await.ok();
@@ -319,7 +324,8 @@ async fn plugins_run_in_order_and_additions_are_defaulted() {
     let created = cluster.call("POST", PODS, pod("p")).await.ok();
     let object = |hook: &Hook| hook.calls()[0]["object"].clone();
     let containers = |object: &Value| object["spec"]["containers"].as_array().unwrap().len();
-    // Built-in plugins run first.
+    // The built-in admission plugins run before the external ones, so the first external plugin already sees the
+    // default service account and priority.
     assert_eq!(object(&first)["spec"]["serviceAccountName"], "default");
     assert_eq!(object(&first)["spec"]["priority"], 0);
     assert_eq!(
@@ -361,7 +367,8 @@ async fn rejection_names_the_plugin_and_stores_nothing() {
             "Forbidden",
             "admission \"owners.example.com\" denied the request: configmaps \"a\" is forbidden: no owner",
         );
-        // The rejection was rechecked against the latest state without calling the plugin again.
+        // The server retried the rejected write against the latest state, but reused the admission plugin's decision.
+        // The plugin was called once in three attempts.
         assert_eq!((strict.call_count(), strict.attempts()), (1, 3));
         assert_eq!(cluster.replica.revision(), before);
     }
@@ -424,7 +431,8 @@ async fn plugin_additions_are_unowned_and_bump_generation() {
     assert_eq!(changed.headers["warning"], "299 - \"it grew\"");
     let changed = changed.ok();
     assert_eq!(changed["spec"]["replicas"], 7);
-    // The request itself does not change the spec; the plugin's change increments the generation.
+    // The request itself does not change the spec, but the mutating admission plugin does, so the generation is
+    // incremented.
     assert_eq!(changed["metadata"]["generation"], 2);
     let managers = changed["metadata"]["managedFields"].to_string();
     assert!(managers.contains("f:x"), "{managers}");

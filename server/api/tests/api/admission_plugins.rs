@@ -16,11 +16,12 @@ use crate::cluster::Cluster;
 
 pub type AdmitFn = fn(&mut Review<'_>) -> Result<(), Status>;
 
-/// A concurrent write: method, path and body. `POST` creates an object with the same name as the object under review.
-/// The pseudo-method `TAKE` creates another Service with the same ClusterIP as the Service under review.
+/// A write that the test commits concurrently with the request under admission review, given as method, path and body.
+/// `POST` creates an object with the same name as the reviewed object. The pseudo-method `TAKE` creates another Service
+/// with the same ClusterIP as the reviewed Service.
 pub type Write = (&'static str, String, Value);
 
-/// A plugin that behaves like a slow webhook. It handles only the requests of `admin`.
+/// A test admission plugin that behaves like a slow webhook. It reviews only the requests of the user `admin`.
 pub struct Hook {
     name: &'static str,
     pub scope: DecisionScope,
@@ -30,8 +31,9 @@ pub struct Hook {
     calls: Mutex<Vec<Value>>,
     /// Number of write attempts that reached the plugin.
     attempts: Mutex<u32>,
-    /// Concurrent writes to inject after the plugin has decided. Each write attempt consumes one group of writes, which
-    /// is committed after the attempt's read and before its commit.
+    /// Groups of writes that the test admission plugin commits to cause conflicts, once it has made its decision. Each
+    /// attempt of the reviewed request consumes one group. The group is committed between the attempt's read and its
+    /// commit.
     conflicts: Mutex<VecDeque<Vec<Write>>>,
     api: OnceLock<Arc<Api>>,
 }
@@ -78,7 +80,8 @@ impl Hook {
         *self.attempts.lock().unwrap() = 0;
     }
 
-    /// Commits a concurrent write while blocking the calling attempt.
+    /// Sends a write that will conflict with the request under admission review, and blocks that request until the
+    /// write has been committed.
     fn commit_conflict(&self, method: &str, path: String, body: Value) {
         let api = self.api.get().unwrap();
         let patch = method == "PATCH";
@@ -177,8 +180,8 @@ pub fn patch(path: &str, body: Value) -> Write {
     ("PATCH", path.to_owned(), body)
 }
 
-/// A plugin that blocks requests for object names starting with `slow`. Each permit added to `open` releases one
-/// request.
+/// A test admission plugin that blocks requests for objects whose name starts with `slow`. Each permit added to `open`
+/// releases one request.
 pub struct Gate {
     pub entered: Semaphore,
     pub open: Semaphore,

@@ -36,7 +36,8 @@ const TABS: &str = "/apis/example.com/v1/namespaces/default/tabs";
 const CONFIGURATION: &str =
     "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
 
-/// Number of delete requests for the one object in namespace `old`. The second request removes it.
+/// Number of delete requests that the mock extension API server has received for its one object in the namespace `old`.
+/// The mock removes the object on the second request.
 static DELETIONS: AtomicUsize = AtomicUsize::new(0);
 
 type MockResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
@@ -77,7 +78,8 @@ fn document(value: &Value) -> MockResponse {
     response
 }
 
-/// The mock extension API server. Its single object is named after the requesting user.
+/// Handles a request to the mock extension API server, which serves the kind `Tab`. It returns a single Tab that is
+/// named after the requesting user.
 fn tabs(request: &Request<Incoming>) -> MockResponse {
     let header_values = |name: &str| -> Vec<&str> {
         let values = request.headers().get_all(name).iter();
@@ -106,7 +108,7 @@ fn tabs(request: &Request<Incoming>) -> MockResponse {
         TABS if request.uri().query() == Some("watch=true") => {
             let event = format!("{}\n", json!({"type": "ADDED", "object": tab}));
             let first = stream::once(ready(Ok(Frame::data(Bytes::from(event)))));
-            // The watch stays open.
+            // After the first event, keep the watch stream open without sending anything more.
             Response::new(StreamBody::new(first.chain(stream::pending())).boxed_unsync())
         }
         TABS => document(&json!({"kind": "TabList", "items": [tab]})),
@@ -131,7 +133,8 @@ fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> MockResponse {
         };
         let service =
             service_fn(|request: Request<Incoming>| ready(Ok::<_, Infallible>(tabs(&request))));
-        // The connection closes once the API server has received the response.
+        // Ignore connection errors, because the API server closes the connection as soon as it has received the
+        // response.
         let _ = http1::Builder::new()
             .serve_connection(TokioIo::new(stream), service)
             .await;
@@ -173,7 +176,8 @@ async fn node(server: TlsAcceptor) -> (u16, AbortOnDropHandle<()>) {
 /// Starts a cluster with the APIService controller running, as on a leader.
 async fn cluster() -> (Cluster, AbortOnDropHandle<()>) {
     let cluster = Cluster::with(|config| {
-        // The test itself acts as the node.
+        // The test runs a mock node agent with a self-signed certificate, so the API server must not verify node
+        // certificates.
         let mut tls = trireme_client::unverified_config().unwrap();
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
         config.node_tls = Arc::new(tls);
@@ -249,8 +253,8 @@ async fn extension_api_server_serves_its_group() {
     install(&cluster, port).await;
     poll_until(&cluster, &path, has_reason("Passed")).await;
 
-    // The API server checks RBAC first, and then forwards the user's identity to the extension API server. Whether
-    // requests are routed to the extension API server depends on the APIService's availability condition.
+    // The API server forwards requests to the extension API server only once the APIService is available, so poll. It
+    // checks RBAC before forwarding, and passes on the user's identity.
     let list = poll_until(&cluster, TABS, |it| it["items"].is_array()).await;
     let tab = &list["items"][0];
     assert_eq!(tab["metadata"]["name"], "admin");

@@ -113,7 +113,8 @@ async fn sidecar_only_features_produce_warnings() {
             .await,
         &SIDECAR_WARNINGS,
     );
-    // The warnings are not repeated on unrelated updates.
+    // Scaling the Deployment does not change its pod template, so the warnings about sidecar-only features are not
+    // repeated.
     let scale = json!({"spec": {"replicas": 2}});
     assert_warnings(
         cluster
@@ -130,7 +131,8 @@ async fn sidecar_only_features_produce_warnings() {
     let files = "spec.trafficPolicy.tls.clientCertificate, spec.trafficPolicy.tls.privateKey: file paths require a sidecar";
     assert!(headers.contains(&format!("\\\"{files}")), "{headers}");
 
-    // A template whose pods will get a sidecar produces no warnings.
+    // Once the namespace also enables sidecar injection, sidecar annotations in a pod template cause no warnings,
+    // because the pods will get a sidecar.
     let both = label_default(&cluster, json!({"istio-injection": "enabled"})).await;
     assert_warnings(both, &["also enables sidecar injection"]);
     let mut with_sidecar = pod("b");

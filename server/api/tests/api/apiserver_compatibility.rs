@@ -47,8 +47,8 @@ async fn go_client_round_trip_is_a_no_op() {
     assert_eq!(created["spec"].get("hostNetwork"), None);
     assert_eq!(created["spec"]["enableServiceLinks"], false);
 
-    // Fields with zero values are kept in objects that system components write, and in objects that earlier releases
-    // stored.
+    // The server keeps zero-valued fields, such as `hostNetwork: false`, in objects that system components write. It
+    // also keeps them in objects that earlier releases stored.
     with_zero_values["metadata"]["name"] = "b".into();
     let server = trireme_api::Identity::new("system:apiserver", [trireme_api::MASTERS]);
     let created = cluster

@@ -95,7 +95,8 @@ async fn event_records_user_action_and_decision() {
     assert_eq!(decision, "allow");
     assert!(!line.to_string().contains("hidden"), "{line}");
 
-    // A denied request with a client-supplied audit ID.
+    // Send a request that RBAC denies, with an audit ID chosen by the client. The response and the audit event must
+    // both carry that ID.
     let eve = Identity::new("eve", [""; 0]);
     let path = format!("{SECRETS}/a");
     let headers = [("audit-id", "mine")];
@@ -108,7 +109,7 @@ async fn event_records_user_action_and_decision() {
     let decision = &denied["annotations"]["authorization.k8s.io/decision"];
     assert_eq!(decision, "forbid");
 
-    // An anonymous request, and an impersonated one.
+    // Check the audit events of an anonymous request and of a request that uses impersonation.
     cluster.send(None, "GET", &path, &[], "").await;
     assert_eq!(lines.take().pop().unwrap()["responseStatus"]["code"], 401);
     let headers = [("impersonate-user", "eve")];
@@ -150,7 +151,7 @@ async fn bodies_are_recorded_according_to_policy_level() {
     let line = lines.take().pop().unwrap();
     assert_eq!(line["requestObject"], patch);
     assert!(line["responseObject"].is_null());
-    // The recorded response is the one that the client received.
+    // The `responseObject` in the audit event matches the response that the client received.
     let response = cluster.get(&path).await.ok();
     let line = lines.take().pop().unwrap();
     assert_eq!(line["responseObject"]["data"], response["data"]);
@@ -161,7 +162,8 @@ async fn cancelled_request_is_audited() {
     let (cluster, lines, _) =
         cluster_with_audit("- {level: Metadata, omitStages: [RequestReceived]}\n").await;
     let call = cluster.call("POST", CONFIG_MAPS, config_map("a", "1"));
-    // The request has started and is waiting for the commit when it is dropped.
+    // Poll the request once, so that it starts and waits for its commit, and then drop it as a disconnecting client
+    // would.
     assert!(futures_util::FutureExt::now_or_never(call).is_none());
     let line = lines.take().pop().unwrap();
     assert_eq!(line["verb"], "create");

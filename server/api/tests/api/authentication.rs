@@ -97,7 +97,7 @@ async fn csr_approval_and_signing_require_permission() {
     let condition = &decided["status"]["conditions"][0];
     assert!(condition["lastUpdateTime"].is_string(), "{condition}");
 
-    // The certificate is set through the status subresource, and only once.
+    // A CertificateSigningRequest's certificate is set through the status subresource, and can be set only once.
     let status = format!("{REQUESTS}/eve/status");
     let write = async |pem: &str| {
         let patch = json!({"status": {"certificate": STANDARD.encode(pem)}});
@@ -321,7 +321,7 @@ async fn oidc_tokens_authenticate_users() {
     let closed = cluster.send(None, "GET", "/version", &[], "").await;
     closed.assert_error(401, "Unauthorized", "");
 
-    // An invalid configuration changes nothing.
+    // An invalid AuthenticationConfiguration is rejected, and the previous configuration stays in effect.
     let mut invalid = file.clone();
     invalid["jwt"][0]["issuer"]["audiences"] = json!([]);
     let errors = cluster
@@ -335,7 +335,8 @@ async fn oidc_tokens_authenticate_users() {
     );
     bearer(&cluster, &eve).await.ok();
 
-    // The issuer rotates its key.
+    // After the OIDC issuer rotates its signing key, tokens signed with the new key are accepted and tokens signed with
+    // the old key are rejected.
     let joe = second.token(&issuer.url, "joe");
     bearer(&cluster, &joe)
         .await
@@ -346,7 +347,8 @@ async fn oidc_tokens_authenticate_users() {
         .await
         .assert_error(401, "Unauthorized", "");
 
-    // Cached keys stay valid while the issuer is down, even after a configuration reload.
+    // While the OIDC issuer is down, tokens are still verified with its cached keys, even after the authentication
+    // configuration is reloaded.
     issuer.server.abort();
     cluster
         .api

@@ -378,7 +378,8 @@ async fn service_account_token_is_valid_until_account_is_deleted() {
         )
         .await
         .ok();
-    // Other services can check the token with a TokenReview, or verify it with the JWKS.
+    // Other services can validate a service account token with a TokenReview, or verify its signature with the
+    // published JWKS.
     let reviews = "/apis/authentication.k8s.io/v1/tokenreviews";
     let review = async |token: &str, audiences: Value| {
         let token_review = json!({"spec": {"token": token, "audiences": audiences}});
@@ -408,7 +409,8 @@ async fn service_account_token_is_valid_until_account_is_deleted() {
             .unwrap()
             .ends_with("/openid/v1/jwks")
     );
-    // A 32-byte coordinate is 43 base64url characters.
+    // The JWKS holds a P-256 public key. Its `x` and `y` coordinates are 32 bytes each, which is 43 characters in
+    // base64url.
     assert_eq!(keys["keys"][0]["x"].as_str().unwrap().len(), 43);
     assert_eq!(keys["keys"][0]["y"].as_str().unwrap().len(), 43);
 

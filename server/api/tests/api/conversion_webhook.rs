@@ -12,12 +12,12 @@ const NEW: &str = "/apis/example.com/v2/tabs";
 
 struct Webhook {
     config: Value,
-    /// The number of objects in each call.
+    /// The number of objects in each ConversionReview that the mock webhook has received.
     calls: Arc<Mutex<Vec<usize>>>,
     _server: Server,
 }
 
-/// Converts between `size` in v1 and `replicas` in v2.
+/// Converts a test custom resource to `desired_version`. The field `spec.size` in v1 is named `spec.replicas` in v2.
 fn convert(mut object: Value, desired_version: &str) -> Value {
     let (from, to) = match desired_version.ends_with("v2") {
         true => ("size", "replicas"),

@@ -92,8 +92,8 @@ async fn kind_is_served_while_its_crd_exists() {
         finalizers,
         &json!(["customresourcecleanup.apiextensions.k8s.io"])
     );
-    // The server added its own finalizer, whose name has a format that clients may not use. That finalizer must not
-    // make further writes fail validation.
+    // The server added a cleanup finalizer to the terminating CRD. Clients may not use finalizer names of that format,
+    // but the finalizer must not make later updates of the CRD fail validation.
     let labelled = json!({"metadata": {"labels": {"state": "leaving"}}});
     cluster
         .patch(&path, "merge-patch+json", labelled)
@@ -271,7 +271,7 @@ async fn selectable_fields_work_in_field_selectors() {
     assert_eq!(table.ok()["rows"][0]["cells"], json!(["a", "1"]));
 }
 
-/// Returns an object as it is stored.
+/// Reads an object directly from the store by its storage key, bypassing the API and version conversion.
 fn stored_object(cluster: &Cluster, key: &'static str) -> Value {
     let reply = cluster.replica.range(&RangeRequest {
         start: key.into(),

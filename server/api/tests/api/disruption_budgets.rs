@@ -18,7 +18,8 @@ async fn running(cluster: &Cluster, names: &[&str], ready: &str) {
     }
 }
 
-/// Creates a PDB for the pods, with the status that the controller would compute.
+/// Creates a PodDisruptionBudget for the pods labelled `app=web`, and sets its status as the disruption controller
+/// would.
 async fn budget(cluster: &Cluster, name: &str, allowed: u32, healthy: u32) {
     let budget = json!({"metadata": {"name": name}, "spec": {"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}}});
     cluster.call("POST", BUDGETS, budget).await.ok();
@@ -80,7 +81,8 @@ async fn rejected_eviction_reports_its_cause() {
         "TooManyRequests",
         "Cannot evict pod as it would violate",
     );
-    // A changed PDB must be processed by the controller before it allows evictions.
+    // After its spec changes, a PodDisruptionBudget allows no evictions until the disruption controller has processed
+    // the change.
     let change = json!({"spec": {"minAvailable": 1}});
     let path = format!("{BUDGETS}/web");
     cluster.patch(&path, "merge-patch+json", change).await.ok();

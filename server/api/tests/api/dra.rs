@@ -294,7 +294,7 @@ async fn validation_errors_name_their_fields() {
                 "n",
                 json!([{"name": "d", "allowMultipleAllocations": true, "capacity": {"c": portions}}]),
             ),
-            "multiple of step",
+            "multiple of validRange.step",
         ),
     ] {
         cluster

@@ -32,7 +32,8 @@ fn patched(review: &Value, steps: Value) -> Option<Value> {
     respond(review, response)
 }
 
-/// Builds a webhook for ConfigMaps, customized by `change`.
+/// Builds a webhook entry for a webhook configuration. The entry matches ConfigMaps and points to `server`. `change`
+/// can modify the entry before it is returned.
 fn webhook(server: &Server, change: impl FnOnce(&mut Value)) -> Value {
     let mut webhook = json!({"name": "maps.example.com", "clientConfig": server.config, "sideEffects": "None",
         "admissionReviewVersions": ["v1"], "rules": [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["v1"],
@@ -324,7 +325,8 @@ async fn validating_policy_uses_its_params() {
         .call("POST", MAPS, many.clone())
         .await
         .assert_error(422, "Invalid", message);
-    // With the `Warn` action, the same failure becomes a warning.
+    // When the policy binding's action is `Warn`, an object that fails the ValidatingAdmissionPolicy is admitted with a
+    // warning.
     let path = format!("{GROUP}/validatingadmissionpolicybindings/test");
     let warns = json!({"spec": {"validationActions": ["Warn"]}});
     cluster.patch(&path, "merge-patch+json", warns).await.ok();

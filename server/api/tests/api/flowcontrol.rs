@@ -86,7 +86,8 @@ async fn excess_requests_get_429_with_retry_after() {
     );
     let sample = "apiserver_flowcontrol_rejected_requests_total{priority_level=\"catch-all\",flow_schema=\"eve\",reason=\"concurrency-limit\"} 1";
     assert!(metrics(&cluster).await.contains(sample));
-    // Requests from system components and administrators are exempt.
+    // Requests from system components and administrators are exempt from API Priority and Fairness, so this request
+    // succeeds.
     cluster.call("POST", PODS, pod("a")).await.ok();
 }
 
@@ -158,9 +159,9 @@ async fn cancelled_request_releases_its_seat() {
     assert_eq!(executing().await, Some(0));
 }
 
-/// Tests that a flooding client does not starve a client that sends few requests. The second client's delay is measured
-/// as the number of requests that the flooding client completes in the meantime, rather than in seconds, so that the
-/// bound holds on any machine.
+/// Tests that a client that floods the server does not starve a quiet client. The quiet client's delay is measured in
+/// requests that the flooding client completes in the meantime. Unlike a limit in seconds, this bound holds on any
+/// machine.
 #[tokio::test]
 async fn flooding_client_does_not_starve_another() {
     const LOOPS: usize = 250;
@@ -198,8 +199,8 @@ async fn flooding_client_does_not_starve_another() {
             .await
             .ok();
         let meanwhile = completed.load(Ordering::Acquire) - before;
-        // In a single FIFO queue, this request would wait behind nearly all of the flooding client's `LOOPS` concurrent
-        // requests.
+        // With a single FIFO queue instead of fair queuing, the quiet client's request would wait behind nearly all of
+        // the flooding client's `LOOPS` concurrent requests.
         assert!(
             meanwhile < LOOPS / 2,
             "{meanwhile} requests completed first"

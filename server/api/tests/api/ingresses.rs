@@ -166,11 +166,12 @@ async fn only_a_new_cluster_enforces_host_ownership() {
     let owners = "mesh.trireme.io/host-owners";
     set(owners, "a.test".into())
         .await
-        .assert_error(422, "Invalid", "is not HOST=NAMESPACE");
+        .assert_error(422, "Invalid", "expected HOST=NAMESPACE");
     set(owners, "a.test=shop,\r\n*.b.test=bank".into())
         .await
         .ok();
-    // Simulate a cluster created by an earlier release.
+    // Remove the `MODE` annotation to simulate a cluster that an earlier release created. Running bootstrap again must
+    // not add the annotation.
     set(MODE, Value::Null).await.ok();
     cluster.api.ensure_bootstrap().await.unwrap();
     assert_eq!(annotation(&cluster, SETTINGS, MODE).await, Value::Null);
@@ -208,7 +209,8 @@ async fn admission_records_when_a_host_was_claimed() {
     let claims = annotation(&cluster, &a, CLAIMS).await;
     assert_eq!(claims, json!([{"host": "new.test", "revision": added}]));
 
-    // A replacement Ingress in the same namespace inherits the namespace's existing claims on both hosts.
+    // A host claim records the revision at which a namespace first used a hostname in an Ingress. A new Ingress in the
+    // same namespace inherits the existing claims for `old.test` and `new.test`.
     cluster
         .call("POST", INGRESSES, for_hosts("b", &["old.test", "new.test"]))
         .await

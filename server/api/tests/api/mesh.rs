@@ -163,14 +163,15 @@ async fn deprecated_fields_are_converted_with_a_warning() {
         })
     };
     assert_eq!(created.body["spec"]["trafficPolicy"], expected(1));
-    // A write to the deprecated field replaces the value of the field that superseded it.
+    // Writing the deprecated `consecutiveErrors` field of a DestinationRule overwrites the newer field that superseded
+    // it, and causes a warning.
     let patch = json!({"spec": {"trafficPolicy": {"outlierDetection": {"consecutiveErrors": 3}}}});
     let patched = cluster.patch(&item, "merge-patch+json", patch).await;
     assert_eq!(warnings(&patched).len(), 1);
     assert_eq!(patched.ok()["spec"]["trafficPolicy"], expected(3));
     let applied = cluster.apply(&item, "k", true, rule(5)).await;
     assert_eq!(applied.ok()["spec"]["trafficPolicy"], expected(5));
-    // Repeating the apply is a no-op.
+    // Repeating the same server-side apply writes nothing, so the store's revision does not change.
     let before = cluster.replica.revision();
     cluster.apply(&item, "k", true, rule(5)).await.ok();
     assert_eq!(cluster.replica.revision(), before);
@@ -239,7 +240,7 @@ async fn status_is_a_separate_subresource() {
         .ok();
     assert_eq!(patched["status"], status["status"]);
     assert_eq!(patched["metadata"]["generation"], 1);
-    // An update of the main resource preserves the status.
+    // An update of the VirtualService itself, rather than of its status subresource, preserves the status.
     let changed = cluster
         .call("PUT", &item, virtual_service("v1", 10))
         .await
@@ -307,7 +308,8 @@ async fn discovery_lists_three_versions_and_prefers_v1() {
         .filter_map(|each| each["name"].as_str())
         .collect();
     assert!(names.contains(&"envoyfilters") && names.contains(&"gateways/status"));
-    // Older clients validate against OpenAPI v2, so it must include the deprecated fields.
+    // Older clients validate manifests against the OpenAPI v2 document, so that document must include Istio's
+    // deprecated fields.
     let document = cluster.get("/openapi/v2").await.ok();
     let definitions = &document["definitions"];
     let policy = &definitions["io.istio.networking.TrafficPolicy"]["properties"];
@@ -358,7 +360,7 @@ async fn pods_are_injected_in_labelled_namespaces() {
     assert_eq!(proxy["restartPolicy"], "Always");
     assert_eq!(proxy["imagePullPolicy"], "IfNotPresent");
     assert_eq!(created["status"]["qosClass"], "Burstable");
-    // The proxy gets the service account token mount like any other container.
+    // The injected sidecar proxy gets the service account token mount like any other container.
     let mounts: Vec<&str> = proxy["volumeMounts"]
         .as_array()
         .unwrap()
@@ -483,8 +485,8 @@ async fn mesh_token_is_valid_only_for_xds() {
         .send(None, "GET", PODS, &headers, "")
         .await
         .assert_error(401, "Unauthorized", "");
-    // On the xDS path, the same token is accepted. This test cluster has no xDS service, so the request then fails with
-    // "not found" rather than 401.
+    // The token that the REST API rejected is accepted on the xDS gRPC path. This test cluster has no xDS service, so
+    // the request still fails, but with "not found" rather than 401.
     let stream = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
     let response = cluster.send(None, "POST", stream, &headers, "").await;
     assert_ne!(response.code, 401, "{}", response.body);
@@ -534,7 +536,7 @@ async fn dangling_references_produce_warnings() {
             "299 - \"spec.http[0].route[1].destination.subset: Referenced host+subset in destinationrule not found: \\\"{host}+v2\\\"\""
         )]
     );
-    // A second VirtualService for the same host.
+    // Creating a second VirtualService for the same host succeeds with a warning that names the first one.
     object["metadata"]["name"] = "other".into();
     object["spec"]["hosts"] = json!([host]);
     object["spec"]["http"] = json!([{"route": [{"destination": {"host": "b"}}]}]);

@@ -89,7 +89,8 @@ async fn quota_usage_is_recomputed_on_status_writes() {
         .ok();
     let two = json!({"cpu": "1", "pods": "2", "services.nodeports": "0"});
     assert_eq!(used(&cluster, "all").await, two);
-    // Write a status that does not count the second pod, as a controller with a stale cache might do.
+    // Write a ResourceQuota status whose usage omits the second pod, as a controller with a stale cache might. The API
+    // server must still report the usage of both pods.
     let stale = json!({"hard": hard, "used": one});
     assert_eq!(status(&cluster, "all", stale.clone()).await, two);
     let path = format!("{PODS}/early");
@@ -118,7 +119,7 @@ async fn quota_takes_effect_once_its_status_is_set() {
     let cluster = Cluster::start().await;
     let quota = json!({"metadata": {"name": "new"}, "spec": {"hard": {"configmaps": "5"}}});
     cluster.call("POST", QUOTAS, quota).await.ok();
-    // As in Kubernetes, a quota takes effect only after the controller has processed it.
+    // As in Kubernetes, a ResourceQuota is enforced only after the quota controller has filled in its status.
     let first = config_map("a", "1");
     cluster.call("POST", CONFIG_MAPS, first).await.ok();
     let counted = status(&cluster, "new", json!({"hard": {"configmaps": "1"}})).await;

@@ -46,7 +46,8 @@ fn duplicate_kind_name_is_rejected() {
     );
 }
 
-/// Returns the group's discovery and OpenAPI documents. Each must reflect a single set of kinds.
+/// Returns the discovery document and the OpenAPI document of the API group `example.com`. Each document must describe
+/// one consistent set of served kinds, even while that set is being replaced.
 async fn documents(cluster: &Cluster) -> [Value; 2] {
     let resources = cluster.get(GROUP).await.ok();
     let schemas = cluster.get("/openapi/v3/apis/example.com/v1").await.ok();
@@ -58,7 +59,8 @@ async fn served_kinds_are_replaced_atomically_under_load() {
     const OBJECTS: usize = 60;
     let cluster = Arc::new(Cluster::start().await);
     let tab = || parsed_crd("crontabs", "CronTab");
-    // Creating an object requires a stored CRD, regardless of the served kinds.
+    // This test overrides the served kinds directly, but still has to store the CRD, because a custom resource cannot
+    // be created without one.
     cluster.create_crd(crd_json("crontabs", "CronTab")).await;
     let one = Arc::new(Kinds::with(&[tab()]).unwrap());
     let two = Arc::new(Kinds::with(&[tab(), parsed_crd("widgets", "Widget")]).unwrap());
@@ -102,7 +104,8 @@ async fn served_kinds_are_replaced_atomically_under_load() {
                     );
                     seen[index] += 1;
                 }
-                // Nothing above yields, so let the other tasks on this thread run.
+                // The requests in this loop complete without yielding, so yield explicitly to let the other tasks on
+                // this thread run.
                 tokio::task::yield_now().await;
             }
             seen

@@ -21,7 +21,8 @@ fn service(name: &str, spec: Value) -> Value {
 
 #[tokio::test]
 async fn racing_services_get_different_addresses_and_ports() {
-    // Six Services race for ten node ports and thirteen IPs.
+    // Six Services are created concurrently in a cluster that has only ten node ports and thirteen free ClusterIPs, so
+    // their allocations are likely to collide.
     let cluster = Cluster::with(|config| {
         config.service_cidr = "10.43.0.0/28".into();
         config.node_port_range = 30000..=30009;
@@ -238,7 +239,8 @@ async fn secondary_ip_is_allocated_and_released() {
         .await
         .assert_error(422, "Invalid", "not in the valid range");
 
-    // Downgrading to single-stack releases the secondary IP.
+    // Changing a dual-stack Service to single-stack releases its secondary ClusterIP, which another Service can then
+    // use.
     let path = format!("{SERVICES}/a");
     let policy = |policy: &str| json!({"spec": {"ipFamilyPolicy": policy}});
     let patch = async |body: Value| cluster.patch(&path, "merge-patch+json", body).await;
@@ -269,7 +271,7 @@ async fn single_stack_cluster_rejects_required_dual_stack() {
     );
 }
 
-/// Writes the status that assigns a load balancer IP from a pool to a Service.
+/// Assigns a load balancer IP from an address pool to a Service, by patching the Service's status.
 async fn assign(cluster: &Cluster, name: &str, address: &str) -> TestResponse {
     let condition = json!({"type": "AddressFromPool", "status": "True", "reason": "Assigned",
         "message": "", "lastTransitionTime": "2030-01-01T00:00:00Z"});
@@ -286,7 +288,8 @@ async fn pool_address_is_exclusive_to_one_service() {
         let created = service(name, json!({"type": "LoadBalancer"}));
         cluster.call("POST", SERVICES, created).await.ok();
     }
-    // Simulate two leaders that pick the same IP without seeing each other's write.
+    // Assign the same load balancer IP to two Services concurrently, as two leaders might if neither saw the other's
+    // write. Only one assignment may succeed.
     let (one, other) = tokio::join!(
         assign(&cluster, "a", "192.0.2.7"),
         assign(&cluster, "b", "192.0.2.7")
@@ -301,13 +304,14 @@ async fn pool_address_is_exclusive_to_one_service() {
     let message = format!("192.0.2.7 is already allocated to service default/{winner}");
     let again = assign(&cluster, loser, "192.0.2.7").await;
     again.assert_error(409, "Conflict", &message);
-    // The IP is released when its Service is assigned a different IP or is deleted.
+    // A load balancer IP is released when its Service is assigned a different IP or is deleted.
     assign(&cluster, winner, "192.0.2.8").await.ok();
     assign(&cluster, loser, "192.0.2.7").await.ok();
     let path = format!("{SERVICES}/{winner}");
     cluster.call("DELETE", &path, Value::Null).await.ok();
     assign(&cluster, "c", "192.0.2.8").await.ok();
-    // Node addresses are not from a pool and can be shared.
+    // Several Services can share a load balancer IP that is a node's address, because such an IP does not come from an
+    // address pool.
     for name in [loser, "c"] {
         let status = json!({"status": {
             "conditions": null, "loadBalancer": {"ingress": [{"ip": "192.0.2.20"}]}}});
@@ -336,8 +340,7 @@ async fn unmatched_selector_or_port_produces_warning() {
     let invalid = cluster.call("POST", SERVICES, service("web", to("wbe", "http")));
     let actual = warnings(&invalid.await);
     assert_eq!(actual.len(), 1);
-    let message =
-        "no pod has the labels app=wbe; no Service selects Deployment web, which has app=web";
+    let message = "no pod has the labels app=wbe; the intended target may be Deployment web, which no Service selects and which has app=web";
     assert!(actual[0].contains(message), "{actual:?}");
     let path = format!("{SERVICES}/web");
     let change = async |spec: Value| {
@@ -354,7 +357,8 @@ async fn unmatched_selector_or_port_produces_warning() {
     );
     assert_eq!(change(to("web", "http")).await, "");
     assert!(change(to("gone", "http")).await.contains("app=gone"));
-    // An unrelated update does not repeat the warning. The Service's status condition keeps reporting the problem.
+    // An update that changes only labels does not repeat the warning that the Service's selector matches no pods. The
+    // Service's status condition keeps reporting that problem.
     let labels = json!({"metadata": {"labels": {"a": "b"}}});
     let changed = cluster.patch(&path, "merge-patch+json", labels).await;
     assert_eq!(warnings(&changed), [""; 0]);

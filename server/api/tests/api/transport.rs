@@ -503,7 +503,8 @@ async fn grpc_binds_many_pods_in_one_call() {
         decode(rejection)["code"].as_u64().unwrap()
     });
     let mut codes: Vec<u64> = codes.collect();
-    // Exactly one of the two competing bindings succeeds, in either order.
+    // Two bindings competed for the same pod, and either may have won, so compare the sorted result codes. Code 0 means
+    // success, and the loser gets 409.
     codes.sort_unstable();
     assert_eq!(codes, [0, 0, 404, 409]);
     let path = format!("{PODS}/b");
@@ -659,7 +660,8 @@ impl tower::Service<http::Request<tonic::body::Body>> for Stalled {
 async fn unread_request_bodies_do_not_block_their_http2_connection() {
     use futures_util::StreamExt as _;
     const STALLED_STREAMS: usize = 16;
-    /// Number of 16 KiB chunks per stream. Together they fit in one stream window.
+    /// Number of 16 KiB chunks that the client sends on each stalled HTTP/2 stream. Together they fit in the stream's
+    /// flow control window.
     const CHUNKS: usize = 12;
 
     let server = serve(|config| config.extra_grpc = config.extra_grpc.clone().with(Stalled)).await;
@@ -675,8 +677,8 @@ async fn unread_request_bodies_do_not_block_their_http2_connection() {
     let exchange = async {
         let mut stalled = Vec::new();
         for _ in 0..STALLED_STREAMS {
-            // The client takes the next chunk from this stream only after the flow control window has allowed it to
-            // send the previous chunk.
+            // Count the body chunks that the HTTP/2 client takes. The count shows how much was sent, because the client
+            // takes a chunk only after flow control has allowed it to send the previous one.
             let (progress, mut sent) = tokio::sync::watch::channel(0);
             let chunks = futures_util::stream::repeat(Bytes::from_static(&[0; 16 * 1024]));
             let frames = chunks.map(move |chunk| {

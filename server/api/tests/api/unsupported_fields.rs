@@ -13,7 +13,7 @@ const NODES_PATH: &str = "/api/v1/nodes";
 
 pub fn warnings(response: &TestResponse) -> Vec<String> {
     let all = response.headers.get_all("warning").iter();
-    // Header values have the form `299 - "text"`.
+    // Each `Warning` header has the form `299 - "text"`. Replace the escaped quotes in the text with single quotes.
     all.map(|value| value.to_str().unwrap().replace("\\\"", "'"))
         .collect()
 }
@@ -55,7 +55,7 @@ async fn pod_security_labels_are_enforced() {
         ),
         "{reported:?}"
     );
-    // A workload with a violating pod template is admitted with a warning.
+    // A Deployment whose pod template violates the namespace's Pod Security level is admitted with a warning.
     let deployments = "/apis/apps/v1/namespaces/n/deployments";
     let mut web = deployment("web");
     web["spec"]["template"]["spec"] = host_network_pod["spec"].clone();
@@ -318,7 +318,8 @@ async fn bound_token_is_invalidated_with_its_object() {
         let lifetime = claims["exp"].as_i64().unwrap() - claims["iat"].as_i64().unwrap();
         (token, lifetime)
     };
-    // Only an automounted pod token gets the extended lifetime.
+    // Only a token that looks automounted, which is bound to a pod and requested for 3607 seconds, has its lifetime
+    // extended to one year.
     assert_eq!(request_token("Pod", "p", 3607).await.1, 365 * 24 * 3600);
     assert_eq!(request_token("Pod", "p", 3600).await.1, 3600);
     let nodes = "/api/v1/nodes";

@@ -60,7 +60,8 @@ impl Server {
                             Ok::<_, Infallible>(Response::new(body))
                         }
                     });
-                    // The connection closes once the API server has received the response.
+                    // Ignore connection errors, because the API server closes the connection as soon as it has received
+                    // the webhook's response.
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)
                         .await;

@@ -33,8 +33,8 @@ pub(super) struct Backend<'a> {
     pub pod: &'a Arc<Pod>,
     pub addresses: Vec<IpAddr>,
     pub ports: Vec<Port>,
-    /// True if the pod should receive new connections: it is ready and not terminating, or the Service sets
-    /// `publishNotReadyAddresses`.
+    /// True if the pod should receive new connections. That is the case if the pod is ready and not terminating. It is
+    /// always the case if the Service sets `publishNotReadyAddresses`.
     pub ready: bool,
     /// True if the pod is ready, even if it is terminating.
     pub serving: bool,
@@ -174,7 +174,8 @@ fn ports(pod: &Pod, service: &Service) -> Vec<Port> {
         .collect()
 }
 
-/// Returns the selected pods that have an IP address and are not in a terminal phase.
+/// Returns the backends of a Service: the pods that match its selector, have an IP address and are not in a terminal
+/// phase.
 pub(super) fn backends<'a>(view: &'a View, service: &'a Service) -> Vec<Backend<'a>> {
     let Some(selector) = selector(service) else {
         return Vec::new();

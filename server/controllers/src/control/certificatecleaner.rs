@@ -11,9 +11,10 @@ use crate::view::{CsrSummary, Object, View};
 
 const NAME: &str = "certificatesigningrequest-cleaner-controller";
 
-/// Retention after a CSR was issued, denied or failed.
+/// How long a CertificateSigningRequest is kept after it was issued, denied or failed.
 const COMPLETED_TTL: SignedDuration = SignedDuration::from_hours(1);
-/// Retention of a pending CSR, counted from its creation or approval.
+/// How long a pending CertificateSigningRequest (not issued, denied or failed) is kept, counted from its creation or
+/// approval.
 const PENDING_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 pub(crate) struct CsrCleanerController;
@@ -25,7 +26,7 @@ fn expiry(request: &CsrSummary) -> Option<(Timestamp, &'static str)> {
         .creation_timestamp
         .as_ref()
         .map(|at| at.0)?;
-    // Clients set these timestamps, so the addition can overflow.
+    // Add a TTL to a timestamp from the CSR's conditions. Clients set those timestamps, so guard against overflow.
     let after = |at: Timestamp, ttl| at.checked_add(ttl).unwrap_or(Timestamp::MAX);
     let condition_time = |condition: &str| {
         request

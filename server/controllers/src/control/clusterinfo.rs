@@ -63,7 +63,8 @@ impl Controller for BootstrapSignerController {
                 (name, signature(id, secret, content).into())
             })
             .collect();
-        // In a merge patch, null removes the entry.
+        // Build a merge patch for the `cluster-info` signatures. First set every existing signature to null, which
+        // removes it, and then overlay the desired signatures.
         let old = data
             .keys()
             .filter(|name| name.starts_with(SIGNATURE_PREFIX));

@@ -58,7 +58,7 @@ impl Controller for ClusterRoleAggregationController {
         updated.rules = Some(rules);
         plan.push(Intent::new(
             NAME,
-            "the rules of the selected ClusterRoles changed",
+            "the rules of the ClusterRoles selected by the aggregation rule changed",
             Action::Update {
                 kind: kinds::CLUSTER_ROLE.clone(),
                 object: object_value(&updated),
@@ -68,7 +68,8 @@ impl Controller for ClusterRoleAggregationController {
     }
 }
 
-/// Returns the aggregated rules without duplicates, in Kubernetes' order: by selector, then by role name.
+/// Returns the rules of all ClusterRoles that the `aggregationRule` of `role` selects, without duplicates. As in
+/// Kubernetes, the rules are ordered by selector and then by role name.
 fn aggregated_rules(view: &View, role: &Arc<ClusterRole>) -> Vec<PolicyRule> {
     let selectors = role
         .aggregation_rule

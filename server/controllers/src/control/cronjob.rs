@@ -101,7 +101,8 @@ fn scheduled_time(job: &Job) -> Option<Timestamp> {
         .ok()
 }
 
-/// Returns an update of `active`, `lastScheduleTime` and `lastSuccessfulTime` if any of them changed.
+/// Returns a planned write (intent) that updates `active`, `lastScheduleTime` and `lastSuccessfulTime` in a CronJob's
+/// status. Returns `None` if none of them changed.
 fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
     let old = cron.status.clone().unwrap_or_default();
     let running = jobs.iter().filter(|job| !is_finished(job));
@@ -213,7 +214,8 @@ fn cleanup_finished_jobs(
     }
 }
 
-/// The most recent scheduled time that has no Job yet, and the next scheduled time.
+/// The times at which a CronJob is due. `missed` is the most recent scheduled time that has no Job yet, and `next` is
+/// the next scheduled time in the future.
 struct ScheduleTimes {
     missed: Option<Timestamp>,
     missed_count: u32,

@@ -12,11 +12,12 @@ use crate::key::ObjectKey;
 use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresource-cleanup-controller";
-/// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
-/// deletions.
+/// Maximum number of custom resources that one reconciliation deletes. The next reconciliation continues once the
+/// controllers' cache shows these deletions.
 const MAX_DELETIONS: usize = 500;
-/// How long to wait for an established CRD's kind to appear among the served kinds. This normally takes milliseconds. A
-/// kind that is still missing after the timeout cannot be served and has no objects.
+/// How long the controller waits for the API server to start serving the kind of an established CRD. This normally
+/// takes milliseconds. If the kind is still not served after the timeout, it cannot be served and has no objects to
+/// delete.
 const KIND_REGISTRATION_TIMEOUT: SignedDuration = SignedDuration::from_secs(10);
 
 pub(crate) struct CrdFinalizerController;
@@ -110,7 +111,8 @@ impl Controller for CrdFinalizerController {
         let others: Vec<&String> = finalizers
             .filter(|it| *it != DEFINITION_FINALIZER)
             .collect();
-        // Skip the `Terminating` condition if the CRD is about to be removed anyway.
+        // Set the CRD's `Terminating` condition only if custom resources or other finalizers remain. Otherwise, the CRD
+        // is about to be removed anyway.
         let reported = definition
             .condition("Terminating")
             .is_some_and(|it| it["reason"] == reason);
@@ -132,7 +134,8 @@ impl Controller for CrdFinalizerController {
     }
 }
 
-/// Returns true if the CRD overlaps a built-in resource, whose objects must not be deleted with the CRD.
+/// Returns true if the CRD has the same group and plural name as a built-in resource. The objects of that resource must
+/// not be deleted with the CRD.
 fn overlaps(view: &View, definition: &CrdSummary) -> bool {
     let plural = definition.names["plural"].as_str().unwrap_or_default();
     let served = view.kinds().find(&definition.group, "", plural);
@@ -156,13 +159,14 @@ fn delete(view: &View, kind: &Kind, objects: &[ObjectKey], plan: &mut Plan) {
         };
         plan.push(Intent::new(
             NAME,
-            "the object's CRD is being deleted",
+            "the CRD that defines this custom resource is being deleted",
             action,
         ));
     }
 }
 
-/// Returns an intent that removes the CRD's cleanup finalizer.
+/// Returns a planned write (intent) that removes the cleanup finalizer from a CRD. `others` lists the finalizers to
+/// keep.
 fn finalize(definition: &CrdSummary, custom_kind: Option<&Kind>, others: &[&String]) -> Intent {
     let metadata = &definition.metadata;
     let finalizers = match others.is_empty() {

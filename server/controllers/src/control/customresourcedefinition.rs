@@ -16,7 +16,8 @@ use crate::key::ObjectKey;
 use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresourcedefinition-controller";
-/// Maximum number of writes per reconciliation. The next reconciliation continues once the view reflects these writes.
+/// Maximum number of CRD status updates per reconciliation. The next reconciliation continues once the controllers'
+/// cache shows these updates.
 const MAX_WRITES: usize = 500;
 
 pub(crate) struct CrdNamingController;
@@ -65,7 +66,8 @@ impl Controller for CrdNamingController {
     }
 }
 
-/// Returns an intent that patches a CRD's status, with its UID and resource version as preconditions.
+/// Returns a planned write (intent) that patches a CRD's status. The CRD's UID and resource version are preconditions
+/// of the patch.
 pub(super) fn set_status(
     controller: &'static str,
     reason: &str,
@@ -84,7 +86,7 @@ pub(super) fn set_status(
     Intent::new(controller, reason, action)
 }
 
-/// The names that are already in use in an API group.
+/// The resource names and kind names that the CRDs of one API group already use.
 #[derive(Default)]
 struct UsedNames {
     resources: BTreeSet<String>,
@@ -146,7 +148,8 @@ fn status(definition: &CrdSummary, used_names: &UsedNames, now: Timestamp) -> Op
     if same_names && conditions == definition.status["conditions"] {
         return None;
     }
-    // Remove accepted names that the spec does not request any more.
+    // Set the entries of `status.acceptedNames` that the CRD's spec no longer requests to null, so that the merge patch
+    // removes them.
     for name in old.as_object().into_iter().flat_map(Map::keys) {
         names.entry(name.clone()).or_insert(Value::Null);
     }

@@ -138,8 +138,8 @@ fn hash_of(pod: &Pod) -> Option<&str> {
     labels.get(HASH_LABEL).map(String::as_str)
 }
 
-/// Returns the current and desired daemon pods of every node. Pods on deleted nodes are left to the pod garbage
-/// collector.
+/// Returns, for every node, the DaemonSet's pods on that node and whether the node should run one. Pods on deleted
+/// nodes are left to the pod garbage collector.
 fn node_placements<'v>(
     view: &'v View,
     spec: &DaemonSetSpec,

@@ -1,8 +1,8 @@
 //! Deployment controller: manages one ReplicaSet per pod template, and moves pods from the old ReplicaSets to the new
 //! ReplicaSet within the limits of `maxSurge` and `maxUnavailable`.
 //!
-//! As in Kubernetes, each reconciliation takes one step: it scales the ReplicaSets, and the next step waits until the
-//! view reflects the result.
+//! As in Kubernetes, each reconciliation scales the ReplicaSets by one step. The next step waits until the controllers'
+//! cache shows the result.
 
 mod bounds;
 mod revision;
@@ -69,8 +69,8 @@ impl Controller for DeploymentController {
                         |deployment| Some(Cow::Borrowed(&deployment.spec.as_ref()?.selector)),
                     ));
                 }
-                // Pod changes matter because available pods are counted, and because `Recreate` waits for the old pods
-                // to terminate.
+                // A pod change enqueues the pod's Deployment, because the controller counts available pods, and because
+                // the `Recreate` strategy waits for the old pods to terminate.
                 Object::Pod(pod) => {
                     let set = controller_of(&pod.metadata)
                         .filter(|owner| {
@@ -124,8 +124,8 @@ impl Reconciliation<'_> {
         let terminating = self.deployment.metadata.deletion_timestamp.is_some();
         let mut rollout = self.rollout(terminating);
         if !self.plan.is_empty() {
-            // Apply adoptions and releases first, so that replica counts cover only the ReplicaSets that this
-            // Deployment owns.
+            // The plan already adopts or releases some ReplicaSets. Apply only those writes for now, so that replica
+            // counts cover only the ReplicaSets that this Deployment owns.
             return self.plan;
         }
         let mut newest = Newest::None;
@@ -199,7 +199,8 @@ impl Reconciliation<'_> {
         self.plan
     }
 
-    /// Returns working copies of the Deployment's ReplicaSets, and adds any adoptions and releases to the plan.
+    /// Returns mutable copies of the Deployment's ReplicaSets. Also plans the writes that adopt matching orphaned
+    /// ReplicaSets and release those that no longer match the selector.
     fn rollout(&mut self, terminating: bool) -> Rollout {
         let owner = &self.deployment.metadata;
         let uid = owner.uid.as_deref().unwrap_or_default();
@@ -273,7 +274,8 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Returns true if an old pod is not yet in a terminal phase. `Recreate` does not start new pods until then.
+    /// Returns true if any pod of an old ReplicaSet is not yet in a terminal phase. The `Recreate` strategy starts no
+    /// new pods while such a pod remains.
     fn old_pods_remain(&self, rollout: &Rollout) -> bool {
         rollout.old.iter().any(|member| {
             let uid = member.set.metadata.uid.as_deref().unwrap_or_default();
@@ -380,7 +382,7 @@ impl Reconciliation<'_> {
         set
     }
 
-    /// Adds an update to the plan for every ReplicaSet that changed.
+    /// Plans an API update for every ReplicaSet whose working copy in `rollout` differs from the original.
     fn update_replica_sets(&mut self, rollout: &Rollout) {
         for member in rollout.members() {
             if member.set == member.original {

@@ -1,8 +1,7 @@
 //! Disruption controller: computes how many disruptions each PodDisruptionBudget (PDB) allows.
 //!
-//! On an eviction, the Eviction API itself decrements `disruptionsAllowed` and adds the pod to `disruptedPods`. The
-//! entry keeps this controller from counting the pod as healthy while the controller's view does not show the eviction
-//! yet.
+//! On an eviction, the Eviction API itself decrements `disruptionsAllowed` and adds the pod to `disruptedPods`. That
+//! entry keeps this controller from counting the pod as healthy before the controller's cache shows the eviction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -62,8 +61,8 @@ impl Controller for DisruptionController {
                 .map(|(key, _)| key.clone())
                 .collect();
         }
-        // A PDB's percentages refer to the replica count of the pods' controllers, so enqueue the PDBs only if that
-        // count changed.
+        // A workload, such as a Deployment, changed. A PodDisruptionBudget's percentages are relative to the workload's
+        // replica count, so enqueue the budgets only if that count changed.
         if before.and_then(scale) == after.and_then(scale) {
             return Vec::new();
         }
@@ -144,7 +143,8 @@ fn selected_pods(view: &View, budget: &PodDisruptionBudget, namespace: &str) -> 
     covered.cloned().collect()
 }
 
-/// The expected and desired healthy pod counts of a PDB.
+/// The pod counts of a PodDisruptionBudget. `expected` is the number of pods that should exist, and `healthy` is the
+/// number that must stay healthy.
 struct ExpectedCounts {
     expected: i32,
     healthy: i32,
@@ -277,7 +277,8 @@ fn scale(object: &Object) -> Option<i32> {
     Some(replicas.unwrap_or(1))
 }
 
-/// Returns the `disruptedPods` entries to keep: recently evicted pods that the view does not yet show as terminating.
+/// Returns the entries of a PodDisruptionBudget's `status.disruptedPods` to keep. These are recently evicted pods that
+/// the controllers' cache does not yet show as terminating.
 fn disrupted(
     view: &View,
     key: &ObjectKey,

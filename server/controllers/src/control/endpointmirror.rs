@@ -115,7 +115,7 @@ impl Controller for EndpointSliceMirroringController {
             }
             plan.push(Intent::new(
                 NAME,
-                "the EndpointSlice has no Endpoints left to mirror",
+                "the mirrored EndpointSlice is no longer needed for any Endpoints addresses",
                 Action::Delete {
                     kind: kinds::ENDPOINT_SLICE.clone(),
                     namespace: key.namespace.clone(),
@@ -225,7 +225,8 @@ fn slice(
         address_type: family.to_owned(),
         endpoints: Some(endpoints),
         metadata: ObjectMeta {
-            // Names are deterministic, so existing slices can be matched by name alone.
+            // A mirrored EndpointSlice is named after its Endpoints object, subset index and IP family, so the
+            // controller can find an existing slice by name alone.
             name: Some(format!("{name}-mirror-{index}-{}", family.to_lowercase())),
             namespace: owner.namespace.clone(),
             labels: Some(labels),

@@ -154,7 +154,8 @@ fn annotations(
     (!annotations.is_empty() || existing.is_some()).then_some(annotations)
 }
 
-/// Returns the addresses grouped by their ports, and whether the list was truncated.
+/// Builds the subsets of an Endpoints object by grouping the backend addresses by their ports. Also returns true if
+/// addresses beyond `MAX_ADDRESSES` were dropped.
 fn subsets(service: &Service, backends: &[Backend<'_>]) -> (Option<Vec<EndpointSubset>>, bool) {
     let all = backend::publishes_not_ready_addresses(service);
     let family = backend::ip_families(service)[0];

@@ -27,7 +27,8 @@ const MANAGED_BY: &str = "endpointslice-controller.k8s.io";
 /// changes.
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 
-/// Desired endpoints, keyed by their ports and then by pod UID.
+/// The endpoints that a Service's EndpointSlices should contain. The outer key is the set of resolved ports, and the
+/// inner key is the pod UID.
 type DesiredEndpoints = BTreeMap<Vec<Port>, BTreeMap<String, Endpoint>>;
 
 pub(crate) struct EndpointSliceController;
@@ -100,7 +101,10 @@ impl Controller for EndpointSliceController {
             .iter()
             .filter(|it| !families.contains(&it.address_type.as_str()))
         {
-            plan.push(delete(slice, "the Service does not use this IP family"));
+            plan.push(delete(
+                slice,
+                "the Service does not use the EndpointSlice's IP family",
+            ));
         }
         let backends = backend::backends(view, service);
         for family in families {
@@ -260,7 +264,8 @@ fn reconcile_family(
             for slice in found {
                 // Delete the obsolete slices after the new slices exist, so that the Service is never without
                 // endpoints.
-                let reason = "no backend pod of the Service has these ports";
+                let reason =
+                    "no backend pod of the Service has the ports listed in the EndpointSlice";
                 plan.push(delete(slice, reason).in_wave(1));
             }
         }
@@ -326,7 +331,8 @@ fn reconcile_family(
             update(slice, content, &labels, plan);
         }
     }
-    // Attach the event to the first write, so that it is emitted only once.
+    // Attach the Kubernetes Event about topology hints to the first planned EndpointSlice write only, so that the Event
+    // is emitted once.
     if let Some(intent) = plan.intents.get_mut(first) {
         intent.event = hints_event;
     }

@@ -12,8 +12,8 @@ const NAME: &str = "event-ttl-controller";
 
 /// The default of kube-apiserver's `--event-ttl`.
 const EVENT_TTL: SignedDuration = SignedDuration::from_hours(1);
-/// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
-/// deletions.
+/// Maximum number of expired Events that one reconciliation deletes. The next reconciliation continues once the
+/// controllers' cache shows these deletions.
 const MAX_DELETIONS: usize = 500;
 const ALL: &str = "events";
 
@@ -31,7 +31,8 @@ impl Controller for EventTtlController {
         _before: Option<&Object>,
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
-        // The first Event triggers a reconciliation, which then keeps requeueing itself.
+        // One work item covers all Events. Enqueue it when the first Event appears or the oldest Event has expired. The
+        // reconciliation then keeps requeueing itself.
         let first = kind == kinds::EVENT && after.is_some() && view.objects.events.len() == 1;
         let expired = kind == kinds::EVENT
             && view

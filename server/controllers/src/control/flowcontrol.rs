@@ -19,7 +19,8 @@ use crate::view::{Object, View};
 
 const NAME: &str = "flow-control-controller";
 
-/// Reconciles by name: one key covers both the FlowSchema and the priority level of that name.
+/// The controller for API Priority and Fairness configuration. Its reconciliation key is a name, which covers both the
+/// FlowSchema and the PriorityLevelConfiguration of that name.
 pub(crate) struct FlowControlController;
 
 fn level_of(schema: &FlowSchema) -> &str {
@@ -61,7 +62,8 @@ impl Controller for FlowControlController {
             .extend(ensure_default(PRIORITY_LEVEL_CONFIGURATION, key, level));
         let schema = view.objects.flow_schemas.get(key);
         let maintained = ensure_default(FLOW_SCHEMA, key, schema);
-        // If the FlowSchema is being updated, set its condition in the next reconciliation.
+        // If this reconciliation already writes the FlowSchema to match its default, leave its `Dangling` status
+        // condition to the next reconciliation.
         let status_update = match (&maintained, schema) {
             (None, Some(schema)) => update_dangling_condition(view, schema),
             _ => None,
@@ -104,7 +106,7 @@ fn ensure_default<T: Typed + Written>(
             grace_seconds: None,
             propagation: Propagation::Background,
         };
-        let reason = "the auto-updated flow control object is not one of this release's defaults";
+        let reason = "the flow control object has auto-update enabled but is not one of this release's default objects";
         return (annotation == Some("true")).then(|| Intent::new(NAME, reason, action));
     };
     // The `exempt` priority level is mandatory, but the administrator may still configure how many seats it lends to
@@ -120,15 +122,17 @@ fn ensure_default<T: Typed + Written>(
     let mut updated = stored.clone();
     meta::set_annotation(&mut updated, AUTO_UPDATE, &auto_update.to_string());
     if auto_update {
-        // Convert the default to its typed form and back, so that the comparison with the stored object finds only real
-        // differences.
+        // Deserialize and reserialize the default object, so that it has the same JSON form as the stored object and
+        // the comparison finds only real differences.
         let desired: Value = T::read(desired)
             .map(|desired| object_value(&desired))
             .ok()?;
         updated["spec"] = desired["spec"].clone();
     }
     let reason = match auto_update {
-        true => "the auto-updated object differs from this release's default",
+        true => {
+            "the flow control object has auto-update enabled and differs from this release's default"
+        }
         false => "the object is user-managed but lacks the auto-update annotation",
     };
     let action = Action::Update {

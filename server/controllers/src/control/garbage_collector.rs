@@ -18,7 +18,8 @@ const NAME: &str = "generic-garbage-collector";
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 
-/// Maximum number of writes per reconciliation. The next reconciliation continues once the view reflects these writes.
+/// Maximum number of writes in one reconciliation of the garbage collector. The next reconciliation continues once the
+/// controllers' cache shows these writes.
 const MAX_WRITES: usize = 500;
 
 pub(crate) struct GarbageCollector;
@@ -128,7 +129,8 @@ fn resolve(view: &View, dependent: &ObjectMeta, reference: &OwnerReference) -> O
             Owner::Solid
         });
     }
-    // An owner of a kind that the cluster does not serve cannot be looked up, so its dependents are left alone.
+    // If the cluster does not serve the owner's kind, the garbage collector cannot check whether the owner exists.
+    // Return `None`, so that the dependent is not deleted.
     let kind = view
         .kinds()
         .find_kind(&reference.api_version, &reference.kind)?

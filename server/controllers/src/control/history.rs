@@ -25,7 +25,8 @@ pub(super) const HASH_LABEL: &str = "controller-revision-hash";
 /// One revision of the pod template.
 pub(super) struct Revision {
     pub name: String,
-    /// Distinguishes this template from the owner's other templates.
+    /// A hash of the pod template, which distinguishes this revision from the other revisions of the same StatefulSet
+    /// or DaemonSet.
     pub hash: String,
     pub template: PodTemplateSpec,
     stored: Option<Arc<ControllerRevision>>,
@@ -37,10 +38,12 @@ pub(super) struct History {
     pub old: Vec<Revision>,
 }
 
-/// Error for a template hash collision. The owner must increment its `collisionCount`.
+/// The error returned when two different pod templates hash to the same ControllerRevision name. The StatefulSet or
+/// DaemonSet must then increment its `collisionCount`.
 pub(super) struct Collision;
 
-/// Returns the patch that `kubectl rollout undo` applies to the owner to restore this template.
+/// Returns the `data` of a ControllerRevision: the patch that `kubectl rollout undo` applies to a StatefulSet or
+/// DaemonSet to restore this pod template.
 fn data(template: &PodTemplateSpec) -> Value {
     let mut template = template.write().unwrap_or_default();
     template["$patch"] = json!("replace");
@@ -71,8 +74,8 @@ fn revision(stored: &Arc<ControllerRevision>) -> Revision {
     }
 }
 
-/// Returns the owner's revision history. Also adds to `plan` the writes that make the current template the owner's
-/// latest revision.
+/// Returns the ControllerRevision history of the StatefulSet or DaemonSet `parent`. Also adds to `plan` the writes that
+/// make the pod template `desired` its latest revision.
 pub(super) fn history(
     view: &View,
     parent: &Parent<'_>,
@@ -164,7 +167,7 @@ impl History {
         is_live: impl Fn(&Revision) -> bool,
         plan: &mut Plan,
     ) {
-        // A negative limit means unlimited.
+        // `revisionHistoryLimit` defaults to 10. A negative value keeps all revisions.
         let limit = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
         let unused: Vec<&Revision> = self.old.iter().filter(|it| !is_live(it)).collect();
         let surplus = unused.len().saturating_sub(limit);

@@ -52,8 +52,8 @@ impl Controller for HpaController {
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER {
             return after.map(Object::key).into_iter().collect();
         }
-        // React only to the creation or deletion of a scale target. Other changes are picked up by the reconciliation
-        // that runs when the next metrics arrive.
+        // Enqueue an HPA only when the workload that it scales is created or deleted. Other changes to the workload are
+        // handled by the reconciliation that runs when the next metrics arrive.
         let ((None, Some(target)) | (Some(target), None)) = (before, after) else {
             return Vec::new();
         };
@@ -146,8 +146,8 @@ fn reconcile_autoscaler(
     let mut history = view.scaling_history(key).cloned().unwrap_or_default();
     let mut recommended = Vec::new();
     if history.has_no_recommendations() {
-        // A newly elected leader has no history of recommended replica counts, so initialize the history with the
-        // current replica count.
+        // A newly elected leader has no past replica recommendations for the HPA's stabilization windows. Start the
+        // history with the current replica count.
         recommended.push(current);
         history = history.with_recommendation(current, view.now());
     }
@@ -397,7 +397,7 @@ impl<'a> StatusBuilder<'a> {
         condition.message = Some(message.to_owned());
     }
 
-    /// Sets a condition to `False` and records a warning event.
+    /// Sets one of the HPA's status conditions to `False`, and records a warning event with `cause` as its message.
     fn fail(&mut self, type_: &str, reason: &'static str, message: &str, cause: &str) {
         self.set_condition(type_, false, reason, message);
         self.warn(reason, cause);

@@ -50,7 +50,8 @@ impl Controller for JobController {
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
         if kind == kinds::JOB {
-            // Enqueue a deleted Job too, because its pods still need their finalizers removed.
+            // Enqueue a Job even when it is deleted, because the controller still has to remove the tracking finalizer
+            // from its pods.
             return before.or(after).map(Object::key).into_iter().collect();
         }
         if let Some(Object::Namespace(namespace)) = after
@@ -94,8 +95,9 @@ impl Controller for JobController {
         };
         let selector = spec.selector.clone().unwrap_or_default();
         let pods = parent.claim_pods(view, &selector, |_| true, &mut plan);
-        // Also remove the pods' finalizers if the namespace is terminating. The namespace controller deletes the Job
-        // only after all pods are gone, so the finalizers would otherwise block the deletion of the namespace.
+        // Remove the tracking finalizer from all pods if the Job is finished or being deleted, or if its namespace is
+        // terminating. The namespace controller deletes the Job only after all pods are gone, so the finalizers would
+        // otherwise block the deletion of the namespace.
         if is_finished(job)
             || parent.is_terminating()
             || is_namespace_terminating(view, &key.namespace)
@@ -113,10 +115,11 @@ impl Controller for JobController {
         let status = status(view, &parent, job, spec, &tally, outcome.as_ref());
         let wrote = status.is_some();
         plan.intents.extend(status);
-        // Record terminated pods in the status before removing their finalizers.
+        // If this plan updates the Job's status, run the pod writes in a later stage (wave). Terminated pods must be
+        // recorded in the status before their tracking finalizers are removed.
         let wave = u32::from(wrote);
         for pod in &tally.counted {
-            let intent_reason = "the pod is recorded in the Job's status".to_owned();
+            let intent_reason = "the finished pod is recorded in the Job's status, so its tracking finalizer is no longer needed".to_owned();
             plan.push(
                 without_finalizer(NAME, intent_reason, pod, TRACKING_FINALIZER).in_wave(wave),
             );
@@ -190,8 +193,8 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
         let absent = match controller_of(metadata) {
             Some(owner) if !kinds::JOB.is_named_by(&owner.api_version, &owner.kind) => continue,
             Some(owner) if owner.name != key.name || view.by_uid(&owner.uid).is_some() => continue,
-            // The Job may exist even though the view does not contain it yet. Make the Job's absence a precondition of
-            // the write that removes the finalizer.
+            // The pod's Job is missing from the controllers' cache, but the cache may be stale. Remove the pod's
+            // finalizer only on the precondition that the Job does not exist in the API server.
             Some(owner) => vec![Absent {
                 kind: kinds::JOB.clone(),
                 namespace: key.namespace.clone(),

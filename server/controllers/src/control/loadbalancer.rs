@@ -26,7 +26,7 @@ use pool::Allocation;
 const NAME: &str = "service-load-balancer-controller";
 /// Label that excludes a node from load balancers.
 const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// The Kubernetes condition for ports that a load balancer could not expose.
+/// The type of the standard Kubernetes Service condition that reports ports that a load balancer could not expose.
 const PORTS_ERROR: &str = "LoadBalancerPortsError";
 /// The `loadBalancerClass` that exposes a Service on the node IPs even if address pools exist.
 const NODES_CLASS: &str = "trireme.io/nodes";
@@ -124,7 +124,8 @@ fn pending_services(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
     })
 }
 
-/// The IPs at which a Service is exposed, with the conditions and the event to report.
+/// The result of exposing a `LoadBalancer` Service: its ingress IPs, the status conditions to set, and an event to
+/// emit, if any.
 struct Exposure {
     addresses: BTreeSet<IpAddr>,
     conditions: Vec<DesiredCondition>,
@@ -226,7 +227,8 @@ impl Controller for LoadBalancerController {
                 service.map_or_else(Vec::new, |it| metallb::allocated_ips_typed(it))
             };
             let own = after.map(Object::key);
-            // Other Services may be waiting for this Service's ports or IP.
+            // If this Service's claim on ports of the node IPs changed, or if it released a pool IP, also enqueue the
+            // other Services that may be waiting for those ports or that IP.
             if claim(&before) != claim(&now) {
                 return load_balancers(view).chain(own).collect();
             }

@@ -16,8 +16,8 @@ const NAME: &str = "namespace-controller";
 const FINALIZER: &str = "kubernetes";
 const TERMINATING: &str = "Terminating";
 
-/// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
-/// deletions.
+/// Maximum number of objects that one reconciliation deletes from a terminating namespace. The next reconciliation
+/// continues once the controllers' cache shows these deletions.
 const MAX_DELETIONS: usize = 500;
 
 pub(crate) struct NamespaceController;

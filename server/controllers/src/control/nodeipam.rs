@@ -18,14 +18,16 @@ const NAME: &str = "node-ipam-controller";
 const ALL: &str = "nodes";
 
 pub(crate) struct NodeIpamController {
-    /// The cluster CIDR of the primary IP family. If the primary family is IPv6, an IPv4 CIDR may follow after a comma.
+    /// The cluster's pod CIDR. In an IPv6-primary dual-stack cluster, this is two comma-separated CIDRs, with the IPv6
+    /// CIDR first.
     pub cluster_cidr: String,
     pub node_prefix: u8,
     /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
     pub ipv6: Option<Ipv6>,
 }
 
-/// Returns the free subnets of a CIDR in order. The subnets in `used` may have other prefix lengths.
+/// Returns, in order, the subnets of `cidr` with prefix length `prefix` that overlap no range in `used`. The ranges in
+/// `used` may have any prefix length.
 fn free_subnets(
     cidr: Option<IpRange>,
     prefix: u8,

@@ -2,9 +2,9 @@
 //! `Unknown`, taints the node and marks its pods not ready. It also taints nodes that report an unhealthy condition,
 //! and removes the taints when the nodes recover.
 //!
-//! Heartbeat age is measured from the time at which this controller's view observed the last heartbeat (see
-//! [`crate::view`]), never by comparing the clocks of two machines. If no node sends heartbeats, the likely cause is
-//! that the control plane is cut off from the nodes, so no node gets a `NoExecute` taint.
+//! A heartbeat's age is measured from the time at which the controllers' cache received it (see [`crate::view`]). The
+//! clocks of two machines are never compared. If no node sends heartbeats, the control plane is probably cut off from
+//! the nodes, so no node gets a `NoExecute` taint.
 
 mod disruption;
 
@@ -116,7 +116,8 @@ impl Controller for NodeLifecycleController {
         if !unreachable {
             plan.requeue(NODE_MONITOR_GRACE_PERIOD - age);
         }
-        // `Disruption::of` scans all nodes, so call it only if this node is unhealthy, not on every heartbeat.
+        // `Disruption::of` scans all nodes to decide whether pod evictions must be delayed or stopped. That is
+        // expensive, so call it only if this node is unhealthy.
         let unhealthy = unreachable || ready_status(node) != Some("True");
         let disruption = if unhealthy {
             Disruption::of(view, node)
@@ -128,8 +129,8 @@ impl Controller for NodeLifecycleController {
                 mark_pods_not_ready(view, &key.name, &mut plan);
             }
             if mark_unknown(view, node, &mut plan) {
-                // Updating the taints would write the same Node object again, so postpone that until the view reflects
-                // this status update.
+                // The plan now updates the Node's status. Updating its taints would write the same object again, so
+                // postpone that until the controllers' cache shows the status update.
                 return plan;
             }
         }
@@ -147,8 +148,8 @@ impl Controller for NodeLifecycleController {
 
 /// Sets all heartbeat conditions of an unreachable node to `Unknown`. Returns true if a write was added to the plan.
 fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
-    // Return before cloning the node. During a full disruption, when no node sends heartbeats, this function runs every
-    // second for each of thousands of nodes.
+    // If the conditions are already `Unknown`, return before cloning the Node. While no node sends heartbeats, this
+    // function runs every second for each of thousands of nodes.
     let is_marked = |type_: &&str| condition(node, type_) == Some("Unknown");
     if HEARTBEAT_CONDITIONS.iter().all(is_marked) {
         return false;
@@ -302,8 +303,8 @@ fn patch_taints(
     desired: Vec<(&'static str, &'static str)>,
     plan: &mut Plan,
 ) {
-    // Keep the taint's `timeAdded` when a node alternates between unreachable and not ready, so that the node counts
-    // only once against the eviction rate limit.
+    // Reuse the `timeAdded` of the existing `NoExecute` taint when a node alternates between unreachable and not ready.
+    // The node then counts only once against the eviction rate limit.
     let since = no_execute_taint(node).and_then(|taint| taint.time_added.clone());
     let since = since.unwrap_or(Time(truncate_to_seconds(view.now())));
     let old: Vec<Taint> = node

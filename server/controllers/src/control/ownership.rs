@@ -40,7 +40,7 @@ pub(crate) fn matching_workloads<T>(
         .collect()
 }
 
-/// The result of trying to claim an object for an owner.
+/// What an owner, such as a ReplicaSet, must do with an object after comparing the object with its selector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
     Owned,
@@ -72,7 +72,7 @@ pub(crate) fn claim(
     }
 }
 
-/// Returns an intent that replaces an object's owner references.
+/// Returns a planned write (intent) that replaces an object's owner references with `owners`.
 pub(crate) fn set_owners(
     controller: &'static str,
     reason: String,
@@ -91,7 +91,7 @@ pub(crate) fn set_owners(
     )
 }
 
-/// Returns an intent that replaces an object's finalizers.
+/// Returns a planned write (intent) that replaces an object's finalizers with `finalizers`.
 pub(crate) fn set_finalizers(
     controller: &'static str,
     reason: String,
@@ -110,7 +110,7 @@ pub(crate) fn set_finalizers(
     )
 }
 
-/// Returns an intent that removes one finalizer from an object.
+/// Returns a planned write (intent) that removes one finalizer from an object.
 pub(crate) fn without_finalizer(
     controller: &'static str,
     reason: String,
@@ -123,8 +123,8 @@ pub(crate) fn without_finalizer(
     set_finalizers(controller, reason, kind, object, &remaining)
 }
 
-/// Returns an intent that replaces a list in an object's metadata. A merge patch replaces the whole list and would
-/// overwrite concurrent changes, so the object's resource version is a precondition.
+/// Returns a planned write (intent) that replaces the list `field` in an object's metadata. A merge patch replaces the
+/// whole list and could overwrite concurrent changes, so the object's resource version is a precondition.
 fn replace(
     controller: &'static str,
     reason: String,
@@ -151,7 +151,7 @@ fn replace(
     Intent::new(controller, reason, action)
 }
 
-/// Returns the patch that adopts `object`.
+/// Returns a planned write (intent) with which `owner` adopts `object`, by adding a controller owner reference to it.
 pub(crate) fn adopt(
     controller: &'static str,
     owner_kind: &Kind,
@@ -166,7 +166,7 @@ pub(crate) fn adopt(
     set_owners(
         controller,
         format!(
-            "{} {name} selects the object, which has no controller",
+            "the selector of {} {name} matches an object that has no controller owner",
             owner_kind.kind()
         ),
         kind,
@@ -175,7 +175,7 @@ pub(crate) fn adopt(
     )
 }
 
-/// Returns the patch that releases `object`.
+/// Returns a planned write (intent) with which `owner` releases `object`, by removing its owner reference from it.
 pub(crate) fn release(
     controller: &'static str,
     owner_kind: &Kind,
@@ -188,14 +188,18 @@ pub(crate) fn release(
     let name = owner.name.as_deref().unwrap_or_default();
     set_owners(
         controller,
-        format!("{} {name} no longer selects the object", owner_kind.kind()),
+        format!(
+            "the selector of {} {name} no longer matches an object that it owns",
+            owner_kind.kind()
+        ),
         kind,
         object,
         &owners,
     )
 }
 
-/// Adds a protection `finalizer` to an object, and removes it once the object is terminating and not `used`.
+/// Manages a finalizer that blocks the deletion of an object while it is in use, such as PVC protection. Plans to add
+/// `finalizer` if it is missing, and to remove it once the object is terminating and `used` is false.
 pub(crate) fn protect(
     controller: &'static str,
     kind: &Kind,
@@ -210,7 +214,7 @@ pub(crate) fn protect(
     let cause = match (has_finalizer, terminating, used) {
         (false, false, _) => {
             finalizers.push(finalizer.to_owned());
-            "the object needs its protection finalizer"
+            "the object does not have its deletion protection finalizer yet"
         }
         (true, true, false) => {
             finalizers.retain(|existing| existing != finalizer);

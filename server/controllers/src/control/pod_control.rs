@@ -40,8 +40,8 @@ impl<'a> Parent<'a> {
         self.metadata.deletion_timestamp.is_some()
     }
 
-    /// Returns the workload's pods, including those that this plan adopts. Releases pods that the workload's selector
-    /// no longer matches.
+    /// Returns the workload's pods, including matching orphans that it is about to adopt. Adds writes to `plan` that
+    /// adopt those orphans, and that release pods that the selector no longer matches.
     pub fn claim_pods<'v>(
         &self,
         view: &'v View,
@@ -165,12 +165,13 @@ impl<'v> NameGenerator<'v> {
     }
 }
 
-/// Returns the slow-start batch of the `index`-th pod creation. Batches have sizes 1, 2, 4 and so on.
+/// Returns the number of the batch (wave) in which the `index`-th new pod is created. As in Kubernetes' slow start, the
+/// batches contain 1, 2, 4 pods and so on.
 pub(super) fn slow_start_wave(index: usize) -> u32 {
     (index + 1).ilog2()
 }
 
-/// Returns an intent that removes a finalizer from a pod.
+/// Returns a planned write (intent) that removes a finalizer from a pod.
 pub(super) fn without_finalizer(
     controller: &'static str,
     reason: String,

@@ -1,9 +1,9 @@
-//! Pod garbage collector (PodGC): deletes pods on deleted nodes, terminating pods that were never scheduled, and the
-//! oldest terminated pods when their number exceeds a threshold. An unfinished pod is first marked `Failed`, because no
-//! node will update its phase and Jobs count pods by phase.
+//! Pod garbage collector (PodGC). It deletes pods on deleted nodes, and terminating pods that were never scheduled.
+//! When the number of terminated pods exceeds a threshold, it also deletes the oldest ones. An unfinished pod is marked
+//! `Failed` before it is deleted, because no node will update its phase and Jobs count pods by phase.
 //!
-//! The reconciliation key is `<namespace>/<pod>` for one pod, a node name for the pods of a missing node, or
-//! [`FINISHED_PODS_KEY`] for the terminated pod threshold.
+//! There are three kinds of reconciliation key. `<namespace>/<pod>` selects one pod. A node name selects the pods of a
+//! missing node. [`FINISHED_PODS_KEY`] enforces the threshold on terminated pods.
 
 use std::sync::Arc;
 
@@ -21,13 +21,14 @@ const NAME: &str = "pod-garbage-collector";
 
 /// Number of terminated pods kept for inspection: the default of `--terminated-pod-gc-threshold` in Kubernetes.
 const MAX_FINISHED_PODS: usize = 12_500;
-/// Maximum number of deletions per reconciliation. The next reconciliation continues once the view reflects these
-/// deletions.
+/// Maximum number of pods that one reconciliation deletes. The next reconciliation continues once the controllers'
+/// cache shows these deletions.
 const MAX_DELETIONS: usize = 500;
 /// How long pods are kept after their Node object disappears, as in Kubernetes. Within this time, a node that was
 /// deleted by mistake can register again and keep its pods running.
 const QUARANTINE: SignedDuration = SignedDuration::from_secs(40);
-/// The key for enforcing the terminated pod threshold. The slash ensures that it is never a node name.
+/// The reconciliation key that triggers the deletion of terminated pods beyond `MAX_FINISHED_PODS`. The slash ensures
+/// that this key never equals a node name, which is also used as a key.
 const FINISHED_PODS_KEY: &str = "finished/pods";
 /// Taint that an operator sets after confirming that a node is shut down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";

@@ -87,7 +87,7 @@ fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value
     let placed = placed_in_group(view, kinds::POD_GROUP, key);
     let (status, reason, message) = if placed >= group.min_members {
         let message = format!(
-            "{placed} pods are scheduled, and {} are required",
+            "{placed} pods of the group are scheduled, and the required minimum is {}",
             group.min_members
         );
         ("True", "Scheduled", message)

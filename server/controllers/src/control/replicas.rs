@@ -18,7 +18,7 @@ use crate::view::{Object, View, controller_of};
 pub(super) use ranking::pods_to_delete;
 
 /// Maximum number of pods that one reconciliation creates or deletes, as in Kubernetes. The next reconciliation
-/// continues once the view reflects these writes.
+/// continues once the controllers' cache shows these writes.
 pub(super) const BURST_REPLICAS: usize = 500;
 
 /// A ReplicaSet or ReplicationController, reduced to the fields that determine its pods.
@@ -66,8 +66,8 @@ pub(super) fn workloads_for_pod(
     keys
 }
 
-/// Returns the plan that brings `workload` to its desired replica count. `status` returns the status update for the
-/// given counts, if one is needed.
+/// Plans the pod creations and deletions that bring `workload` to its desired replica count. The `status` callback
+/// receives the workload's pod counts, and returns a status update if one is needed.
 pub(super) fn manage_replicas<'v>(
     view: &'v View,
     workload: &ReplicatedWorkload<'_>,

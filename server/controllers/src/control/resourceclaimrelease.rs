@@ -119,7 +119,8 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
     let owner = controller_of(&claim.metadata)
         .filter(|it| kinds::POD.is_named_by(&it.api_version, &it.kind));
-    // If the owning pod was deleted, the garbage collector deletes the claim.
+    // Delete a ResourceClaim that was generated for a pod that still exists but no longer needs it. If the pod itself
+    // was deleted, the garbage collector deletes the claim instead.
     if let Some(Object::Pod(pod)) = owner.and_then(|it| view.by_uid(&it.uid))
         && !is_deleted
         && is_done_with(&pod, claim)
@@ -151,9 +152,9 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
             )
         });
     }
-    // Keep the finalizer while a pod may still need the claim. The scheduler adds the finalizer before it allocates
-    // devices, so an unallocated claim may be in the middle of scheduling, and removing the finalizer here would undo
-    // the scheduler's first step.
+    // Keep the ResourceClaim's finalizer while a pod may still need the claim. The scheduler adds the finalizer first
+    // and allocates devices afterwards. Removing the finalizer from an unallocated claim could therefore undo
+    // scheduling that is in progress.
     let is_awaited = owner.is_some()
         || view
             .pods_claiming(key)

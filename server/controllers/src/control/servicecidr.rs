@@ -19,8 +19,8 @@ use crate::view::{Object, View};
 const NAME: &str = "service-cidr-controller";
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const READY: &str = "Ready";
-/// Minimum delay before a terminating ServiceCIDR is removed, as in Kubernetes. The delay gives the view time to show a
-/// Service that was allocated an IP just before the deletion was requested.
+/// Minimum delay before a terminating ServiceCIDR is removed, as in Kubernetes. A Service may have been allocated an IP
+/// from the range just before the deletion was requested, and the delay lets that Service reach the controllers' cache.
 const DELETION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
 pub(crate) struct ServiceCidrController;

@@ -18,8 +18,8 @@ pub(super) struct DesiredCondition {
 }
 
 impl DesiredCondition {
-    /// Converts this desired condition to a `Condition` for the object described by `metadata`. The result replaces the
-    /// `existing` condition.
+    /// Builds the Kubernetes `Condition` that replaces `existing` on the object described by `metadata`. The transition
+    /// time of `existing` is kept if the status does not change.
     pub fn into_condition(
         self,
         view: &View,

@@ -22,7 +22,8 @@ const NAME: &str = "service-target-controller";
 const SELECTOR_ERROR: &str = "SelectorError";
 /// Condition type: the selected pods have no port with the name in `targetPort`.
 const PORT_ERROR: &str = "TargetPortError";
-/// Grace period before a new Service is reported, because many manifests create the Service before its pods.
+/// How long after a Service's creation the controller waits before it reports problems with the Service. Many manifests
+/// create the Service before its pods.
 const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
 pub(crate) struct ServiceTargetController;
@@ -82,8 +83,9 @@ fn sources(view: &View, namespace: &str) -> Vec<Source> {
     .concat()
 }
 
-/// Returns the Service's selector and port errors. Workload templates count as well as existing pods, so a Service
-/// whose workload is scaled to zero is not reported.
+/// Returns the problems of a Service whose selector matches no pod, or whose named target port no selected pod has. The
+/// pod templates of workloads are checked as well as existing pods, so a Service whose workload is scaled to zero is
+/// not reported.
 fn target_errors(view: &View, namespace: &str, service: &Service) -> Vec<Problem> {
     let Some(selector) = backend::selector(service) else {
         return Vec::new();

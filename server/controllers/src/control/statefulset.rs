@@ -116,7 +116,8 @@ impl Controller for StatefulSetController {
             |old| is_live(&old.name),
             &mut plan,
         );
-        // Update the PVC owner references first, so that they are in place before the owner is deleted.
+        // Apply the PVC retention policy before any pod operation. A PVC's owner reference must be in place before its
+        // owner, such as a pod that is scaled down, is deleted.
         state.apply_retention_policy(&mut plan);
         let wave = u32::from(!plan.is_empty());
         if !is_namespace_terminating(view, parent.namespace()) {
@@ -174,7 +175,8 @@ impl<'a> Reconciliation<'a> {
         strategy.and_then(|it| it.type_.as_deref()) != Some("OnDelete")
     }
 
-    /// Returns the ordinal below which pods keep the old template. The partition is relative to the start ordinal.
+    /// Returns the StatefulSet's rolling update partition as an absolute ordinal. Pods with a lower ordinal keep the
+    /// old template. In the spec, `partition` is relative to the start ordinal.
     fn partition(&self) -> i32 {
         let strategy = self.spec.update_strategy.as_ref();
         let rolling = strategy.and_then(|it| it.rolling_update.as_ref());
@@ -244,7 +246,8 @@ impl<'a> Reconciliation<'a> {
         let in_order = self.spec.pod_management_policy.as_deref() != Some("Parallel");
         for index in self.ordinals() {
             match self.pod_with_ordinal(index) {
-                // The pod's PVCs are being deleted. Wait until they are gone, so that the pod is created with new PVCs.
+                // The pod with this ordinal is missing, and its previous PVCs are still being deleted. Create the pod
+                // only after they are gone, so that it gets new PVCs.
                 None if storage::has_stale_claim(self.view, &self.parent, self.spec, index) => {}
                 None => self.create(index, wave, plan),
                 Some(pod) if is_finished(pod) && !is_terminating(pod) => {
@@ -267,7 +270,8 @@ impl<'a> Reconciliation<'a> {
                     plan.push(forced(self.parent.delete(reason, pod)).in_wave(wave));
                 }
                 Some(pod) => {
-                    // A PVC may have been deleted before the pod was scheduled.
+                    // Recreate any missing PVCs of a pending pod, because a PVC may have been deleted before the pod
+                    // was scheduled.
                     if phase_of(pod) == "Pending" && !is_terminating(pod) {
                         let claims = self.missing_claims(index);
                         plan.intents
@@ -276,7 +280,8 @@ impl<'a> Reconciliation<'a> {
                     if !in_order || self.is_available(pod, plan) {
                         continue;
                     }
-                    // Higher ordinals wait until this pod is available.
+                    // With the `OrderedReady` policy, stop here. Pods with higher ordinals must wait until this pod is
+                    // available.
                     return;
                 }
             }

@@ -98,7 +98,8 @@ fn eviction_time(
         .iter()
         .flat_map(|spec| spec.tolerations.iter().flatten())
         .collect();
-    // A pod that was scheduled after the taint was added also gets its full toleration time.
+    // Count `tolerationSeconds` from the later of two times: when the taint was added, and when the pod was scheduled.
+    // A pod that was scheduled onto an already tainted node then gets its full toleration time.
     let scheduled = condition(pod, "PodScheduled").and_then(|it| it.last_transition_time.as_ref());
     let scheduled_at = scheduled.or(pod.metadata.creation_timestamp.as_ref());
     let scheduled_at = scheduled_at.map_or(Timestamp::MIN, |at| at.0);

@@ -33,7 +33,8 @@ pub(crate) struct AttachDetachController;
 /// The pods that need a volume, by node name.
 type PodsByNode<'a> = BTreeMap<&'a str, Vec<&'a Arc<Pod>>>;
 
-/// A CSI volume, with the name that identifies it in node statuses.
+/// A PersistentVolume that is backed by a CSI driver. `in_status` is the name that identifies the volume in a node's
+/// `volumesAttached` and `volumesInUse`.
 struct CsiVolume<'a> {
     volume: &'a PersistentVolume,
     name: &'a str,
@@ -287,7 +288,8 @@ fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Ac
         namespace: String::new(),
         name: metadata.name.clone().unwrap_or_default(),
         subresource: Subresource::Status,
-        // Use the resource version as a precondition, because the node may have started to use the volume.
+        // Use the Node's resource version as a precondition, because the node may have reported the volume as in use
+        // since it was read.
         patch: json!({
             "metadata": {"uid": metadata.uid, "resourceVersion": metadata.resource_version},
             "status": {"volumesAttached": list},
@@ -295,7 +297,8 @@ fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Ac
     }
 }
 
-/// Reports the attacher's result: success in the node's status, or failure as events on the pods.
+/// Reports the result that the CSI external attacher recorded in a VolumeAttachment. A successful attach is added to
+/// the node's `status.volumesAttached`. A failure is reported as events on the pods that need the volume.
 fn report_attach_result(
     view: &View,
     disk: &CsiVolume<'_>,

@@ -26,7 +26,7 @@ const NAME: &str = "persistentvolume-binder";
 
 pub(crate) struct PersistentVolumeController;
 
-/// Returns the node that hosts a local-path volume's directory.
+/// Returns the name of the node that stores a local-path PV, which is a directory on that node.
 fn host_node(volume: &PersistentVolume) -> Option<&str> {
     let labels = volume.metadata.labels.as_ref()?;
     labels.get(NODE_LABEL).map(String::as_str)

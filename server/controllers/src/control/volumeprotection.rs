@@ -1,8 +1,8 @@
-//! Storage protection controller: blocks the deletion of PVCs that pods use, of bound PVs, and of
-//! VolumeAttributesClasses that a PVC or PV references.
+//! Storage protection controller. It blocks the deletion of three kinds of object: PVCs that pods use, bound PVs, and
+//! VolumeAttributesClasses that are referenced by a PVC or PV.
 //!
 //! The reconciliation key is `<namespace>/<claim>`, or the name of a PV or class. The API server adds the protection
-//! finalizer when an object is created. This controller adds the finalizer to objects created by older releases, and
+//! finalizer when an object is created. This controller adds it to objects that older releases created. The controller
 //! removes the finalizer once an object is terminating and unused.
 
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The scheduler's cluster snapshot: the nodes from the view, plus the placements that the current plan has already
-//! made.
+//! The scheduler's snapshot of the cluster during one scheduling pass. It consists of the nodes from the controllers'
+//! cache, plus the pod placements that the pass has already made.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,14 +57,14 @@ pub(super) struct Cluster<'a> {
     /// A cache of the nodes that have each image, keyed by the image name in the pod spec. The value is `None` if no
     /// node has the image.
     image_nodes: BTreeMap<String, Option<Arc<ImageNodes>>>,
-    /// PVs that this plan has assigned to PVCs.
+    /// The names of the PVs that the current scheduling pass has already assigned to PVCs.
     pub assigned_volumes: BTreeSet<String>,
-    /// The node that this plan has selected for each PVC to be provisioned.
+    /// For each PVC that needs a new volume, the node on which the current scheduling pass has decided to provision it.
     pub selected_nodes: BTreeMap<ObjectKey, String>,
-    /// The UIDs of pods that the current gang may preempt even if they have the same priority as the gang. These pods
-    /// belong to a younger, incomplete gang, that is, a gang with fewer placed pods than its minimum.
+    /// The UIDs of pods that the gang (PodGroup) being scheduled may preempt even if they have the same priority. These
+    /// pods belong to a younger gang that has fewer placed pods than its minimum.
     pub yielding_pods: BTreeSet<&'a str>,
-    /// PVCs mounted by pods that this plan has placed.
+    /// The PVCs that are mounted by the pods placed so far in the current scheduling pass.
     pub mounted: BTreeSet<ObjectKey>,
     pub volume_limits: VolumeLimits,
     pub devices: Devices,
@@ -73,8 +73,8 @@ pub(super) struct Cluster<'a> {
     pub existing_affinity: ExistingTermsCache<'a>,
 }
 
-/// The scheduler state saved before a trial placement, so that the trial can be rolled back. Resource usage and pod
-/// counts are not saved; a rollback reverts them one placement at a time.
+/// The scheduler state saved before the pods of a gang are placed tentatively, so that the attempt can be rolled back.
+/// Resource usage and pod counts are not saved. A rollback reverts those one placement at a time.
 pub(super) struct Checkpoint {
     seed: u64,
     next_start: usize,
@@ -101,12 +101,14 @@ impl<'a> Cluster<'a> {
         for ((key, node), (name, allocatable)) in
             view.objects.nodes.iter().zip(&view.usage.allocatable)
         {
-            // Both maps are updated on every Node change, so they contain the same nodes in the same order.
+            // `objects.nodes` and `usage.allocatable` are both updated on every Node change, so they contain the same
+            // nodes in the same order.
             debug_assert_eq!(key.name, *name);
             if node.metadata.deletion_timestamp.is_some() {
                 continue;
             }
-            // Both maps are sorted by name, so one pass over each is enough.
+            // Advance `usages` to this node's entry. The nodes and their usage entries are both sorted by node name, so
+            // one pass over each is enough.
             while usages.peek().is_some_and(|(name, _)| **name < key.name) {
                 usages.next();
             }
@@ -200,7 +202,7 @@ impl<'a> Cluster<'a> {
             .get_or_insert_with(|| placed().map(|pod| priority(pod)).min().unwrap_or(i32::MAX))
     }
 
-    /// Reserves a pod's resources on a node, so that later pods in the plan cannot use them.
+    /// Reserves a pod's resources on a node, so that pods later in the same scheduling pass cannot use them.
     pub fn reserve(&mut self, pod: &Pod, node: usize) {
         if let Some(demand) = self.demands.get(&ObjectKey::of(&pod.metadata)) {
             self.nodes[node].usage.add(demand);
@@ -208,8 +210,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Starts a trial placement, which can later be kept or rolled back. The trial's random seed depends only on
-    /// `name`, so that a repeatedly failing trial always produces the same message.
+    /// Starts a tentative placement of a group of pods, which can later be kept or rolled back. The random seed for the
+    /// attempt depends only on `name`, so an attempt that fails repeatedly always produces the same message.
     pub fn checkpoint(&mut self, name: &str) -> Checkpoint {
         let seed = fnv1a(name.as_bytes());
         let start = seed % self.nodes.len().max(1) as u64;
@@ -227,13 +229,14 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Ends a trial and keeps its placements.
+    /// Ends the tentative placement that was started at `checkpoint`, and keeps the pods where they were placed.
     pub fn keep_trial(&mut self, checkpoint: Checkpoint) {
         self.seed = checkpoint.seed;
         self.next_start = checkpoint.next_start;
     }
 
-    /// Ends a trial and reverts it. `placed` lists the trial's placements in the order they were committed.
+    /// Undoes the tentative placement that was started at `checkpoint`. `placed` lists each placed pod with its node
+    /// index, in the order of placement.
     pub fn rollback(&mut self, checkpoint: Checkpoint, placed: &[(&Arc<Pod>, usize)]) {
         for (pod, node) in placed.iter().rev() {
             if let Some(demand) = self.demands.get(&ObjectKey::of(&pod.metadata)) {
@@ -252,7 +255,8 @@ impl<'a> Cluster<'a> {
         self.next_start = checkpoint.next_start;
     }
 
-    /// Records a placement, so that all later pods in the plan account for it.
+    /// Records that `pod` is placed on the node with index `node`, so that all later pods in the scheduling pass
+    /// account for it.
     pub fn commit(&mut self, pod: &'a Arc<Pod>, node: usize) {
         self.reserve(pod, node);
         self.mounted.extend(claims_of(pod).map(|(claim, _)| claim));

@@ -29,8 +29,8 @@ pub(super) struct CycleState<'a> {
     pub prefers_nodes: bool,
     pub hard_spread: Vec<HardSpread>,
     pub soft_spread: Vec<SoftSpread>,
-    /// True if a node that lacks a topology label gets a topology spread score of 0. This is the case for the pod's
-    /// explicit constraints, but not for the system default constraints.
+    /// True if a node that lacks one of the topology key labels gets a topology spread score of 0. This applies when
+    /// the pod has explicit spread constraints, but not when it uses the system default constraints.
     pub spread_needs_all_labels: bool,
     pub pod_affinity: PodAffinityState,
     pub volumes: PodVolumes,
@@ -86,8 +86,8 @@ impl<'a> CycleState<'a> {
             && self.demand.host_ports.is_empty()
     }
 
-    /// Removes the pod `other` from its node's topology spread and affinity counts (`by` = -1), or adds it back (`by` =
-    /// 1).
+    /// Updates this pod's topology spread and inter-pod affinity counts to simulate the preemption of the pod `other`
+    /// on `node`. Pass `by` = -1 to remove `other`, and `by` = 1 to add it back.
     pub fn adjust(&mut self, cluster: &Cluster<'_>, other: &Pod, node: usize, by: i32) {
         if self.hard_spread.iter().all(|it| it.has_label(node)) {
             for constraint in &mut self.hard_spread {

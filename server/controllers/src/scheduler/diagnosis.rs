@@ -18,12 +18,13 @@ pub(super) enum Preemption {
 #[derive(Clone, Debug)]
 pub(super) struct Diagnosis<'a> {
     nodes: usize,
-    /// One entry per distinct reason, with its node count. Messages are formatted only on demand, because most pods
-    /// find a node after a few rejections and never need a message.
+    /// Each distinct reason for which a node was rejected, with the number of such nodes. The reasons are formatted as
+    /// messages only on demand, because most pods find a node after a few rejections and never need a message.
     rejections: Vec<(Rejection<'a>, usize)>,
     resolvable: usize,
     preemption: Preemption,
-    /// True if the pod has required pod affinity, which pods placed later in the plan may satisfy.
+    /// True if the pod has required pod affinity. Such a pod may become schedulable once other pods are placed later in
+    /// the same scheduling pass.
     pub has_pod_affinity: bool,
 }
 

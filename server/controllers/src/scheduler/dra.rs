@@ -1,9 +1,9 @@
-//! The `DynamicResources` scheduler plugin for Dynamic Resource Allocation (DRA): finds the nodes that can satisfy a
+//! The `DynamicResources` scheduler plugin for Dynamic Resource Allocation (DRA). It finds the nodes that can satisfy a
 //! pod's ResourceClaims, and allocates devices before the pod is bound.
 //!
-//! The scheduler first adds its finalizer to a claim, and then writes the claim's allocation together with the pod's
-//! reservation. A later plan observes these writes and binds the pod. All progress is stored in the claims, so the
-//! scheduler keeps no state between plans. If a pod turns out to be unschedulable, its claims are released.
+//! The scheduler first adds its finalizer to a claim. It then writes the claim's allocation together with the pod's
+//! reservation. A later scheduling pass observes these writes and binds the pod. All progress is stored in the claims,
+//! so the scheduler keeps no state between passes. If a pod turns out to be unschedulable, its claims are released.
 
 mod allocation;
 mod binding;
@@ -38,16 +38,18 @@ pub(super) const PLUGIN: &str = "DynamicResources";
 /// Score for a request's first `firstAvailable` alternative. Each later alternative scores one point less.
 const FIRST_ALTERNATIVE_SCORE: i64 = 8;
 
-/// The device allocation state of one plan. It is cheap to clone for a trial placement.
+/// The state of DRA device allocation during one scheduling pass. It is cheap to clone, so that a tentative placement
+/// can be rolled back.
 #[derive(Clone, Default)]
 pub(super) struct Devices {
     /// The available devices, loaded when the first pod needs them.
     inventory: Option<Rc<Inventory>>,
     availability: Rc<Availability>,
-    /// ResourceClaims as this plan will write them.
+    /// The ResourceClaims that the current scheduling pass has changed, in the state in which it will write them.
     planned: Rc<BTreeMap<ObjectKey, Arc<ResourceClaim>>>,
     selectors: Rc<Selectors>,
-    /// The number of steps that all device searches in this plan have used. See [`SearchBudget`].
+    /// The total number of steps that the searches for free devices have used in the current scheduling pass.
+    /// [`SearchBudget`] limits this number.
     spent: Rc<Cell<u64>>,
 }
 
@@ -66,7 +68,8 @@ pub(super) struct AllocationFailure {
     /// A short reason. The `FailedScheduling` message groups the nodes by this reason and counts them.
     pub reason: String,
     pub detail: String,
-    /// True if the failure applies to every node.
+    /// True if the failure does not depend on the node, so that the pod's ResourceClaims cannot be satisfied on any
+    /// node.
     pub is_general: bool,
 }
 
@@ -98,14 +101,15 @@ struct PodRequests {
 pub(super) struct Claims {
     /// The pod's extended resources that a DeviceClass can provide.
     classes: extended::Classes,
-    /// The pod's claims and requests, with one variant per set of missing device plugins. The key lists the pod's
-    /// extended resources for which a node has no device plugin. Those resources need a generated claim, so the claims
-    /// differ between nodes.
+    /// The pod's ResourceClaims and device requests, which can differ between nodes. If a node has no device plugin for
+    /// some of the pod's extended resources, those resources need an additional, generated claim. The key is the list
+    /// of such resources.
     requests: BTreeMap<Vec<String>, Result<PodRequests, AllocationFailure>>,
     inventory: Rc<Inventory>,
     availability: Rc<Availability>,
     budget: SearchBudget,
-    /// Cached result for each evaluated node, because preemption evaluates a node repeatedly.
+    /// The DRA score or allocation failure of each node that has been evaluated, by node index. It is cached because
+    /// preemption evaluates a node repeatedly.
     results: RefCell<BTreeMap<usize, Result<i64, Rc<AllocationFailure>>>>,
 }
 
@@ -320,7 +324,8 @@ fn unusable_reason(
     }
 }
 
-/// Returns true if two pods have equivalent device requests and neither has a reservation yet.
+/// Returns true if the ResourceClaims of two pods request the same devices, and no claim is reserved for either pod
+/// yet.
 pub(super) fn are_equivalent(view: &View, one: &Pod, other: &Pod) -> bool {
     let unallocated_spec = |pod: &Pod, name: Option<&str>| {
         let claim = view.resource_claim(&key_in_pod_namespace(pod, name?))?;

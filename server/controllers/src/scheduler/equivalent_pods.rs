@@ -1,5 +1,5 @@
-//! Fast path for runs of equivalent pods (consecutive in the scheduling queue), such as the pods of a large Job. The
-//! nodes are ranked once for the whole run.
+//! A scheduler fast path for a run of consecutive pods in the queue that have the same scheduling requirements, such as
+//! the pods of a large Job. The nodes are ranked only once for the whole run.
 //!
 //! If no affinity or spread constraint applies, placing a pod changes only the free resources of one node. The best
 //! node for the next pod is then either the second-best node or the same node with its updated score.
@@ -15,9 +15,9 @@ use super::round::are_equivalent;
 use super::{filter, score};
 use crate::digest::mix;
 
-/// Once this many equivalent pods have followed each other in the queue, the scheduler ranks all nodes for the rest of
-/// the run. Ranking all nodes costs about as much as placing ten pods in the normal way, which examines only a sample
-/// of the nodes.
+/// After this many consecutive pods with the same scheduling requirements, the scheduler ranks all nodes once and
+/// reuses the ranking for further such pods. Ranking all nodes costs about as much as placing ten pods in the normal
+/// way, which examines only a sample of the nodes.
 const RANKING_THRESHOLD: usize = 16;
 
 #[derive(Default)]
@@ -54,8 +54,8 @@ fn images(pod: &Pod) -> Vec<Option<&str>> {
 }
 
 impl<'a> EquivalentPods<'a> {
-    /// Returns the node for a pod if the pod continues a run of equivalent pods and the nodes have been ranked for that
-    /// run.
+    /// Picks a node for `pod` from a cached node ranking. Returns `None` if there is no usable ranking, which exists
+    /// only after enough consecutive pods with the same scheduling requirements.
     pub fn place(&mut self, cluster: &mut Cluster<'a>, pod: &'a Arc<Pod>) -> Option<usize> {
         let continues = self
             .last
@@ -72,7 +72,8 @@ impl<'a> EquivalentPods<'a> {
         self.ranking.as_mut()?.next(cluster)
     }
 
-    /// Ends the run, for example because another placement changed the nodes' usage.
+    /// Discards the cached node ranking and restarts the count of consecutive equivalent pods. This is needed when, for
+    /// example, another placement has changed the nodes' usage.
     pub fn reset(&mut self) {
         *self = EquivalentPods::default();
     }
@@ -113,7 +114,8 @@ impl<'a> Ranking<'a> {
         }
         while let Some(best) = self.nodes.pop() {
             let state = &cluster.nodes[best.node];
-            // Drop a node that has filled up. It stays full, because a plan only ever consumes resources.
+            // Use the best node if the pod still fits on it. Otherwise, drop the node from the ranking for good,
+            // because a scheduling pass never frees resources.
             if filter::check(&self.profile, state, best.node).is_ok() {
                 self.chosen = Some(best);
                 return Some(best.node);

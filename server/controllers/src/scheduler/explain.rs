@@ -34,7 +34,7 @@ pub struct Explanation {
     pub next: Option<String>,
     /// Why the pod is pending, as in its `PodScheduled` condition.
     pub message: Option<String>,
-    /// Suggestions: objects that are missing, and pods that would have to be preempted.
+    /// Hints on how to make the pod schedulable, such as objects to create or pods that would have to be preempted.
     pub help: Vec<String>,
     /// Feasible nodes by descending score, followed by rejected nodes by name.
     pub nodes: Vec<NodeExplanation>,
@@ -57,9 +57,9 @@ pub struct NodeExplanation {
 #[serde(rename_all = "camelCase")]
 pub struct Reason {
     pub plugin: &'static str,
-    /// The kube-scheduler message.
+    /// The reason for the rejection, worded as in kube-scheduler's `FailedScheduling` messages.
     pub reason: String,
-    /// The amounts, labels or names involved. May be empty.
+    /// Details of why the node was rejected, such as the amounts, labels or names involved. May be empty.
     pub detail: String,
 }
 
@@ -123,8 +123,8 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
     let mut decisions = round.schedule(&pod_item).into_iter();
     let decision = decisions.find(|(other, _)| Arc::ptr_eq(other, pod));
     match decision.map(|(_, decision)| decision) {
-        // The pod has no decision if another pod of its gang is in backoff after a failed binding. The gang is retried
-        // shortly.
+        // The scheduler makes no decision for the pod while another pod of its gang (PodGroup) is in backoff after a
+        // failed binding. The gang is retried shortly.
         None => {}
         Some(Decision::Scheduled {
             node,
@@ -178,7 +178,7 @@ fn skip_reason(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
         let profiles: Vec<&str> = view.schedulers().names().collect();
         let help = format!(
             "run a scheduler named {name}, or add a profile with that name to ConfigMap \
-             {CONFIG_NAMESPACE}/{CONFIG_MAP}; known: {}",
+             {CONFIG_NAMESPACE}/{CONFIG_MAP}; existing profiles: {}",
             profiles.join(", ")
         );
         let message =
@@ -286,15 +286,21 @@ fn reasons_of(
         }
         Rejection::PodAffinity(term) => {
             let key = &affinity.affinity[*term].domains.key;
-            format!("no pod that matches the pod's affinity is in this {key}")
+            format!(
+                "no pod that matches the pod's affinity is in this node's {key} topology domain"
+            )
         }
         Rejection::PodAntiAffinity(term) => {
             let key = &affinity.anti_affinity[*term].domains.key;
-            format!("a pod that matches the pod's anti-affinity is in this {key}")
+            format!(
+                "a pod that matches the pod's anti-affinity is in this node's {key} topology domain"
+            )
         }
         Rejection::ExistingAntiAffinity(term) => {
             let key = &affinity.existing_anti_affinity[*term].domains.key;
-            format!("a pod whose anti-affinity matches this pod is in this {key}")
+            format!(
+                "a pod whose anti-affinity matches this pod is in this node's {key} topology domain"
+            )
         }
     };
     let reasons = rejection.reasons().into_iter().map(|reason| Reason {

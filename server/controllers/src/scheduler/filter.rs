@@ -35,8 +35,8 @@ pub(super) enum Rejection<'a> {
     /// The node has reached a CSI driver's volume limit.
     TooManyVolumes,
     Volumes(Conflicts),
-    /// The node lacks the topology key label of a spread constraint. This variant and the next four variants contain
-    /// the index of the violated constraint or affinity term.
+    /// The node lacks the topology key label of a topology spread constraint. The value is the index of that
+    /// constraint. Likewise, the next four variants hold the index of the violated constraint or affinity term.
     SpreadLabel(usize),
     Spread(usize),
     PodAffinity(usize),
@@ -255,7 +255,8 @@ fn is_port_in_use(port: &HostPort, usage: &NodeUsage) -> bool {
         })
 }
 
-/// Returns the standard resources as (name, pod's request, node's allocatable, already requested).
+/// Returns one tuple for each of pod count, CPU, memory and ephemeral storage. A tuple holds the resource name, the
+/// pod's request, the node's allocatable amount, and the amount already requested on the node.
 fn standard_resources(
     profile: &CycleState<'_>,
     state: &NodeState<'_>,

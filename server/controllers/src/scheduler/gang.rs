@@ -1,9 +1,11 @@
-//! Gang scheduling: all-or-nothing placement for a gang, that is, the pods of a PodGroup with a minimum count.
+//! Gang scheduling. A gang is the set of pods of a PodGroup with a minimum count, and is placed all or nothing.
 //!
 //! A gang is tried as a whole, first without preemption and then with preemption. An attempt is kept only if enough
-//! pods are placed. A pending gang therefore holds no resources, and two pending gangs cannot deadlock by each holding
-//! part of what the other needs. However, an incomplete gang, which has lost some of its placed pods, does hold
-//! resources. Among incomplete gangs, the oldest has precedence and may preempt the pods of the other incomplete gangs.
+//! pods are placed. A pending gang therefore holds no resources, so two pending gangs cannot deadlock by each holding
+//! part of what the other needs.
+//!
+//! A gang that has lost some of its placed pods is incomplete, and does hold resources. To avoid deadlock between
+//! incomplete gangs, the oldest one may preempt the pods of the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,7 +58,8 @@ pub(super) struct Gang<'a> {
     waiting: Vec<&'a Arc<Pod>>,
 }
 
-/// Groups the queue into items. A gang takes the position of its first pod.
+/// Groups the pending pods of each gang (a PodGroup with a minimum count) into one queue item. The item takes the queue
+/// position of the gang's first pod. Every other pod becomes an item of its own.
 pub(super) fn queue_items<'a>(view: &'a View, queue: Vec<&'a Arc<Pod>>) -> Vec<QueueItem<'a>> {
     let mut items = Vec::with_capacity(queue.len());
     let mut positions: BTreeMap<(&'static Kind, ObjectKey), usize> = BTreeMap::new();
@@ -95,11 +98,11 @@ pub(crate) fn placed(view: &View, kind: &'static Kind, key: &ObjectKey) -> usize
     view.pods_in(kind, key).filter(|pod| is_placed(pod)).count()
 }
 
-/// A tentative placement of one pod in a trial.
+/// The tentative placement of one pod during an attempt to schedule its whole gang (PodGroup).
 struct Placement<'a> {
     pod: &'a Arc<Pod>,
     node: usize,
-    /// The writes that the pod's claims need before binding. See [`Decision::Scheduled`].
+    /// The writes that the pod's PVCs and ResourceClaims need before the pod can be bound. See [`Decision::Scheduled`].
     pre_bind: Option<Vec<Intent>>,
     /// The pods to preempt, or `None` if the pod fits without preemption.
     victims: Option<Vec<&'a Arc<Pod>>>,
@@ -182,8 +185,8 @@ impl<'a> Round<'a> {
         let members = view.pods_in(gang.kind, key);
         let mut members = members.map(|pod| ObjectKey::of(&pod.metadata));
         if members.any(|pod| view.backs_off_until(&pod).is_some()) {
-            // A pod of the gang is in backoff. No requeue is needed here, because the code that built the scheduling
-            // queue has already requested a requeue for the end of the backoff.
+            // A pod of the gang is in backoff after a failed binding, so skip the whole gang. The code that built the
+            // scheduling queue has already requested another pass for the end of the backoff.
             return Vec::new();
         }
         let total = placed + gang.waiting.len();
@@ -213,8 +216,8 @@ impl<'a> Round<'a> {
             trial.failure
         );
         self.cluster.yielding_pods = match placed {
-            // A gang without placed pods holds no resources, so it cannot be part of a deadlock and no other gang has
-            // to yield to it.
+            // A partly placed gang may preempt the pods of younger partly placed gangs, to avoid deadlock. A gang with
+            // no placed pods holds no resources and cannot be part of a deadlock, so it may not.
             0 => BTreeSet::new(),
             _ => yielding_pods(view, gang, group),
         };
@@ -316,8 +319,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Returns the decisions for a successful trial. No pod is bound until all pods that the trial placed are ready to
-    /// be bound.
+    /// Converts a successful tentative placement of a gang into a scheduling decision for each pod. No pod is bound
+    /// until all the placed pods are ready to be bound.
     fn trial_decisions(
         &mut self,
         trial: Trial<'a>,
@@ -355,7 +358,8 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// Returns the sort key that determines precedence among incomplete gangs, oldest first.
+/// Returns the sort key of a PodGroup, which orders the groups from oldest to youngest. Among groups with fewer placed
+/// pods than their minimum, an older group may preempt the pods of a younger one.
 fn rank<'g>(
     kind: &'static Kind,
     group: &'g PodGroup,
@@ -365,8 +369,8 @@ fn rank<'g>(
     (created.map(|at| at.0), kind, uid)
 }
 
-/// Returns the UIDs of the pods that this gang may preempt to complete itself: the pods that belong to younger
-/// incomplete gangs and have equal or lower priority.
+/// Returns the UIDs of the pods that this gang may preempt in order to reach its minimum pod count. Such a pod has
+/// equal or lower priority, and belongs to a younger gang that is also below its minimum.
 fn yielding_pods<'a>(view: &'a View, gang: &Gang<'a>, group: &PodGroup) -> BTreeSet<&'a str> {
     let own_rank = rank(gang.kind, group);
     let own = gang.waiting.iter().map(|pod| priority(pod)).max();

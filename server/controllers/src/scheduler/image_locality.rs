@@ -1,5 +1,5 @@
-//! The `ImageLocality` score plugin: favors nodes that already have a pod's images. The nodes that have an image are
-//! looked up only once per plan.
+//! The `ImageLocality` score plugin, which favors nodes that already have a pod's images. The nodes that have an image
+//! are looked up only once per scheduling pass.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use crate::view::View;
 
 /// A node scores 0 if the combined size of the pod's images on that node is below this value.
 const MIN_BYTES: i64 = 23 << 20;
-/// Size per container at which the score reaches its maximum.
+/// The image size per container at which a node's `ImageLocality` score reaches its maximum. Each image's size is first
+/// scaled by the fraction of nodes that have the image.
 const MAX_BYTES: i64 = 1000 << 20;
 
 const DEFAULT_REGISTRY: &str = "docker.io";
@@ -50,7 +51,8 @@ impl ImageNodes {
     /// Finds the nodes that have the image. Returns `None` if none does.
     pub fn find(view: &View, nodes: &[NodeState<'_>], image: &str) -> Option<ImageNodes> {
         let spread = view.usage.images.get(&normalize_name(image))?;
-        // Both lists are sorted by name.
+        // `nodes` and the list of nodes that have the image are both sorted by node name, so one pass over each is
+        // enough.
         let mut names = spread.nodes.iter().peekable();
         let on_node: Vec<bool> = nodes
             .iter()

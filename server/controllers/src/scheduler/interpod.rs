@@ -20,8 +20,8 @@ use crate::view::View;
 pub(super) struct Term {
     pub domains: Arc<Domains>,
     counts: Vec<i64>,
-    /// The ID of the tally (the per-node count) of the pods that match the term. `None` if the term belongs to existing
-    /// pods and selects the incoming pod.
+    /// Identifies the cached per-node count (tally) of the pods that match this affinity term. It is `None` if the term
+    /// comes from existing pods rather than from the pod being scheduled.
     tally: Option<TallyId>,
 }
 
@@ -42,12 +42,14 @@ impl Term {
     }
 }
 
-/// The precomputed inter-pod affinity state of one pod.
+/// The inter-pod affinity and anti-affinity terms that apply to the pod being scheduled, with their matching pods
+/// already counted per topology domain.
 #[derive(Default)]
 pub(super) struct PodAffinityState {
     pub affinity: Vec<Term>,
-    /// True if no existing pod matches the affinity terms but the incoming pod matches them itself. The incoming pod is
-    /// then the first of a group of pods with affinity to each other, and may be scheduled on any node.
+    /// True if no existing pod matches the required affinity terms of the pod being scheduled, but the pod matches them
+    /// itself. It is then the first of a group of pods with affinity to each other, so the terms do not restrict its
+    /// placement.
     is_first: bool,
     pub anti_affinity: Vec<Term>,
     pub existing_anti_affinity: Vec<Term>,
@@ -98,8 +100,8 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
     }
 }
 
-/// Returns the scope that selects the pods that match all terms. Only a pod that matches all terms satisfies required
-/// affinity.
+/// Combines the namespaces and label selectors of several affinity terms into one `Scope` that selects the pods that
+/// match all the terms. Only such a pod satisfies required pod affinity.
 fn intersect_scopes(scopes: &[Scope]) -> Option<Scope> {
     let (first, rest) = scopes.split_first()?;
     let mut common = first.clone();
@@ -232,7 +234,8 @@ impl PodAffinityState {
         state
     }
 
-    /// Removes a pod from its node's counts (`by` = -1) or adds it back (`by` = 1).
+    /// Updates the counts of pods that match the affinity terms of `incoming`, to simulate the preemption of `pod` on
+    /// `node`. Pass `by` = -1 to remove the pod, and `by` = 1 to add it back.
     pub fn adjust(
         &mut self,
         cluster: &Cluster<'_>,
@@ -387,20 +390,22 @@ fn has_affinity_terms(pod: &Pod) -> bool {
     required.iter().any(|terms| !terms.is_empty()) || !preferred_terms(pod).is_empty()
 }
 
-/// Weights by topology key and node index.
+/// Sums of affinity term weights. The outer key is the terms' topology key, and the inner key is the index of the node
+/// whose pods have those terms.
 type NodeWeights = BTreeMap<String, BTreeMap<usize, i64>>;
 
 /// The weights of the existing pods' affinity terms that select an incoming pod, summed per node.
 #[derive(Clone, Default)]
 pub(super) struct ExistingTerms {
     anti_affinity: NodeWeights,
-    /// Matching required affinity terms, each with weight 1.
+    /// For each node, the number of required affinity terms of its pods that select the pod being scheduled.
     affinity: NodeWeights,
     preferred: NodeWeights,
 }
 
 impl ExistingTerms {
-    /// Adds (`by` = 1) or removes (-1) the matching terms of a placed pod.
+    /// Updates the per-node sums with those affinity terms of the pod `placed` that select the pod `incoming`. Pass
+    /// `by` = 1 to add the terms, and `by` = -1 to remove them.
     fn record(&mut self, view: &View, placed: &Pod, node: usize, incoming: &Pod, by: i64) {
         let required = [
             (
@@ -426,8 +431,8 @@ impl ExistingTerms {
     }
 }
 
-/// A per-plan cache of the terms of existing pods that select an incoming pod. An entry is computed once for each
-/// combination of the incoming pod's namespace and labels, and is then updated as the plan places pods.
+/// A cache of the affinity terms of existing pods that select a pod being scheduled. It lives for one scheduling pass.
+/// An entry is computed once for each combination of pod namespace and labels, and is updated as the pass places pods.
 #[derive(Default)]
 pub(super) struct ExistingTermsCache<'a> {
     by_incoming_pod: BTreeMap<(Option<String>, Option<Labels>), (Pod, Arc<ExistingTerms>)>,
@@ -470,7 +475,8 @@ impl<'a> ExistingTermsCache<'a> {
         }
     }
 
-    /// Reverts the most recent placement, which must be this pod.
+    /// Removes the affinity terms of a tentatively placed pod from the cache. `pod` must be the most recently placed
+    /// pod.
     pub fn undo(&mut self, view: &View, pod: &Pod, node: usize) {
         if has_affinity_terms(pod) {
             self.placed.pop();

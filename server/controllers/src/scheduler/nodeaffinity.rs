@@ -103,8 +103,8 @@ fn unmet_labels<'a>(
         .filter(move |(name, value)| labels.and_then(|labels| labels.get(*name)) != Some(*value))
 }
 
-/// Describes the label requirements that the node fails. If there are several terms, meeting any one of them would be
-/// enough.
+/// Describes the parts of the pod's node selector and required node affinity that the node does not match. Node
+/// selector terms are joined with "or", because matching any one of them would be enough.
 pub(super) fn detail(spec: &PodSpec, node: &Node) -> String {
     let labels = node.metadata.labels.as_ref();
     let has = |actual: Option<&str>| {

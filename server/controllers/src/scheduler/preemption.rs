@@ -24,7 +24,7 @@ use crate::view::in_namespace;
 /// Maximum number of candidate nodes to compare. kube-scheduler examines the same number in a cluster of 1,000 nodes.
 const MAX_CANDIDATES: usize = 100;
 
-/// UIDs of the pods that this plan has already preempted.
+/// The UIDs of the pods that the current scheduling pass has already chosen to preempt.
 pub(super) type PreemptedPods<'a> = BTreeSet<&'a str>;
 
 /// A node on which preemption makes the pod fit.
@@ -34,10 +34,19 @@ pub(super) struct Candidate<'a> {
     pub victims: Vec<&'a Arc<Pod>>,
 }
 
-/// The cost of preempting on a node. The fields are compared in order: the number of PDB violations, the highest victim
-/// priority, the sum of the victims' priorities, the number of victims, the earliest start time among the
-/// highest-priority victims (later is cheaper), and a flag that is false for the pod's nominated node, so that this
-/// node wins a tie.
+/// The cost of preempting pods on a node. Costs are compared field by field, in this order:
+///
+/// 1. The number of PodDisruptionBudget violations.
+///
+/// 2. The highest priority of any victim.
+///
+/// 3. The sum of the victims' priorities.
+///
+/// 4. The number of victims.
+///
+/// 5. The earliest start time among the highest-priority victims. A later time is cheaper.
+///
+/// 6. A flag that is false for the pod's nominated node, so that this node wins a tie.
 type PreemptionCost = (
     usize,
     Option<i32>,
@@ -89,7 +98,7 @@ pub(super) fn find<'a>(
         else {
             continue;
         };
-        // On a tie, prefer the node that is already nominated.
+        // Set the last field of the cost, which breaks ties in favor of the node that the pod is already nominated for.
         cost.5 = nominated != Some(cluster.nodes[node].name);
         if best.as_ref().is_none_or(|(best_cost, _)| cost < *best_cost) {
             best = Some((cost, Candidate { node, victims }));
@@ -134,8 +143,8 @@ fn select_victims<'a>(
         }
         return None;
     }
-    // Try to spare as many of the lower-priority pods as possible. Start with the pods whose eviction would violate a
-    // PDB, and within each group take the most important pod first.
+    // The pod fits once all lower-priority pods are removed, so now add back as many of them as possible. Try the pods
+    // whose eviction would violate a PodDisruptionBudget first. Within each group, try the highest-priority pod first.
     lower.sort_by_key(|pod| (Reverse(priority(pod)), started(pod), uid(pod)));
     let violating = pdb_violations(cluster, &lower);
     let is_leaving = |pod: &Pod| is_terminating(pod) || preempted.contains(uid(pod));
@@ -197,7 +206,8 @@ fn pdb_violations<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<
     violating
 }
 
-/// Returns the intents that set a victim's `DisruptionTarget` condition and then delete it.
+/// Returns the planned writes (intents) that preempt a pod. They set the `DisruptionTarget` condition of `victim` and
+/// then delete it.
 pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -> Vec<Intent> {
     let key = ObjectKey::of(&victim.metadata);
     let event = EventRecord::normal(

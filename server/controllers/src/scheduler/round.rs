@@ -1,4 +1,4 @@
-//! One scheduling pass: schedules the pods of a plan in order, so that each placement takes all earlier placements into
+//! One scheduling pass. It schedules the queued pods in order, so that each placement takes all earlier placements into
 //! account.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -53,7 +53,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Reserves volumes and devices on a node for a pod. Returns the `pre_bind` writes for [`Decision::Scheduled`].
+    /// Reserves a pod's volumes and DRA devices on a node. Returns the writes that must happen before the pod can be
+    /// bound, or `None` if it can be bound now. The result becomes `pre_bind` in [`Decision::Scheduled`].
     pub fn reserve_claims(&mut self, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
         let mut claim_writes = volume_binding::pre_bind(&mut self.cluster, pod, node);
         if let Some(more) = dra::allocate(&mut self.cluster, pod, node) {
@@ -62,8 +63,8 @@ impl<'a> Round<'a> {
         claim_writes
     }
 
-    /// Reserves devices for a nominated pod within this plan. The pod's ResourceClaims are not written until the pods
-    /// that it preempts have terminated.
+    /// Reserves DRA devices for the rest of the scheduling pass, for a pod that is waiting for its preemption victims
+    /// to terminate. The pod's ResourceClaims are not written until those pods are gone.
     pub fn reserve_devices(&mut self, pod: &Pod, node: usize) {
         dra::allocate(&mut self.cluster, pod, node);
     }
@@ -113,8 +114,9 @@ impl<'a> Round<'a> {
 /// to cover all pod templates of a rollout, yet small enough that every incoming pod can be compared with all entries.
 const MAX_CACHED_FAILURES: usize = 8;
 
-/// A cache of the pods that were unschedulable in this plan, by controller. A pod that is equivalent to a cached pod
-/// need not be tried: a plan never frees resources, so that pod would not fit either.
+/// A cache of the pods that were found unschedulable in the current scheduling pass, keyed by the UID of their
+/// controller. A pod with the same requirements as a cached pod need not be tried. A pass never frees resources, so
+/// that pod would not fit either.
 #[derive(Default)]
 pub(super) struct FailureCache<'a> {
     by_controller: BTreeMap<&'a str, VecDeque<(&'a Arc<Pod>, String)>>,
@@ -160,8 +162,8 @@ impl<'a> FailureCache<'a> {
     }
 
     pub fn remember(&mut self, pod: &'a Arc<Pod>, message: String, diagnosis: &Diagnosis<'_>) {
-        // Do not cache a pod with required pod affinity, because a later placement in this plan may satisfy that
-        // affinity.
+        // Do not cache the scheduling failure of a pod with required pod affinity, because a pod that is placed later
+        // in this pass may satisfy that affinity.
         if diagnosis.has_pod_affinity {
             return;
         }

@@ -113,7 +113,8 @@ pub(super) fn scores(
     ]
 }
 
-/// Returns the part of the weighted sum that depends on a node's free resources.
+/// Returns the part of a node's total score that depends on its free resources: the weighted scores of
+/// `NodeResourcesFit` and `NodeResourcesBalancedAllocation`.
 pub(super) fn resource_score(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     let weight = |plugin| profile.scheduler.weight(plugin);
     weight("NodeResourcesFit") * resources_fit(profile, state)
@@ -194,7 +195,8 @@ fn amounts(
     (allocatable > 0).then(|| (used.saturating_add(request), allocatable))
 }
 
-/// Like [`amounts`], but uses default requests for containers that request no CPU or memory.
+/// Returns the total requested amount and the allocatable amount of a resource on the node, for scoring. Unlike
+/// [`amounts`], it assumes default requests for containers that request no CPU or memory.
 fn scored_amounts(
     profile: &CycleState<'_>,
     state: &NodeState<'_>,
@@ -231,7 +233,8 @@ fn resources_fit(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
             Strategy::MostAllocated => share(used.min(allocatable), allocatable, MAX_SCORE),
             Strategy::RequestedToCapacityRatio(shape) => {
                 match interpolate(shape, share(used.min(allocatable), allocatable, 100)) {
-                    // A resource that scores 0 is left out of the average.
+                    // With the `RequestedToCapacityRatio` strategy, a resource that scores 0 is left out of the node's
+                    // weighted average.
                     0 => continue,
                     score => score,
                 }

@@ -10,7 +10,8 @@ use super::diagnosis::Diagnosis;
 use super::{filter, preemption, score};
 use crate::digest::{fnv1a, mix};
 
-/// Clusters up to this size are searched completely, as in kube-scheduler.
+/// The scheduler looks for at least this many feasible nodes before it stops searching, as in kube-scheduler. In a
+/// cluster of up to this size, every node is therefore examined.
 const MIN_NODES_TO_FIND: usize = 100;
 
 /// Returns how many feasible nodes to find before stopping. This is kube-scheduler's adaptive

@@ -31,7 +31,7 @@ pub(super) fn of(
 }
 
 impl Shortage {
-    /// Returns the kube-scheduler message.
+    /// Returns kube-scheduler's message for this resource shortage, such as `Insufficient cpu`.
     pub fn reason(&self) -> String {
         match &*self.resource {
             PODS => "Too many pods".to_owned(),

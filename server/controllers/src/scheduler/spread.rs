@@ -20,7 +20,8 @@ use crate::view::{controller_of, in_namespace};
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// kube-scheduler's system default constraints, for pods that specify none.
+/// The topology key and `maxSkew` of each of kube-scheduler's default topology spread constraints. They apply to pods
+/// that specify no constraints.
 const DEFAULT_CONSTRAINTS: [(&str, i32); 2] = [(HOSTNAME, 3), (ZONE, 5)];
 
 /// A `DoNotSchedule` constraint with its pod counts.
@@ -28,7 +29,8 @@ pub(super) struct HardSpread {
     domains: Arc<Domains>,
     /// Number of matching pods per domain, on eligible nodes.
     counts: Vec<u32>,
-    /// Whether each domain has an eligible node.
+    /// For each topology domain, whether it contains a node that the constraint's node inclusion policies make
+    /// eligible.
     counted: Vec<bool>,
     /// True if there are at least `minDomains` eligible domains. Otherwise the global minimum pod count, against which
     /// skew is measured, is taken to be 0.
@@ -37,7 +39,8 @@ pub(super) struct HardSpread {
     max_skew: u32,
     tally: TallyId,
     constraint: TopologySpreadConstraint,
-    /// 1 if the incoming pod matches the constraint's selector, otherwise 0.
+    /// 1 if the pod being scheduled matches the spread constraint's label selector, and so adds to its own domain's
+    /// count. Otherwise 0.
     self_match: u32,
 }
 
@@ -57,7 +60,8 @@ impl HardSpread {
         (in_domain.saturating_sub(self.min_domain_count) > self.max_skew).then_some(Violation::Skew)
     }
 
-    /// Removes a pod from its node's count (`by` = -1) or adds it back (`by` = 1).
+    /// Updates this spread constraint's pod count for the domain of `node`, to simulate the preemption of `pod`. Pass
+    /// `by` = -1 to remove the pod, and `by` = 1 to add it back.
     pub fn adjust(
         &mut self,
         cluster: &Cluster<'_>,
@@ -92,8 +96,8 @@ impl HardSpread {
         let (in_domain, global_min) = (self.counts[domain as usize], self.min_domain_count);
         let max = self.max_skew;
         format!(
-            "this {key} has {in_domain} matching pods and the global minimum is {global_min}, so adding the pod \
-             would exceed maxSkew {max}"
+            "this node's {key} topology domain has {in_domain} matching pods and the global minimum is \
+             {global_min}, so adding the pod would exceed maxSkew {max}"
         )
     }
 }
@@ -142,7 +146,8 @@ pub(super) fn match_nothing() -> LabelSelector {
     }
 }
 
-/// Returns true if [`is_counted`] is true for every node.
+/// Returns true if the spread constraint's node inclusion policies cannot exclude any node. [`is_counted`] then need
+/// not be called for each node.
 fn counts_all(spec: &PodSpec, constraint: &TopologySpreadConstraint) -> bool {
     !nodeaffinity::has_requirements(spec)
         && constraint.node_taints_policy.as_deref() != Some("Honor")
@@ -274,7 +279,8 @@ pub(super) struct SoftSpread {
     /// The topology domains, or `None` if every node is its own domain.
     domains: Option<Arc<Domains>>,
     max_skew: i32,
-    /// The constraint, or `None` for a system default, for which every node is eligible.
+    /// The topology spread constraint from the pod or its scheduler profile. It is `None` for a system default
+    /// constraint, which counts the pods on every node.
     constraint: Option<TopologySpreadConstraint>,
 }
 
@@ -282,8 +288,8 @@ fn is_per_host(key: &str) -> bool {
     key == HOSTNAME
 }
 
-/// Returns the `ScheduleAnyway` constraints, and whether a node must have the topology labels of all these constraints
-/// to get a score.
+/// Returns the pod's `ScheduleAnyway` topology spread constraints, and a flag. If the flag is true, a node gets a
+/// spread score only if it has the topology labels of all these constraints.
 pub(super) fn soft(
     cluster: &mut Cluster<'_>,
     scheduler: &Scheduler,
@@ -429,7 +435,8 @@ pub(super) fn score(
             }
         }
     }
-    // A lower sum is better, so invert it and scale to 100.
+    // A node's sum grows with the number of matching pods in its topology domains, so a lower sum is better. Invert the
+    // sums and scale them to the range 0 to 100.
     let rounded: Vec<i64> = sums.iter().map(|sum| sum.round() as i64).collect();
     let counted = || {
         nodes

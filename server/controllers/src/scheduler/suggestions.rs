@@ -69,8 +69,8 @@ fn volume_suggestion(
     }
 }
 
-/// Returns a suggestion that lists the victims of the cheapest preemption, assuming that the pod had the highest
-/// possible priority.
+/// Returns a hint for an unschedulable pod that names the pods it would have to preempt in order to fit. The victims
+/// are those of the cheapest preemption if the pod had the highest possible priority.
 fn preemption_suggestion<'a>(
     cluster: &mut Cluster<'a>,
     pod: &Arc<Pod>,

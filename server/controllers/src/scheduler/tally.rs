@@ -1,5 +1,5 @@
-//! Per-node counts of the pods that match a selector. They are computed once per plan and selector, and then updated
-//! with the plan's own placements.
+//! Tallies, which are per-node counts of the pods that match a label selector. Each tally is computed once per
+//! scheduling pass, and is then updated as the pass places pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,17 +70,19 @@ impl Counts {
     }
 }
 
-/// Identifies the tally (the per-node count of matching pods) of a [`Scope`] within one plan.
+/// The index of a tally within one scheduling pass. A tally is the per-node count of the pods that match a [`Scope`],
+/// which is a label selector and a set of namespaces.
 pub(super) type TallyId = usize;
 
 #[derive(Default)]
 pub(super) struct Tallies<'a> {
-    /// This plan's placements, which the view does not contain yet.
+    /// The pods that the current scheduling pass has placed, each with its node index. The controllers' cache does not
+    /// show these placements yet.
     placed: Vec<(&'a Arc<Pod>, usize)>,
     placed_by_label: BTreeMap<(&'a str, &'a str), Vec<usize>>,
     tallies: Vec<Tally>,
-    /// Tally IDs, indexed by the first label that the tally's selector requires. With this index, a newly placed pod
-    /// has to be checked against only a few selectors.
+    /// The IDs of the per-node pod counts (tallies), keyed by the first label that each one's selector requires. With
+    /// this index, a newly placed pod has to be checked against only a few selectors.
     by_label: BTreeMap<(String, String), Vec<TallyId>>,
     without_label: Vec<TallyId>,
 }
@@ -100,12 +102,14 @@ impl<'a> Tallies<'a> {
         &self.tallies[id].counts
     }
 
-    /// Returns true if the tally counts this pod.
+    /// Returns true if the per-node pod count (tally) `id` includes this pod. The pod must match the tally's selector
+    /// and be neither terminating nor finished.
     pub fn counts(&self, id: TallyId, pod: &Pod) -> bool {
         is_counted(pod) && self.tallies[id].scope.matches(pod)
     }
 
-    /// Returns the tally for a scope, and computes it on first use in this plan. Terminating pods are not counted.
+    /// Returns the ID of the per-node count (tally) of the pods that match `scope`. The count is computed on its first
+    /// use in a scheduling pass. Terminating pods are not counted.
     pub fn find(&mut self, view: &View, nodes: &[NodeState<'_>], scope: Scope) -> TallyId {
         let label = first_label(&scope);
         let candidates = match &label {
@@ -176,7 +180,7 @@ impl<'a> Tallies<'a> {
         }
     }
 
-    /// Reverts the most recent placement.
+    /// Removes the most recently placed pod from all per-node pod counts, when a tentative placement is rolled back.
     pub fn undo(&mut self) {
         let Some((pod, node)) = self.placed.pop() else {
             return;

@@ -32,7 +32,8 @@ struct UnboundClaim {
     selected: Option<String>,
     /// Existing PVs that match the PVC, best first.
     candidates: Vec<Arc<PersistentVolume>>,
-    /// The CSIStorageCapacity objects with enough space, if the driver reports capacity.
+    /// The CSIStorageCapacity objects that report enough space for this PVC, or `None` if the CSI driver does not
+    /// report capacity.
     capacities: Option<Vec<Arc<CSIStorageCapacity>>>,
 }
 
@@ -66,9 +67,9 @@ pub(super) struct PodVolumes {
     /// True if a PVC is bound to a PV that does not exist.
     lost: bool,
     in_use: bool,
-    /// Nodes on which the pod would exceed a volume limit.
+    /// The nodes on which the pod's volumes would exceed a CSI driver's maximum number of volumes.
     nodes_over_limit: BTreeSet<String>,
-    /// PVs that this plan has assigned to the PVCs of other pods.
+    /// The names of the PVs that the current scheduling pass has already assigned to the PVCs of other pods.
     assigned: BTreeSet<String>,
 }
 
@@ -82,7 +83,7 @@ pub(super) struct Conflicts {
 }
 
 impl Conflicts {
-    /// Returns the kube-scheduler messages.
+    /// Returns kube-scheduler's message for each volume conflict that rules out the node.
     pub fn reasons(self) -> Vec<String> {
         let all = [
             (
@@ -274,7 +275,7 @@ impl PodVolumes {
     /// Assigns each unbound PVC an existing PV on the node, or `None` if a new volume can be provisioned there. If
     /// neither is possible for some PVC, returns the first such PVC as the error.
     fn assign(&self, node: &Node) -> Result<Vec<Assignment<'_>>, &UnboundClaim> {
-        // Most pods have no unbound PVCs, so avoid cloning the set for them.
+        // Most pods have no unbound PVCs. Return early for them, to avoid cloning the set of already assigned PVs.
         if self.unbound.is_empty() {
             return Ok(Vec::new());
         }
@@ -282,7 +283,7 @@ impl PodVolumes {
         let mut assignments = Vec::with_capacity(self.unbound.len());
         for unbound in &self.unbound {
             let selected = unbound.selected.as_deref();
-            // The volume is already being provisioned for another node.
+            // Reject this node if the PVC's volume is already being provisioned for a different node.
             if selected.is_some_and(|selected| node.metadata.name.as_deref() != Some(selected)) {
                 return Err(unbound);
             }
@@ -355,9 +356,9 @@ pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Opt
             }
         }
     }
-    // Put each write in its own wave, so that the writes run sequentially. A scheduler with a stale view then fails at
-    // the first PVC that is already assigned to a node, and stops before it can assign the next PVC to a different
-    // node.
+    // Give each write its own stage (wave), so that the writes run one after another. A scheduler with a stale cache
+    // then fails at the first PVC that is already assigned to a node, and stops before it can assign the pod's next PVC
+    // to a different node.
     for (wave, intent) in (0..).zip(&mut intents) {
         intent.wave = wave;
     }

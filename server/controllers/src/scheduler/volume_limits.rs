@@ -12,7 +12,7 @@ use crate::view::View;
 /// counted.
 #[derive(Clone, Default)]
 pub(super) struct VolumeLimits {
-    /// Volumes and limit, by driver and node name.
+    /// The CSI volumes in use and the maximum number allowed, keyed by driver name and node name.
     by_driver_and_node: BTreeMap<(String, String), NodeVolumes>,
 }
 

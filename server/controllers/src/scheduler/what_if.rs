@@ -1,8 +1,10 @@
-//! What-if simulation for `trireme explain --what-if`: predicts where the pods of new or changed workloads would run.
+//! What-if simulation for `trireme explain --what-if`, which predicts where the pods of new or changed workloads would
+//! run.
 //!
-//! The controllers that create pods and volumes run on a private view, alternating with the scheduler until nothing
-//! changes. Because the real controllers are used, a StatefulSet starts its pods one by one, and a changed Deployment
-//! rolls out within `maxSurge` and `maxUnavailable`. A scheduled pod becomes ready immediately.
+//! The simulation works on a private copy of the cluster state. It alternately runs the scheduler and the controllers
+//! that create pods and volumes, until nothing changes. Because the real controllers are used, a StatefulSet starts its
+//! pods one by one, and a changed Deployment rolls out within `maxSurge` and `maxUnavailable`. A scheduled pod becomes
+//! ready immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +50,7 @@ fn simulated_controllers() -> [(&'static Kind, &'static str); 9] {
     ]
 }
 
-/// The predicted outcome for one object.
+/// The result that a what-if simulation predicts for one of its input objects, which is a pod or a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outcome {
@@ -106,8 +108,9 @@ pub fn affects_placement(kind: &Kind) -> bool {
     .contains(&kind)
 }
 
-/// Creates or updates `objects` in the view and simulates the result. The objects must be complete apart from defaults.
-/// `admit` applies the API server's remaining admission steps to a new pod.
+/// Applies `objects` to `view`, a private copy of the cluster state, and predicts where their pods would be scheduled.
+/// The objects must be complete apart from default values. The `admit` callback runs the API server's other admission
+/// steps on each new pod.
 pub fn simulate(
     view: View,
     objects: Vec<(Kind, Value)>,
@@ -149,7 +152,7 @@ pub fn simulate(
 struct Placement {
     pod: ObjectKey,
     node: String,
-    /// The writes that the pod's claims need before binding.
+    /// The writes that the pod's PVCs and ResourceClaims need before the pod can be bound.
     pre_bind: Vec<Intent>,
     /// The pods to preempt.
     victims: Vec<ObjectKey>,
@@ -159,7 +162,8 @@ struct Simulation<'a> {
     view: View,
     controllers: Vec<Box<dyn Controller>>,
     admit: &'a dyn Fn(&mut Value),
-    /// For each object UID, the index of the input object from which that object derives.
+    /// Maps an object's UID to the index of the what-if input object that it stems from, such as the Deployment for
+    /// which a pod was created.
     origins: BTreeMap<String, usize>,
     /// Work queue of (controller index, key) pairs.
     work_queue: BTreeSet<(usize, ObjectKey)>,
@@ -239,8 +243,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// Returns the index of the input object from which this object derives. The input object is either this object
-    /// itself, its controller, or its controller's controller.
+    /// Returns the index of the what-if input object that an object stems from. The input is the object itself, its
+    /// controller, or its controller's controller, such as a pod's Deployment.
     fn origin(&self, metadata: &ObjectMeta) -> Option<usize> {
         let origin_of = |uid: &str| self.origins.get(uid).copied();
         origin_of(metadata.uid.as_deref()?).or_else(|| {
@@ -252,7 +256,8 @@ impl Simulation<'_> {
         })
     }
 
-    /// Runs the controllers until the work queue is empty. Objects that do not derive from the input are skipped.
+    /// Runs the simulated controllers until the work queue is empty. Objects that do not stem from the what-if input
+    /// objects are not reconciled.
     fn settle(&mut self) -> Result<(), WhatIfError> {
         let simulated = simulated_controllers();
         while let Some((number, key)) = self.work_queue.pop_first() {
@@ -267,7 +272,8 @@ impl Simulation<'_> {
             };
             let object = self.view.get(kind, &key);
             let origin = object.and_then(|object| self.origin(object.metadata()));
-            // Always reconcile ResourceClaims, so that the devices of replaced or preempted pods are freed.
+            // Skip objects that do not stem from the what-if input. ResourceClaims are an exception, because
+            // reconciling them frees the devices of replaced or preempted pods.
             if origin.is_none() && kind != kinds::RESOURCE_CLAIM {
                 continue;
             }
@@ -358,8 +364,8 @@ impl Simulation<'_> {
         let placements = self.placements();
         let any = !placements.is_empty();
         for placement in placements {
-            // Devices count as allocated only once the allocation is in the claim's status, which takes one or two more
-            // scheduling passes.
+            // A pod that needs DRA devices may not be able to start in this pass. Its devices count as allocated only
+            // once the allocation is in its ResourceClaim's status, which takes one or two more scheduling passes.
             let has_claims = self
                 .view
                 .pod(&placement.pod)

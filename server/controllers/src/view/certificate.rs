@@ -1,4 +1,4 @@
-//! The view's representation of a CertificateSigningRequest.
+//! The form in which the controllers' cache stores a CertificateSigningRequest (CSR).
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub struct CsrSummary {
     /// The CSR's condition types, each with its `lastUpdateTime`.
     pub conditions: BTreeMap<String, Option<Timestamp>>,
     pub is_issued: bool,
-    /// The complete object, for the signer.
+    /// The complete CertificateSigningRequest as JSON, which is needed to sign it.
     pub object: Value,
 }
 

@@ -1,4 +1,5 @@
-//! The view's representation of a CustomResourceDefinition. It omits the schemas, which make up most of a CRD's size.
+//! The form in which the controllers' cache stores a CustomResourceDefinition. It omits the schemas, which make up most
+//! of a CRD's size.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;

@@ -1,4 +1,5 @@
-//! DRA objects in the view: ResourceSlices, and the indexes between pools, ResourceClaims and pods.
+//! Dynamic Resource Allocation (DRA) objects in the controllers' cache. This module defines the cached form of a
+//! ResourceSlice, and the indexes that link device pools, ResourceClaims and pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

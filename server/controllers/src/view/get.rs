@@ -1,4 +1,4 @@
-//! Read accessors of [`View`].
+//! Methods that read objects from [`View`], the controllers' cache of cluster state.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -211,7 +211,8 @@ impl View {
         namespace: &'a str,
         labels: &'a BTreeMap<String, String>,
     ) -> Vec<&'a Arc<Pod>> {
-        // Scan only the pods that have the rarest label.
+        // Use the label index to find the requested label that the fewest pods have, and check only those pods for the
+        // other labels.
         let rarest = labels
             .iter()
             .map(|(name, value)| self.index.pods_with_label(namespace, name, value))

@@ -13,7 +13,8 @@ use trireme_model::typed::Typed;
 use super::{Resources, View};
 use crate::key::ObjectKey;
 
-/// The fields that both PodGroup kinds share.
+/// A PodGroup for gang scheduling. It holds the fields that the Kubernetes PodGroup and the scheduler-plugins PodGroup
+/// have in common.
 #[derive(Clone, Debug)]
 pub struct PodGroup {
     pub metadata: ObjectMeta,
@@ -47,7 +48,8 @@ impl Typed for PodGroup {
     }
 }
 
-/// Returns the kind and key of the pod's group. `spec.schedulingGroup` takes precedence over the label.
+/// Returns the kind and key of the PodGroup that a pod belongs to. `spec.schedulingGroup` names a Kubernetes PodGroup.
+/// If it is unset, the pod group label of scheduler-plugins is used.
 pub(crate) fn group_of(pod: &Pod) -> Option<(&'static Kind, ObjectKey)> {
     let spec = pod.spec.as_ref();
     let group = spec.and_then(|spec| spec.scheduling_group.as_ref());

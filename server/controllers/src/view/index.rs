@@ -1,5 +1,5 @@
-//! Indexes over a view's objects. Every `add` is paired with a `remove` of the same object, so an index entry never
-//! outlives its object.
+//! Indexes over the objects in the controllers' cache. Every call to `add` is paired with a later `remove` of the same
+//! object, so an index entry never outlives its object.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,9 @@
-//! Node heartbeat tracking, based on the view's own clock.
+//! Tracks node heartbeats in the controllers' cache, using only the control plane's clock.
 //!
-//! A node timestamps its Lease renewals and its `Ready` condition with its own clock, which may be skewed. The view
+//! A node timestamps its Lease renewals and its `Ready` condition with its own clock, which may be skewed. The cache
 //! therefore records when it first observed each renewal, and uses the node's timestamp only to detect that a renewal
-//! happened. After a leader change, the new leader's view observes every node for the first time, so all nodes get a
-//! full grace period.
+//! happened. After a leader change, the new leader observes every node for the first time, so all nodes get a full
+//! grace period.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(crate) const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 pub struct Observation {
     /// The renewal or heartbeat timestamp, by the node's clock.
     pub renewed: Option<Timestamp>,
-    /// When this view first observed the heartbeat, in view time.
+    /// When the controllers' cache first observed this heartbeat, by the control plane's clock.
     pub seen: Timestamp,
 }
 
@@ -119,13 +119,14 @@ impl Heartbeats {
         }
     }
 
-    /// Returns when this view first observed a `NoExecute` taint that the node still has.
+    /// Returns when the controllers' cache first observed this `NoExecute` taint on the node, or `None` if the node
+    /// does not have the taint.
     pub fn taint_seen(&self, node: &str, taint: &Taint) -> Option<Timestamp> {
         let identity = (taint.key.clone(), taint.value.clone());
         self.taints.get(node)?.get(&identity).copied()
     }
 
-    /// Returns when the node's last heartbeat was observed, in view time.
+    /// Returns when the node's last Lease renewal or status heartbeat was observed, by the control plane's clock.
     pub fn last_seen(&self, node: &str) -> Option<Timestamp> {
         let lease = self.leases.get(node).map(|it| it.seen);
         let status = self.statuses.get(node).map(|it| it.seen);

@@ -1,5 +1,6 @@
-//! The view's object types. If a controller or the scheduler reads the content of a kind, its objects are stored as
-//! typed structs. For all other kinds, the view keeps only the metadata, for garbage collection and namespace deletion.
+//! The object types of the controllers' cache. If a controller or the scheduler reads the content of a kind, its
+//! objects are stored as typed structs. For all other kinds, the cache keeps only the metadata, which garbage
+//! collection and namespace deletion need.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,8 +47,8 @@ pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 
 pub(crate) type Store<T> = BTreeMap<ObjectKey, Arc<T>>;
 
-/// Generates [`Object`] and [`Objects`] for the kinds that are stored as typed structs. To add a kind to the view, add
-/// one line to the macro invocation.
+/// Generates the enum [`Object`] and the struct [`Objects`], with one variant and one map for each kind that the
+/// controllers' cache stores as a typed struct. To add such a kind, add one line to the macro invocation.
 macro_rules! typed {
     ($($(#[$doc:meta])* $variant:ident($content:ty): $kind:ident $(named $name:ident)?, in $store:ident;)*) => {
         /// An object of any kind. Cheap to clone.
@@ -61,7 +62,8 @@ macro_rules! typed {
         #[derive(Clone, Debug, Default)]
         pub(crate) struct Objects {
             $(pub $store: Store<$content>,)*
-            /// Metadata of every other kind, for garbage collection and namespace deletion.
+            /// The metadata of the objects of all kinds that have no typed struct. Garbage collection and namespace
+            /// deletion need it.
             pub others: BTreeMap<Kind, Store<PartialObject>>,
         }
 
@@ -79,7 +81,8 @@ macro_rules! typed {
                     return Ok(Object::$variant(read(kind, value)?));
                 })*
                 let replicas = replicas(kind, &value);
-                // Drop the annotations, because `kubectl apply` stores a copy of the whole object in them.
+                // For a kind of which only the metadata is cached, also drop the annotations to save memory. `kubectl
+                // apply` stores a copy of the whole object in them.
                 meta::metadata_mut(&mut value).remove("annotations");
                 let metadata = value.get_mut("metadata").map(Value::take);
                 let metadata: Arc<ObjectMeta> = read(kind, metadata.unwrap_or_default())?;
@@ -156,8 +159,8 @@ typed! {
     Service(Service): SERVICE, in services;
     Endpoints(Endpoints): ENDPOINTS, in endpoints;
     EndpointSlice(EndpointSlice): ENDPOINT_SLICE, in endpoint_slices;
-    /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`]. A ConfigMap whose name matches none of the ConfigMap variants is
-    /// stored as [`Object::Other`].
+    /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`], which holds the cluster's CA certificate. Only a few ConfigMap names
+    /// have their own variant. All other ConfigMaps are stored as [`Object::Other`].
     RootCa(ConfigMap): CONFIG_MAP named ROOT_CA_CONFIG_MAP, in root_cas;
     /// A ConfigMap with the name of the scheduler configuration. The one in `kube-system` defines the scheduler
     /// profiles.

@@ -1,5 +1,5 @@
-//! HPA state in the view: the latest pod metrics, and each HPA's history of recommendations and scaling events. This
-//! state is not persisted, so a new leader starts without it.
+//! The HorizontalPodAutoscaler (HPA) state in the controllers' cache. It consists of the latest pod metrics, and of
+//! each HPA's past recommendations and scaling events. This state is not persisted, so a new leader starts without it.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use trireme_model::aggregation::RequestError;
 use super::{Object, View};
 use crate::key::ObjectKey;
 
-/// How long history is kept: the maximum `stabilizationWindowSeconds`.
+/// How long an HPA's past recommendations and scaling events are kept. This is the largest `stabilizationWindowSeconds`
+/// that an HPA can specify.
 const HISTORY_RETENTION: SignedDuration = SignedDuration::from_hours(1);
 
 /// A pod's resource usage over a sample window.
@@ -38,10 +39,11 @@ pub type MetricResponse = Result<Vec<(String, i64)>, RequestError>;
 /// The latest metrics for all pods that HPAs target.
 #[derive(Clone, Debug)]
 pub(crate) struct PodMetrics {
-    /// When the metrics were received, in view time.
+    /// When the controllers' cache received these metrics, by the control plane's clock.
     pub at: Timestamp,
     pub pods: BTreeMap<ObjectKey, PodUsage>,
-    /// Adapter responses. Queries for which no adapter is registered are absent.
+    /// The responses of the custom and external metrics adapters, by query. A query has no entry if no adapter is
+    /// registered for it.
     responses: BTreeMap<MetricQuery, MetricResponse>,
 }
 
@@ -50,7 +52,8 @@ pub(crate) struct PodMetrics {
 pub(crate) struct ScalingHistory {
     /// The recommended replica counts, each with the time at which that count was last recommended.
     recommendations: BTreeMap<i32, Timestamp>,
-    /// Scaling events: the change in replicas, by time.
+    /// The HPA's past scaling operations. The key is the time of an operation, and the value is its change in the
+    /// replica count.
     scale_events: BTreeMap<Timestamp, i32>,
 }
 
@@ -112,10 +115,11 @@ impl View {
         self.metrics.as_ref()
     }
 
-    /// Records the replica counts that a plan recommended for this HPA ([`crate::Plan::recommended`]).
+    /// Adds the replica counts that a reconciliation of this HPA recommended ([`crate::Plan::recommended`]) to the
+    /// HPA's history, for use in its stabilization windows.
     pub fn record_recommendations(&mut self, autoscaler: &ObjectKey, sizes: &[i32]) {
         let now = self.now;
-        // An HPA's last plan may complete after the HPA was deleted.
+        // Record nothing if the HPA no longer exists. Its last reconciliation may complete after the HPA was deleted.
         let autoscalers = &self.objects.horizontal_pod_autoscalers;
         if sizes.is_empty() || !autoscalers.contains_key(autoscaler) {
             return;
@@ -145,7 +149,8 @@ impl View {
         if let Some(at) = &status.last_scale_time {
             let step = status.desired_replicas - status.current_replicas.unwrap_or(0);
             let history = self.scaling_histories.entry(key.clone()).or_default();
-            // Keep the first entry, because later statuses repeat the same `lastScaleTime` with newer replica counts.
+            // Record the replica change only the first time that this `lastScaleTime` is seen. Later statuses repeat
+            // the same time, but with newer replica counts.
             history.scale_events.entry(at.0).or_insert(step);
         }
     }

@@ -111,8 +111,8 @@ pub type HostPort = (String, String, i32);
 pub struct PodDemand {
     /// The pod's effective requests, with `pods` set to 1.
     pub requests: Resources,
-    /// The pod's CPU request, counting a default value for each container that specifies no request. Used only for
-    /// scoring.
+    /// The pod's CPU request in millicores for node scoring. Unlike the real request, it assumes a default value for
+    /// each container that requests no CPU.
     pub scored_cpu_milli: i64,
     pub scored_memory_bytes: i64,
     pub host_ports: Vec<HostPort>,
@@ -135,9 +135,9 @@ fn with_defaults(container: &Container, mut requests: Resources) -> Resources {
 
 impl PodDemand {
     /// Computes a pod's effective requests as Kubernetes does. The result is the pod overhead plus the larger of two
-    /// amounts: the sum over the pod's containers, and the peak during initialization (an init container plus the
-    /// sidecars started before it). During an in-place resize, each container counts with the larger of its desired and
-    /// allocated requests.
+    /// amounts. One is the sum over the pod's containers. The other is the peak during initialization, when one init
+    /// container runs together with the sidecars started before it. During an in-place resize, each container counts
+    /// with the larger of its desired and allocated requests.
     pub fn of(pod: &Pod) -> PodDemand {
         let Some(spec) = pod.spec.as_ref() else {
             return PodDemand::default();

@@ -74,7 +74,8 @@ fn port_conflict_blocks_newer_service_until_port_is_freed() {
     let mut world = World::new(2);
     let node = node("a", "192.168.7.9", "True");
     world.create(kinds::NODE, node).unwrap();
-    // The newer Service sorts first by name, but the older one must keep the port.
+    // Create two `LoadBalancer` Services that need the same port on the node's IP. `old` is created first and must keep
+    // the port, although `new` sorts first by name.
     world
         .create(kinds::SERVICE, service("old", "LoadBalancer"))
         .unwrap();
@@ -119,7 +120,8 @@ fn new_pool_serves_only_pending_services() {
     }
     assert_eq!(addresses(&world, "old"), ["192.168.7.9"]);
     assert!(addresses(&world, "new").is_empty());
-    // The node's own IP is not allocated, although it is in the pool's range.
+    // Create an address pool whose range includes the node's own IP, 192.168.7.9. That IP must not be allocated from
+    // the pool, so the Service `new` gets 192.168.7.10.
     let range = pool("192.168.7.9-192.168.7.10");
     world.create(kinds::IP_ADDRESS_POOL, range).unwrap();
     world.settle();
@@ -128,7 +130,8 @@ fn new_pool_serves_only_pending_services() {
     assert!(world.has_event("IPAllocated", "Assigned 192.168.7.10 from address pool lan"));
     world.assert_fixpoint();
 
-    // After the pool is deleted, both Services use the node IPs, so their ports conflict again.
+    // After the address pool is deleted, the Services `old` and `new` both need the node's IP again. Their ports
+    // conflict, so only `old` gets the IP.
     let key = trireme_controllers::ObjectKey::new("default", "lan");
     world
         .delete(kinds::IP_ADDRESS_POOL, key, None, "Background")

@@ -74,7 +74,8 @@ fn expected_pods_come_from_scale_subresource() {
         "spec": {"replicas": 4},
     });
     view.update(rollout, Change::Upsert(object)).unwrap();
-    // 50% of four pods may be unavailable, and one is already missing.
+    // The PodDisruptionBudget allows 50% of the four expected pods to be unavailable. One pod is already missing, so
+    // one more disruption is allowed.
     let status = status(&mut view, json!("50%"));
     assert_eq!(status["expectedPods"], 4);
     assert_eq!(status["desiredHealthy"], 2);

@@ -62,7 +62,8 @@ impl Fixture {
         self.create(kinds::POD, name, spec);
     }
 
-    /// Creates a ResourceClaim and a pod with the same name, and returns their [`Fixture::outcome`].
+    /// Creates a ResourceClaim and a pod that uses it, both named `name`. Returns the scheduling result as text, as
+    /// described at [`Fixture::outcome`].
     fn claim(&mut self, name: &str, devices: &str) -> String {
         self.create(
             kinds::RESOURCE_CLAIM,
@@ -89,7 +90,8 @@ impl Fixture {
         self.field(kinds::POD, pod, "/spec/nodeName")
     }
 
-    /// Returns the pod's node and devices or, if it is pending, the reason that node `a` was rejected.
+    /// Describes the scheduling result for a pod. For a scheduled pod, returns its node and its allocated devices. For
+    /// a pending pod, returns the reason that node `a` was rejected.
     fn outcome(&self, name: &str) -> String {
         if let Some(node) = self.node(name).as_str() {
             let allocation = self.allocation(name);
@@ -133,7 +135,8 @@ impl Fixture {
     }
 }
 
-/// Returns a slice spec with devices `d0`, `d1` and so on, which have these values for the attribute `n`.
+/// Returns a ResourceSlice spec with one device per entry of `values`. The devices are named `d0`, `d1` and so on, and
+/// each has its value in the integer attribute `n`.
 fn numbered(values: impl IntoIterator<Item = i64>) -> String {
     let device = |(index, n)| json!({"name": format!("d{index}"), "attributes": {"n": {"int": n}}});
     json!({"devices": values.into_iter().enumerate().map(device).collect::<Value>()}).to_string()
@@ -187,7 +190,7 @@ fn allocation_mode_all_needs_complete_pools_and_admin_access_consumes_nothing() 
     let admin = "allocationMode: All, adminAccess: true";
     assert_eq!(
         fixture.request("p", admin),
-        "requested all, free 0 of 0; pool x.io/a has 1 of 2 slices"
+        "requested all, free 0 of 0; pool x.io/a is incomplete: 1 of its 2 ResourceSlices exist"
     );
     fixture.slice(
         "a2",

@@ -240,7 +240,8 @@ fn endpoints_get_topology_hints() {
         json!({"forNodes": [{"name": "n1"}], "forZones": zone})
     );
     assert_eq!(prefer(Value::Null), Value::Null);
-    // Hints in proportion to zone CPU require more than one zone.
+    // Topology Aware Routing (`topology-mode: Auto`) sets no hints while all nodes are in one zone. It sets them once a
+    // node in a second zone is added.
     world.edit(kinds::SERVICE, "web", |it| {
         it["metadata"]["annotations"] = json!({"service.kubernetes.io/topology-mode": "Auto"});
     });
@@ -298,7 +299,8 @@ fn selectorless_service_endpoints_are_kept_and_mirrored() {
     world.settle();
     let own = world.get(kinds::ENDPOINTS, "default", "own").unwrap();
     assert_eq!(at(own, "/subsets/0/addresses/0/ip"), "192.0.2.1");
-    // The Endpoints are mirrored into an EndpointSlice, for clients that read only slices.
+    // The user-managed Endpoints object `own` is mirrored into an EndpointSlice, for clients that read only
+    // EndpointSlices.
     let mirror = |world: &World| {
         world
             .get(kinds::ENDPOINT_SLICE, "default", "own-mirror-0-ipv4")

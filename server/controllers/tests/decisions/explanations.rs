@@ -52,7 +52,8 @@ fn an_explanation_gives_every_node_its_reason_or_score() {
         let scores = &explanation.nodes[node].scores;
         scores.iter().find(|it| it.plugin == plugin).unwrap().score
     };
-    // Node `a` would have (2 - 1) / 2 of its CPU and (4 - 1) / 4 of its memory free.
+    // `NodeResourcesFit` averages the free percentages of CPU and memory. With the pod on it, node `a` would have 1 of
+    // 2 CPUs free (50%) and 3 of 4 GiB free (75%).
     assert_eq!(score(0, "NodeResourcesFit"), (50 + 75) / 2);
     assert_eq!(score(1, "NodeResourcesFit"), 25, "(0 + 50) / 2");
     let reason = &explanation.nodes[2].reasons[0];
@@ -93,8 +94,8 @@ fn every_reason_has_its_amounts_labels_and_names() {
 
 #[test]
 fn explanation_matches_scheduler_plan() {
-    // A higher-priority pod is scheduled first, and takes capacity that currently looks free to the pods behind it in
-    // the queue.
+    // The scheduling explanation for a pod must account for the pods ahead of it in the queue. Here, a higher-priority
+    // pod takes capacity that currently looks free.
     let mut important = pod("important", requesting("2", "1Gi"));
     important["spec"]["priority"] = json!(10);
     let cluster = view(

@@ -75,7 +75,8 @@ fn gang_is_scheduled_all_or_nothing() {
     let message = "PodGroup default/train requires 4 pods, but only 3 fit. For the next pod, 0/2 nodes are available: 2 \
          Insufficient cpu.";
     assert_eq!(unschedulable(&plan), vec![(message.to_owned(), None); 4]);
-    // A pending gang holds no resources.
+    // A gang (PodGroup) that does not fit reserves no resources while it is pending, so an unrelated small pod is still
+    // scheduled.
     let small = pod("small", requesting("1", "1Mi"));
     add(&mut cluster, kinds::POD, small);
     let bound = bindings(&scheduler::plan(&cluster, 1));
@@ -109,7 +110,8 @@ fn incomplete_gang_reports_what_is_missing() {
         "PodGroup default/train requires 3 pods, but has only 2"
     );
     assert_eq!(help, ["PodGroup default/train needs 1 more member pod(s)"]);
-    // A coscheduling PodGroup can require free resources in the cluster as a whole.
+    // A scheduler-plugins (coscheduling) PodGroup with `minResources` is scheduled only if the cluster as a whole has
+    // those resources free.
     let mut plugin = group("plugin", 0);
     plugin["spec"] = json!({"minMember": 2, "minResources": {"cpu": "9"}});
     let kind = kinds::COSCHEDULING_POD_GROUP;
@@ -199,7 +201,7 @@ fn two_gangs_do_not_deadlock() {
         let first = on_nodes(&world);
         assert_eq!(first.len(), 3, "{first:?}");
         assert!(first.iter().all(|name| name[..3] == first[0][..3]));
-        // The second gang is scheduled once the first is deleted.
+        // Delete the pods of the gang that was scheduled first. The other gang then fits and is scheduled.
         for name in &first {
             let key = ObjectKey::new("default", name.clone());
             world.delete(kinds::POD, key, None, "Background").unwrap();

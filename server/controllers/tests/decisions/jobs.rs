@@ -61,7 +61,8 @@ fn pod_failure_policy_can_ignore_node_loss() {
     let (mut world, node) = job(2, ignores);
     world.partition(&node);
     world.run_for(30, |_| {});
-    // No replacement yet, because the pod may still be running on that node.
+    // The Job has not created a replacement pod yet, because the evicted pod may still be running on the unreachable
+    // node.
     assert!(world.active_pods().is_empty());
     world.reconnect(&node);
     world.run_for(60, |_| {});

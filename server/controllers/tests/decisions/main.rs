@@ -1,5 +1,6 @@
 //! Tests of the controllers and the scheduler against a small model of the API server. The model runs the controllers
-//! until they make no more writes, and can subject them to stale views, partially executed plans and restarts.
+//! until they make no more writes. It can also inject stale caches, restarts, and reconciliations whose writes are only
+//! partly executed.
 
 mod addresses;
 mod budgets;

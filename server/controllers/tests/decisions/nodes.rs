@@ -103,8 +103,8 @@ fn full_disruption_evicts_nothing() {
             ["node.kubernetes.io/unreachable:NoSchedule"]
         );
     }
-    // The recovery of one node shows that the control plane is not partitioned from the nodes. The pods on the nodes
-    // that are still unreachable are therefore evicted.
+    // All nodes were unreachable, so no pods were evicted. Now one node recovers, which shows that the control plane is
+    // not partitioned from the nodes. The pods on the other two nodes are therefore evicted.
     world.alive.insert("n1".to_owned());
     world.advance(SignedDuration::from_secs(15));
     assert_eq!(pods_on(&world, "n2") + pods_on(&world, "n3"), 0);

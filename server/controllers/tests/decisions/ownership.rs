@@ -66,7 +66,8 @@ fn orphan_deletion_keeps_dependents() {
     assert_eq!(at(sets[0], "/metadata/ownerReferences"), Value::Null);
     assert_eq!(world.ready_pods(), 2);
     world.assert_fixpoint();
-    // A Deployment with the same selector and template adopts the orphans without creating a pod.
+    // A new Deployment with the same selector and template adopts the ReplicaSet that the deleted Deployment orphaned,
+    // and creates no new pod.
     let names = |world: &World| -> Vec<Value> {
         world
             .active_pods()

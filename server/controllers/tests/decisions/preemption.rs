@@ -22,7 +22,8 @@ fn waiting(name: &str, cpu: &str, priority: i32) -> Value {
     pod(name, spec)
 }
 
-/// Returns the names of the victims and of the nominated nodes.
+/// Returns two lists for a scheduling pass: the names of the pods that it preempts, and the names of the nodes that it
+/// nominates for the preempting pods.
 fn preempted(plan: &Plan) -> (Vec<String>, Vec<String>) {
     let (mut victims, mut nominated) = (Vec::new(), Vec::new());
     for intent in &plan.intents {
@@ -115,7 +116,8 @@ fn preemption_resolves_anti_affinity() {
     let pods = [near(), vec![incoming]].concat();
     let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     assert_eq!(preempted(&plan), expected);
-    // The result is the same if the anti-affinity is set on the existing pods instead of on the incoming pod.
+    // The same pods are preempted if the anti-affinity term is on the existing pods instead of on the pod being
+    // scheduled.
     let with_anti_affinity = near().into_iter().map(|mut pod| {
         if pod["metadata"]["labels"]["app"] == "loud" {
             pod["spec"]["affinity"] = anti_affinity.clone();
@@ -134,7 +136,8 @@ fn preemption_resolves_topology_skew() {
         "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}}]);
     let pods = vec![
         on("a1", "a", "100m", 3),
-        // Node `b` is full and has no lower-priority pods.
+        // The pod `b1` fills node `b` and has too high a priority to be preempted, so preemption can help only on node
+        // `a`.
         on("b1", "b", "2", 20),
         on("a2", "a", "100m", 1),
         even,

@@ -59,7 +59,8 @@ fn each_profile_has_its_own_scoring_strategy() {
         pods.sort();
         pods
     };
-    // The profile `packed` does not exist yet, so its pod is ignored without an event or condition.
+    // The scheduler profile `packed` does not exist yet. The pod `dense`, which requests that profile, is therefore
+    // ignored and gets no event or condition.
     assert_eq!(
         placements(&cluster),
         [("wide".to_owned(), "empty".to_owned())]
@@ -90,7 +91,8 @@ fn each_profile_has_its_own_scoring_strategy() {
             .iter()
             .any(|it| it.plugin == "NodeResourcesBalancedAllocation")
     );
-    // Including the pod, 1.5 of 2 CPUs and 3 of 4 GiB are requested.
+    // With the pod on it, the node has 1.5 of 2 CPUs and 3 of 4 GiB requested. This profile favors full nodes, so the
+    // `NodeResourcesFit` score is 75.
     let fit = scores.iter().find(|it| it.plugin == "NodeResourcesFit");
     assert_eq!(fit.unwrap().score, 75);
 }
@@ -162,7 +164,8 @@ fn profile_adds_node_affinity_and_default_spread() {
       defaultConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: DoNotSchedule}]
 ",
     );
-    // Zone `c` is eligible and stays empty, so a second pod in any other zone would exceed the maximum skew.
+    // Only one pod is scheduled. Zone `c` counts for the topology spread constraint but stays empty, so a second pod in
+    // any other zone would exceed the maximum skew.
     let plan = scheduler::plan(&cluster, 1);
     assert_eq!(bindings(&plan), [("one".to_owned(), "b".to_owned())]);
     let message = plan.intents.iter().find_map(|it| {

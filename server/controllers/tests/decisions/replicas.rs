@@ -67,7 +67,8 @@ fn excess_pods_are_deleted_in_kubernetes_order() {
         .create(kinds::REPLICA_SET, replica_set("web", 3))
         .unwrap();
     world.settle();
-    // The node is cordoned, so the fourth pod stays pending and is deleted first.
+    // Cordon the node and scale up to four replicas, so that the fourth pod stays pending. A pending pod must be the
+    // first to be deleted on scale-down.
     world.edit(kinds::NODE, "n1", |it| {
         it["spec"]["unschedulable"] = json!(true)
     });
@@ -108,7 +109,8 @@ fn a_pod_that_is_being_deleted_is_replaced_at_once() {
         .create(kinds::REPLICA_SET, replica_set("web", 1))
         .unwrap();
     world.settle();
-    // The pod's node is unreachable and cannot confirm the deletion.
+    // Make the node unreachable and then delete its pod. The node cannot confirm the deletion, so the pod stays
+    // terminating, but the ReplicaSet still creates a replacement.
     world.alive.clear();
     let name = world.active_pods()[0]["metadata"]["name"]
         .as_str()
@@ -127,7 +129,8 @@ fn a_pod_that_is_being_deleted_is_replaced_at_once() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-    /// The number of active pods never exceeds `replicas`, despite stale views and leader changes.
+    /// A ReplicaSet never has more active pods than `replicas`, even if the controllers' cache is stale or the leader
+    /// changes.
     #[test]
     fn active_pods_never_exceed_replicas(
         seed in any::<u64>(),

@@ -41,7 +41,8 @@ fn aggregated_role_has_exactly_the_selected_rules() {
             "all",
             json!([{"matchLabels": {"more": "yes"}}, {"matchLabels": {"to": "all"}}]),
         ),
-        // This role selects the aggregated role `all` once the test changes the labels of `all`.
+        // The aggregated ClusterRole `beyond` selects roles labelled `to=up`. Later in the test, the aggregated
+        // ClusterRole `all` gets that label, so the aggregation becomes nested.
         aggregated_role(
             "beyond",
             json!([{"matchExpressions": [{"key": "to", "operator": "In", "values": ["none", "up"]}]}]),

@@ -103,7 +103,7 @@ fn rollback_reuses_old_replica_set_with_new_revision() {
     set_image(&mut world, "web:2");
     world.settle();
     assert_eq!(images(&world), ["web:2", "web:2"]);
-    // `kubectl rollout undo` patches the old template back in.
+    // Roll back as `kubectl rollout undo` does, by restoring the old pod template. The old ReplicaSet must be reused.
     set_image(&mut world, "web:1");
     world.settle();
     assert_eq!(images(&world), ["web:1", "web:1"]);
@@ -155,8 +155,8 @@ fn history_beyond_the_limit_is_deleted() {
     world.assert_fixpoint();
 }
 
-/// Raising `minReadySeconds` must not affect the old pods. If it did, they would count as unavailable and be deleted
-/// before the new pods are available.
+/// Raising a Deployment's `minReadySeconds` during a rollout must not affect the old pods. If it did, they would count
+/// as unavailable and be deleted before the new pods are available.
 #[test]
 fn old_pods_stay_until_new_ones_pass_min_ready_seconds() {
     let mut world = world(11);
@@ -240,8 +240,8 @@ fn scaling_during_rollout_is_proportional() {
         it["spec"]["replicas"] = json!(20)
     });
     world.settle();
-    // The ReplicaSets are scaled to the maximum total of 23 pods (replicas plus surge), and approximately keep their
-    // previous size ratio of 8 to 5.
+    // The old and new ReplicaSets had 8 and 5 pods. Scaling the Deployment to 20 brings their total to 23 (replicas
+    // plus surge), and approximately keeps their size ratio.
     assert_eq!(sizes(&world), [9, 14]);
     world.pods_get_ready = true;
     world.settle();
@@ -289,7 +289,7 @@ fn a_name_taken_by_another_template_is_counted_as_a_collision() {
     world.assert_fixpoint();
 }
 
-/// Asserts that the rollout is currently within its limits.
+/// Asserts that the rollout of the Deployment `web` currently respects `maxSurge` and `maxUnavailable`.
 fn check_bounds(world: &World, replicas: i64, surge: i64, unavailable: i64) {
     let bounds = Bounds {
         replicas,
@@ -302,8 +302,9 @@ fn check_bounds(world: &World, replicas: i64, surge: i64, unavailable: i64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-    /// Despite stale views, rejected writes and leader changes in the middle of a plan, a rollout of healthy pods stays
-    /// within its limits at every step, converges, and then stops writing.
+    /// A rollout of healthy pods stays within `maxSurge` and `maxUnavailable` at every step. It then converges and
+    /// stops writing. This must hold despite stale caches, rejected writes, and leader changes between the writes of
+    /// one reconciliation.
     #[test]
     fn rollouts_stay_within_bounds(
         seed in any::<u64>(),
@@ -321,8 +322,8 @@ proptest! {
         let unavailable = unavailable.min(replicas);
         for version in 0..versions {
             set_image(&mut world, &format!("web:v{version}"));
-            // The next template version is applied while the current version is still rolling out. In some runs, the
-            // leader also changes.
+            // Run only a random number of steps, so that the next template version may be applied while this one is
+            // still rolling out. In some runs, also change the leader.
             let steps = world.random(200);
             for _ in 0..steps {
                 world.step();

@@ -16,8 +16,8 @@ fn files() -> Vec<PathBuf> {
     files
 }
 
-/// With `UPDATE=1` in the environment, the actual output is written back to the scenario files, so that the changes can
-/// be reviewed with `git diff`.
+/// Checks that the controllers' writes match the expected output in each `.scenarios` file. With `UPDATE=1` in the
+/// environment, the test writes the actual output back to the files instead, for review with `git diff`.
 #[test]
 fn controller_writes_match_scenarios() {
     for file in files() {

@@ -432,8 +432,8 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
         )
         .unwrap();
     assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
-    // The watch delivers a pod update from before the binding, in which the pod is still unbound. The view must still
-    // treat the pod as bound.
+    // Simulate a watch event from before the pod `first` was bound, in which the pod is still unbound. The scheduler
+    // must still treat the pod as bound.
     cluster
         .update(
             kinds::POD,
@@ -441,7 +441,8 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
         )
         .unwrap();
     assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
-    // After a failed binding, the resources are free again and the pod backs off exponentially.
+    // Simulate a failed binding of the pod `first`. Its resources become free for the pod `second`, and `first` is
+    // retried with exponential backoff.
     cluster.forget_assumed(&key);
     assert_eq!(
         bindings(&scheduler::plan(&cluster, 1)),
@@ -469,7 +470,7 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-    /// Despite stale views, no node is overcommitted and no pod is bound twice.
+    /// No node is overcommitted and no pod is bound twice, even if the scheduler's cache is stale.
     #[test]
     fn nothing_is_overcommitted(
         seed in any::<u64>(),

@@ -140,7 +140,7 @@ fn released_volume_is_deleted_after_node_removes_directory() {
         world.create(kinds::POD, pod("db", &["data"], "1")).unwrap();
         world.settle();
         let node = node_or_message(&world, "db").unwrap();
-        // The volume's node is temporarily unreachable.
+        // Make the node that stores the local-path volume temporarily unreachable, and then delete the PVC.
         world.alive.remove(&node);
         let key = ObjectKey::new("default", "data");
         let deletion = world.delete(
@@ -193,7 +193,8 @@ fn pod_condition_reports_pvc_problems() {
     let immediate = "pod has unbound immediate PersistentVolumeClaims";
     assert_eq!(node_or_message(&world, "p"), unschedulable(2, immediate));
 
-    // Local-path volumes cannot be shared between nodes, and the class `disks` has no provisioner.
+    // Neither of these two PVCs can get a volume. `shared` requests `ReadWriteMany`, which local-path volumes do not
+    // support. `by-hand` uses the StorageClass `disks`, which has no provisioner.
     let shared = claim("shared", "local-path", &["ReadWriteMany"]);
     let manual = claim("by-hand", "disks", &["ReadWriteOnce"]);
     for (name, claim) in [("shared", shared), ("by-hand", manual)] {
@@ -209,7 +210,8 @@ fn pod_condition_reports_pvc_problems() {
          ReadWriteOnce and ReadWriteOncePod"
     ));
 
-    // The pod gets the smallest matching PV on the node that is chosen.
+    // Create a matching PV on each node. The pod's PVC must be bound to the smallest matching PV on whichever node the
+    // pod is scheduled to.
     for (name, node, size) in [("large", "a", "9Gi"), ("small", "b", "1Gi")] {
         let disk = disk(name, "disks", node, size);
         world.create(kinds::PERSISTENT_VOLUME, disk).unwrap();
@@ -314,7 +316,8 @@ fn assert_safely_attached(world: &World) {
     }
 }
 
-/// The CSI driver, the nodes and the controllers act in random order, with leader failures in between.
+/// Tests that a CSI volume follows its pods from node to node and is never detached while in use. The CSI driver, the
+/// nodes and the controllers act in random order, with leader failures in between.
 #[test]
 fn volume_follows_pods_and_is_never_detached_in_use() {
     for seed in 0..40 {
@@ -328,7 +331,7 @@ fn volume_follows_pods_and_is_never_detached_in_use() {
         data["spec"]["volumeName"] = "disk".into();
         world.create(kinds::PERSISTENT_VOLUME_CLAIM, data).unwrap();
         for (round, node) in ["a", "b", "c", "a"].into_iter().enumerate() {
-            // The next pod is created before the previous one is deleted.
+            // Create a pod on the next node while the previous pod still uses the volume on another node.
             let mut next = pod(&format!("p{round}"), &["data"], "1");
             next["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": node});
             world.create(kinds::POD, next).unwrap();
@@ -380,7 +383,7 @@ fn scheduling_respects_storage_capacity_and_volume_limits() {
     let selected = waiting.map(|it| it["metadata"]["annotations"][SELECTED_NODE].clone());
     assert_eq!(selected, Some(json!("b")));
 
-    // Inline ephemeral volumes also count towards the limit.
+    // Inline ephemeral CSI volumes also count towards the driver's per-node volume limit in the CSINode.
     for node in ["a", "b"] {
         let drivers =
             json!([{"name": "tmp.example.com", "nodeID": node, "allocatable": {"count": 1}}]);

@@ -137,7 +137,7 @@ fn pods_are_placed_on_five_thousand_nodes() {
     );
 }
 
-/// Measures the fixed cost of a plan by scheduling one pod at a time, as on a quiet cluster.
+/// Measures the fixed cost of one scheduling pass by scheduling a single pod per pass, as on a quiet cluster.
 #[test]
 fn a_single_pod_is_placed_in_milliseconds() {
     let view = cluster(1, &json!({}));

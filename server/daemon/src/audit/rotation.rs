@@ -69,7 +69,8 @@ impl RotatingFile {
         Ok(self.file.insert(file))
     }
 
-    /// Writes complete lines: either all of them or none.
+    /// Appends `lines`, which must end with a newline, to the audit log. If the write fails, none of the lines remain
+    /// in the file.
     pub fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         if self.is_stdout() {
             let mut output = io::stdout().lock();
@@ -84,7 +85,8 @@ impl RotatingFile {
         let written = file.write_all(lines);
         match &written {
             Ok(()) => self.bytes += lines.len() as u64,
-            // Remove the partially written data, which would otherwise corrupt the next line.
+            // The write failed. Truncate the file to its size before the write, because a partial line would corrupt
+            // the next line.
             Err(_) => {
                 let complete_bytes = self.bytes;
                 self.file()?.set_len(complete_bytes).ok();
@@ -201,7 +203,7 @@ mod tests {
             std::fs::read_to_string(&path).unwrap(),
             "line 18\nline 19\n"
         );
-        // The most recently rotated file.
+        // Check that the most recently rotated file holds the two lines that precede those in the current log file.
         let last = directory.path().join(&names[1]);
         assert_eq!(std::fs::read_to_string(last).unwrap(), "line 16\nline 17\n");
     }

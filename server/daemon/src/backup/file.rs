@@ -16,7 +16,7 @@ const END: u32 = u32::MAX;
 const DIGEST_BYTES: u64 = 32;
 /// Maximum length of a header line. Valid header lines are far shorter.
 const MAX_LINE_BYTES: u64 = 64 << 10;
-/// zstd level. Objects are repetitive text, so higher levels gain little.
+/// The zstd compression level for backups. Objects are repetitive text, so higher levels gain little.
 const COMPRESSION_LEVEL: i32 = 3;
 
 /// Metadata of a backup. Later releases may add fields.
@@ -27,8 +27,8 @@ pub struct Header {
     /// Name of the server that wrote the backup.
     pub server: String,
     pub revision: u64,
-    /// The cluster version of the stored state. Releases that do not support this cluster version cannot read the
-    /// backup.
+    /// The cluster version of the state in the backup, which determines the format of that state. A release that does
+    /// not support this cluster version cannot read the backup.
     pub level: u32,
     pub program: String,
     pub cluster_cidr: String,
@@ -40,7 +40,8 @@ pub struct Header {
     pub ipv6: String,
     #[serde(default)]
     pub secrets: Root,
-    /// ID of the cluster whose schedule wrote this backup. Empty for `trireme backup save` and before version 0.2.0.
+    /// For a scheduled backup, the ID of the cluster that wrote it. Empty for a backup made with `trireme backup save`,
+    /// and for backups made before version 0.2.0.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub scheduled_by: String,
 }
@@ -206,7 +207,8 @@ fn read_field(body: &mut impl Read) -> io::Result<Option<Bytes>> {
         return Ok(None);
     }
     let mut bytes = Vec::new();
-    // Do not preallocate, because the length may be corrupt.
+    // Let the buffer grow as data is read instead of preallocating `length` bytes, because the length prefix in the
+    // backup may be corrupt.
     body.take(length.into()).read_to_end(&mut bytes)?;
     if bytes.len() != length as usize {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -26,8 +26,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// so names can collide if another cluster writes to the same directory and has a server with the same name.
 const MAX_NAME_ATTEMPTS: i64 = 60;
 
-/// Settings for scheduled backups. Every server writes its own backups, so that a backup survives the loss of the other
-/// servers.
+/// Settings for scheduled backups. Every server writes its own backups, so that a backup is still available if only one
+/// server survives.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     pub directory: PathBuf,
@@ -38,9 +38,9 @@ pub struct Schedule {
     pub without_key: bool,
 }
 
-/// Returns the ID that marks a cluster's scheduled backups: a digest of the cluster's service account signing key. That
-/// key does not change on CA rotation or `trireme recover`. A cluster restored from a backup has a new key and
-/// therefore a new ID, so it never prunes the backups of the original cluster.
+/// Returns the ID that marks a cluster's scheduled backups. The ID is a digest of the cluster's service account signing
+/// key, which does not change on CA rotation or `trireme recover`. A cluster that is restored from a backup has a new
+/// key and therefore a new ID, so it never deletes the backups of the original cluster.
 pub(crate) fn cluster_id(service_account_key_pem: &str) -> String {
     let digest = Sha256::new()
         .chain_update("trireme cluster ID\n")
@@ -134,8 +134,8 @@ impl Series {
         Ok(path)
     }
 
-    /// Returns an unused file name. The name is reserved by creating the temporary file to which
-    /// `trireme_atomic_file::replace_with` will write.
+    /// Returns an unused file name for a new backup. To reserve the name, this method creates the temporary file to
+    /// which `trireme_atomic_file::replace_with` will later write.
     fn reserve(&self, now: Timestamp) -> io::Result<PathBuf> {
         for seconds in 0..MAX_NAME_ATTEMPTS {
             let time = (now + SignedDuration::from_secs(seconds)).strftime(TIME_FORMAT);
@@ -156,8 +156,8 @@ impl Series {
         )))
     }
 
-    /// Deletes the oldest backups beyond the limit. `written` is never deleted, even if it sorts as the oldest because
-    /// the clock was set back.
+    /// Deletes this server's oldest backups, so that only the configured number remain. `written` is the backup that
+    /// was just created. It is never deleted, even if it sorts as the oldest because the clock was set back.
     fn prune(&self, written: &Path) -> io::Result<()> {
         let mut older = self.list()?;
         older.retain(|path| path != written);
@@ -181,7 +181,8 @@ impl Series {
         self.schedule.interval.saturating_sub(age)
     }
 
-    /// Returns the backups of this series, oldest first. Files whose header has another cluster ID are excluded.
+    /// Returns the paths of this server's scheduled backups, oldest first. Files whose header has another cluster's ID
+    /// are excluded.
     fn list(&self) -> io::Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(&self.schedule.directory)? {
@@ -251,7 +252,8 @@ mod tests {
             notes,
         ];
         assert_eq!(local.time_until_next(), Duration::ZERO);
-        // The first of these backups has the same server name and time as the other cluster's backup.
+        // Write three backups. The first has the same server name and time as a backup of another cluster in the same
+        // directory, which must be neither overwritten nor deleted.
         let written = [1, 2, 3].map(|hour| add(&local, hour));
         assert_eq!(local.list().unwrap(), written[1..]);
         assert!(foreign.iter().all(|path| path.exists()));

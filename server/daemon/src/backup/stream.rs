@@ -15,7 +15,7 @@ use crate::directory::Identity;
 use crate::secrets::root::Root;
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Number of chunks buffered for the client.
+/// Number of backup chunks that are buffered until the downloading client reads them.
 const BUFFERED_CHUNKS: usize = 8;
 /// Timeout for the client to accept a chunk. The server holds a snapshot of the store while the client reads, and the
 /// timeout prevents a stalled client from keeping that snapshot open indefinitely.

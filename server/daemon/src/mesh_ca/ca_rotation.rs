@@ -1,10 +1,13 @@
-//! Mesh CA rotation: replaces the generated root certificate on request, or after two thirds of its lifetime.
+//! Mesh CA rotation. The generated root certificate is replaced on request, or after two thirds of its lifetime.
 //!
-//! Rotation has three steps: trust both roots, sign with the new root, and drop the old root. The delay between steps
-//! equals the lifetime of a workload certificate. If a workload's certificate is still valid at one step, the workload
-//! must have obtained it after the previous step. The workload has therefore received the changes of the previous step,
-//! even if it is now cut off by a network partition. All state is in the CA's Secret, so a new leader can continue a
-//! rotation.
+//! Rotation has three steps. First, proxies trust both the old and the new root. Next, workload certificates are signed
+//! with the new root. Finally, the old root is dropped.
+//!
+//! The delay between steps equals the lifetime of a workload certificate. A workload whose certificate is still valid
+//! at one step must have obtained that certificate after the previous step. The workload has therefore received the
+//! changes of the previous step, even if a network partition has since cut the workload off.
+//!
+//! All state is in the CA's Secret, so a new leader can continue a rotation.
 
 use std::time::Duration;
 

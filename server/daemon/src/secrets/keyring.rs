@@ -25,7 +25,7 @@ use super::{CURRENT_KEY, ENCRYPTION_CLUSTER_VERSION, KEY_RANGE, OLD_KEY_PREFIX};
 /// Maximum number of old encryption keys. An old key is kept until the revisions that it encrypted are compacted. At
 /// this limit, rotation is rejected until an old key has been deleted.
 const MAX_OLD_KEYS: usize = 16;
-/// Page size for scanning Secrets.
+/// Maximum size of one page, in bytes, when all stored Secrets are read page by page.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// An encryption key as it is stored.
@@ -55,7 +55,7 @@ pub struct Keyring {
     cached: RwLock<BTreeMap<u32, Arc<EncryptionKey>>>,
 }
 
-/// Returns the AEAD associated data that is used to encrypt the stored key with the given number.
+/// Returns the AEAD associated data with which the root key encrypts the Secret encryption key numbered `number`.
 fn associated_data(number: u32) -> String {
     format!("{}{number}", KEY_RANGE[0])
 }
@@ -110,7 +110,8 @@ impl Keyring {
         Ok(keyring)
     }
 
-    /// Returns the root key information for a backup's header.
+    /// Returns the name and value of the root key (the key that encrypts the Secret encryption keys), for a backup's
+    /// header. The value is omitted if `without_key` is true.
     pub fn root(&self, without_key: bool) -> Root {
         let mut root = self.root_info.clone();
         if without_key {
@@ -148,7 +149,8 @@ impl Keyring {
         cached.get(&number).cloned()
     }
 
-    /// Generates a new key and returns its stored form.
+    /// Generates a new encryption key for Secrets. Returns the value to store: JSON that contains the new key,
+    /// encrypted by the root key.
     fn generate_key(&self, number: u32) -> Result<Bytes, ProposeError> {
         let encrypted = new_material()
             .and_then(|material| {
@@ -177,12 +179,13 @@ impl Keyring {
                 return Ok(None);
             }
             let first = replace_current_key(0, self.generate_key(1)?);
-            // If another server creates the key first, that key is used.
+            // If another server creates the first encryption key concurrently, this transaction has no effect and the
+            // other server's key is read below.
             replica.propose(Command::Txn(first)).await?;
             found = stored()?;
         }
         let Some((stored_key, revision)) = found.pop() else {
-            let message = "this server has not applied the encryption key for Secrets yet";
+            let message = "this server has not yet applied the Raft log entry that contains the encryption key for Secrets";
             return Err(ProposeError::NoLeader(message.to_owned()));
         };
         let key = self.key(stored_key.number).ok_or_else(|| {
@@ -216,7 +219,7 @@ impl Keyring {
         let mut found = stored_keys(&replica, CURRENT_KEY, "").map_err(unreadable)?;
         let Some((last, revision)) = found.pop() else {
             return Err(Status::unavailable(
-                "this server has not applied the current encryption key yet; try again",
+                "this server has not yet applied the Raft log entry that contains the current encryption key; try again",
             ));
         };
         let mut txn = replace_current_key(
@@ -235,7 +238,8 @@ impl Keyring {
         }
     }
 
-    /// Returns the progress of encryption, as seen by this server.
+    /// Returns the status of Secret encryption on this server: the current key, the old keys, and the number of Secrets
+    /// that are not yet encrypted with the current key.
     pub fn encryption_status(&self) -> Result<SecretsReply, Status> {
         let replica = self.replica()?;
         let mut reply = SecretsReply {
@@ -310,7 +314,8 @@ fn prefix_end(prefix: &str) -> String {
     format!("{}0", prefix.trim_end_matches('/'))
 }
 
-/// Wraps a permanent error. Nothing was proposed, and retrying does not help.
+/// Wraps an encryption failure in a `ProposeError`. The failure is permanent: the write was not proposed to Raft, and
+/// retrying it does not help.
 fn permanent_error(error: impl std::fmt::Display) -> ProposeError {
     ProposeError::Encryption(error.to_string())
 }

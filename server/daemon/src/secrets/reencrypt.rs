@@ -17,7 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying after a failure. The delay is long because the cause, such as a corrupt Secret, may persist.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Records that all Secrets have been encrypted by `key` since revision `since`.
+/// The result of a completed re-encryption pass: from revision `since` on, every Secret is encrypted with the key
+/// numbered `key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CompletedPass {
     key: u32,
@@ -25,8 +26,9 @@ struct CompletedPass {
 }
 
 impl Keyring {
-    /// Runs on every server until shutdown, but only does work while the server is the leader. A new leader scans all
-    /// Secrets again, to find any that the previous leader did not re-encrypt.
+    /// Re-encrypts Secrets whenever the encryption key changes. This task runs on every server until shutdown, but only
+    /// does work on the leader. A new leader scans all Secrets again, to find any that the previous leader did not
+    /// re-encrypt.
     pub async fn run_reencryption(
         self: Arc<Self>,
         replica: Arc<Replica>,
@@ -56,7 +58,8 @@ impl Keyring {
         done: &mut Option<CompletedPass>,
         shutdown: &CancellationToken,
     ) -> Result<()> {
-        // This creates the first key as soon as the cluster version allows it.
+        // As a side effect, `current` creates the first encryption key as soon as the cluster version supports
+        // encryption.
         let Some((key, _)) = self.current(replica).await? else {
             return Ok(());
         };

@@ -18,7 +18,7 @@ use crate::directory::Directory;
 
 /// Path of the root key file, next to the CA keys.
 pub(crate) const FILE: &str = "tls/secrets-key";
-/// Number of digest bytes in a key's name: enough to distinguish keys.
+/// Number of SHA-256 digest bytes in the root key's name (its fingerprint). Four bytes are enough to distinguish keys.
 const NAME_BYTES: usize = 4;
 
 /// Returns the root key of the server with this data directory.
@@ -29,12 +29,12 @@ pub fn of(directory: &Directory) -> Result<KeyMaterial> {
     }
 }
 
-/// The root key that a backup's Secrets depend on, as recorded in its header.
+/// The entry in a backup's header that identifies the root key needed to decrypt the backup's Secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
     /// The key's [`name`]; empty in backups of releases that did not encrypt Secrets.
     pub name: String,
-    /// The key itself, encoded by [`text`]; empty if it was omitted.
+    /// The root key, encoded by [`text`]. Empty if the backup was saved without the key.
     pub key: String,
 }
 

@@ -15,8 +15,8 @@ use trireme_state::{Command, EventKind, KeyValue, Operation, RangeRequest, Reply
 use super::Keyring;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Length of the pieces of a marker string that are searched for in files. The pieces are long enough not to occur by
-/// chance.
+/// Tests search the data files for plaintext by looking for pieces of a random marker string. This is the length of one
+/// piece, which is long enough not to occur by chance.
 const CHUNK_BYTES: usize = 12;
 
 pub(crate) async fn replica(folder: &Path) -> Arc<Replica> {
@@ -70,7 +70,8 @@ fn one(key: &Bytes) -> RangeRequest {
     }
 }
 
-/// Returns a value as clients read it, and the number of the key that encrypts it.
+/// Returns the decrypted value that is stored under `key`, and the number of the encryption key that encrypts the value
+/// on disk.
 fn read(replica: &Replica, key: &Bytes) -> (String, Option<u32>) {
     let decrypted = replica.range(&one(key)).unwrap().kvs.remove(0);
     let stored = replica.range_raw(&one(key)).unwrap().kvs.remove(0);
@@ -129,7 +130,8 @@ async fn no_file_contains_a_plaintext_secret() {
         "{text} by {key_number:?}"
     );
 
-    // A watch from an earlier revision returns both values, and a historical read returns the first.
+    // Secret `a` was written twice. A watch that starts before both writes returns both values in plaintext, and a read
+    // at an earlier revision returns the first value.
     let prefix = SECRET.prefix(None);
     let end = format!("{}0", prefix.trim_end_matches('/'));
     let mut watch = replica.watch(prefix.into(), end.into(), start).unwrap();
@@ -169,7 +171,7 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
     let folder = tempfile::tempdir().unwrap();
     let root = root();
     {
-        // Simulate a release without encryption.
+        // Write Secrets without a keyring, so that they are stored in plaintext as in a release without encryption.
         let before = replica(folder.path()).await;
         for n in 0..20 {
             put(&before, &secret(&format!("s{n}")), &format!("value {n}")).await;

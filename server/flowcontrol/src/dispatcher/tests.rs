@@ -96,7 +96,7 @@ fn send(
     dispatcher.arrive(&request, width, now_us).admission
 }
 
-/// Returns a level's requests in the given state.
+/// Returns the requests of the priority level at index `level` that are in `state` (waiting or running).
 fn requests(dispatcher: &Dispatcher, level: usize, state: State) -> impl Iterator<Item = &Slot> {
     let slots = dispatcher.slots.iter();
     slots.filter(move |slot| slot.state == state && dispatcher.flows[slot.flow].level == level)
@@ -189,7 +189,8 @@ fn seats_are_never_leaked_or_left_idle() {
     }
 }
 
-/// One client keeps hundreds of requests queued, while another sends one request at a time.
+/// Checks that a client that keeps hundreds of requests queued does not starve a second client that sends one request
+/// at a time.
 #[test]
 fn flood_does_not_starve_other_flows() {
     for seed in 0..SEEDS {
@@ -312,7 +313,7 @@ fn reject_levels_reject_and_exempt_levels_never_do() {
 
 #[test]
 fn seat_limits_match_kubernetes() {
-    // The default Kubernetes levels, with kube-apiserver's default concurrency limit.
+    // Configure the default priority levels of Kubernetes, and use kube-apiserver's default concurrency limit.
     let levels = [
         ("exempt", 0, 0, LimitResponse::Exempt),
         ("system", 30, 33, QUEUED),

@@ -84,8 +84,9 @@ pub fn target_matches(target: &Target, service: &Service, port: &Port) -> bool {
     service.origin == service::Origin::Kubernetes && service.name == target.name && has_port
 }
 
-/// Returns pairs of request matchers and the indexes of the origins (JWT issuers) that those matchers trigger. The
-/// pairs are ordered so that the first pair that matches a request lists all origins that apply to the request.
+/// Determines which of a Policy's `origins` (JWT issuers) apply to which requests, based on their trigger rules. Each
+/// returned pair holds request matchers and the indexes of the origins that they trigger. The first pair that matches a
+/// request lists all origins that apply to that request.
 pub fn triggers(origins: &[Origin]) -> Vec<(Vec<HeaderMatcher>, Vec<usize>)> {
     let mut all: Vec<(Vec<HeaderMatcher>, Vec<usize>)> = vec![Default::default()];
     for (index, origin) in origins.iter().enumerate() {

@@ -1,5 +1,6 @@
-//! AuthorizationPolicy action `CUSTOM`: calls the `ext_authz` provider for traffic that the preceding RBAC filter
-//! matched in shadow mode.
+//! Implements the AuthorizationPolicy action `CUSTOM`. An RBAC filter in shadow (non-enforcing) mode marks the traffic
+//! that matches the policy. The `ext_authz` filter that follows it sends the marked traffic to the external
+//! authorization provider.
 
 use trireme_model::istio::Duration;
 
@@ -17,7 +18,8 @@ use extensions::filters::network::ext_authz::v3 as network;
 
 pub const SHADOW_STAT_PREFIX: &str = "istio_ext_authz_";
 
-/// Returns the name prefix of a provider's shadow RBAC policies.
+/// Returns the name prefix of the shadow RBAC policies that mark traffic for an external authorization provider. The
+/// provider's `ext_authz` filter only runs if a policy with this prefix matched.
 pub fn policy_prefix(provider: &str) -> String {
     format!("istio-ext-authz({provider})-")
 }
@@ -30,7 +32,7 @@ fn shadow_match(filter: &str, provider: &str) -> Option<matcher::MetadataMatcher
     Some(claims::metadata_matcher(filter, &[&key], prefix_match))
 }
 
-/// Returns the provider's timeout, or Istio's default of ten minutes.
+/// Returns the timeout for calls to an external authorization provider. The default is ten minutes, as in Istio.
 fn timeout(options: &Authorizer) -> Duration {
     options.timeout.unwrap_or(Duration::from_secs(600))
 }

@@ -44,7 +44,9 @@ pub fn is_enabled(view: &View, service: &Service) -> bool {
     })
 }
 
-/// Returns the enforced or dry-run `ALLOW` policies that roles grant on a port, or `None` if RBAC does not apply.
+/// Translates the Istio 1.4 ServiceRoles and ServiceRoleBindings for a workload port into Envoy `ALLOW` policies.
+/// `dry_run` selects the dry-run policies instead of the enforced ones. Returns `None` if Istio 1.4 RBAC does not apply
+/// to the port.
 pub fn allowed(
     view: &View,
     workload: &Workload,
@@ -102,7 +104,8 @@ pub fn allowed(
     Some(policies)
 }
 
-/// Converts a role's access rule to an authorization rule. Returns `None` if it applies to another Service or workload.
+/// Converts an access rule of an Istio 1.4 ServiceRole to an AuthorizationPolicy rule. Returns `None` if the access
+/// rule does not apply to `service` or `workload`.
 fn to_authorization_rule(
     access: &AccessRule,
     service: &Service,

@@ -15,7 +15,7 @@ use matcher::string_matcher::MatchPattern;
 use rbac::permission::Rule;
 use rbac::principal::Identifier;
 
-/// Error for a rule that needs HTTP-only fields on a TCP filter chain.
+/// The error returned when an `ALLOW` rule uses HTTP-only fields but is being translated for a TCP filter chain.
 pub struct RequiresHttp;
 
 /// Boolean combinators shared by RBAC permissions and principals.
@@ -80,7 +80,8 @@ fn all<T: Term>(mut terms: Vec<T>) -> T {
     }
 }
 
-/// Returns a term that never matches, used for values that cannot be interpreted.
+/// Returns an RBAC permission or principal that never matches. It stands in for an AuthorizationPolicy value that
+/// cannot be interpreted.
 fn never_match<T: Term>() -> T {
     T::not(T::match_any())
 }
@@ -193,7 +194,7 @@ pub fn match_all() -> rbac::Policy {
 /// Builds Envoy RBAC policies from AuthorizationPolicy rules.
 pub struct PolicyBuilder<'a> {
     pub domain: &'a str,
-    /// The namespace of the policy.
+    /// The namespace of the AuthorizationPolicy whose rules are being translated.
     pub namespace: &'a str,
     pub http: bool,
     pub denies: bool,
@@ -238,7 +239,8 @@ impl PolicyBuilder<'_> {
         })
     }
 
-    /// Adds terms that require a match for one of `values` and for none of `not_values`.
+    /// Appends RBAC matchers for one AuthorizationPolicy field to `terms`. The request must match one of `values` and
+    /// none of `not_values`. `make` builds the matcher for a single value.
     fn add<T: Term>(
         &self,
         terms: &mut Vec<T>,
@@ -254,8 +256,8 @@ impl PolicyBuilder<'_> {
         }
     }
 
-    /// Like [`Self::add`], for HTTP-only fields. On TCP, the field is dropped from a deny rule and makes an allow rule
-    /// fail with [`RequiresHttp`].
+    /// Like [`Self::add`], but for an AuthorizationPolicy field that only applies to HTTP. On a TCP filter chain, a
+    /// deny rule ignores the field, and an allow rule that sets the field fails with [`RequiresHttp`].
     fn add_http_only<T: Term>(
         &self,
         terms: &mut Vec<T>,

@@ -59,8 +59,9 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
             ..endpoint::ClusterLoadAssignment::default()
         });
     }
-    // Bind to the inbound source address, which is exempt from interception, even if the endpoint is the pod's own IP.
-    // Otherwise the connection would be redirected to the sidecar again and loop forever.
+    // Connect to the application from 127.0.0.6 (or `::6`), a source address that is exempt from traffic interception.
+    // This is needed even if the endpoint is the pod's own IP. Otherwise the connection would be redirected to the
+    // sidecar again and loop forever.
     let endpoint = port.endpoint.as_ref();
     let is_local = |host: &str| {
         host.starts_with("unix://")
@@ -89,7 +90,8 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
     builder.finish()
 }
 
-/// Binds upstream connections to the inbound source address, which is exempt from traffic interception.
+/// Makes the cluster connect from 127.0.0.6 or `::6`. Connections from these source addresses are not redirected to the
+/// sidecar.
 fn bind_inbound_source(builder: &mut ClusterBuilder, families: IpFamilies) {
     let mut sources = families
         .in_order()

@@ -16,7 +16,8 @@ use crate::workload::Role;
 
 use pb::cluster::DiscoveryType;
 
-/// Returns the discovery type of a service's clusters for a proxy with this role.
+/// Returns the Envoy discovery type (such as EDS or DNS) for a service's clusters. The type also depends on `role`, for
+/// example on whether the proxy is a sidecar or a gateway.
 fn discovery(service: &Service, role: Role) -> DiscoveryType {
     match service.resolution {
         Resolution::Endpoints | Resolution::Alias => DiscoveryType::Eds,
@@ -28,7 +29,8 @@ fn discovery(service: &Service, role: Role) -> DiscoveryType {
     }
 }
 
-/// Returns all clusters of a scope except the workload's inbound clusters.
+/// Returns the outbound Envoy clusters for all services that are visible to a proxy (`scope`). The black hole and
+/// passthrough clusters are included if the proxy's role uses them.
 pub fn outbound(view: &View, scope: &Scope, client: Client<'_>) -> Vec<Resource> {
     let mut clusters = Vec::new();
     for service in scope.services.values() {
@@ -44,7 +46,8 @@ pub fn outbound(view: &View, scope: &Scope, client: Client<'_>) -> Vec<Resource>
     resources.collect()
 }
 
-/// Returns the port and subset of each of a service's clusters. The same pairs identify the service's EDS resources.
+/// Returns one (port, subset) pair for each Envoy cluster that is generated for a service. The same pairs identify the
+/// service's EDS resources.
 pub fn targets<'a>(scope: &'a Scope, service: &'a Service) -> Vec<(&'a Port, Option<&'a Subset>)> {
     let subsets = scope
         .rule(&service.host)
@@ -122,8 +125,8 @@ fn build(
             let load = assignment::assignment(&name, &found, &view.mesh, &policy, client);
             builder.cluster.load_assignment = Some(load);
             builder.cluster.dns_lookup_family = scope.key.families.lookup() as i32;
-            // This field is deprecated in favour of the DNS cluster extension, but Envoy releases before 1.34 do not
-            // support that extension.
+            // `respect_dns_ttl` is deprecated in favour of the DNS cluster extension, but Envoy releases before 1.34 do
+            // not support that extension.
             #[allow(deprecated)]
             {
                 builder.cluster.respect_dns_ttl = true;
@@ -219,8 +222,8 @@ fn passthrough(view: &View) -> pb::Cluster {
     builder.finish()
 }
 
-/// Returns true if clients in the same scope may get different clusters. This happens with DNS clusters, which embed
-/// their endpoints, because the endpoints' priorities depend on the client's locality.
+/// Returns true if proxies that see the same services and rules (`scope`) may still need different Envoy clusters. This
+/// happens with DNS clusters: they embed their endpoints, and the endpoints' priorities depend on the proxy's locality.
 pub fn depends_on_locality(view: &View, scope: &Scope) -> bool {
     let uses_dns = |service: &Service| {
         service.origin == Origin::ServiceEntry

@@ -16,8 +16,8 @@ use pb::cluster::{DiscoveryType, LbConfig, LbPolicy};
 
 /// Istio's default minimum ring size for consistent hashing.
 const RING_SIZE: u64 = 1024;
-/// Defaults for the retry budget: the maximum concurrent retries as a percentage of active requests, and the number of
-/// concurrent retries that is always allowed.
+/// Defaults for the retry budget. `RETRY_BUDGET_PERCENT` limits concurrent retries to a percentage of the active
+/// requests. `RETRY_BUDGET_MIN` concurrent retries are always allowed.
 const RETRY_BUDGET_PERCENT: f64 = 20.0;
 const RETRY_BUDGET_MIN: u32 = 3;
 /// Defaults for warmup (slow start).
@@ -261,7 +261,8 @@ fn consistent_hash(cluster: &mut pb::Cluster, hash: &ConsistentHash) {
     cluster.lb_policy = LbPolicy::RingHash as i32;
     let minimum = match &hash.ring_hash {
         Some(ring) if ring.minimum_ring_size != 0 => Some(ring.minimum_ring_size),
-        // `ringHash` without a size uses Envoy's default.
+        // If the DestinationRule sets `ringHash` without a minimum ring size, leave the size unset so that Envoy's
+        // default applies.
         Some(_) => None,
         None => Some(RING_SIZE),
     };

@@ -28,7 +28,7 @@ pub fn apply(
     policy: &TrafficPolicy,
     scope: &Scope,
 ) {
-    // A proxyless gRPC client has no certificate.
+    // A proxyless gRPC client has no workload certificate, so it cannot use Istio mTLS.
     let has_identity = view.issues_identities() && scope.key.role != Role::Grpc;
     let mtls_socket = |names: &[String]| {
         // Prefer the SNI that the DestinationRule specifies. If the destination is a gateway, that gateway uses the SNI
@@ -236,7 +236,8 @@ pub fn secret(name: &str) -> tls::SdsSecretConfig {
     }
 }
 
-/// Returns the SDS config for a secret delivered over ADS under exactly this name.
+/// Returns an SDS config that requests the secret `name` over the ADS stream. The name is used as is, without adding
+/// the `kubernetes://` prefix.
 pub fn sds_config(name: String) -> tls::SdsSecretConfig {
     tls::SdsSecretConfig {
         name,

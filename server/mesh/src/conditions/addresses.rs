@@ -11,7 +11,8 @@ use crate::view::View;
 /// The field manager for Ingress status updates.
 const CONTROLLER: &str = "ingress";
 
-/// Returns a status patch for each Ingress whose addresses are out of date.
+/// Returns a planned write (intent) that patches the status of each Ingress whose load balancer addresses are out of
+/// date.
 pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
     // If the gateway does not serve an Ingress, remove the gateway's addresses from its status, but keep any addresses
     // that another controller wrote.

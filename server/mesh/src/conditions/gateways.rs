@@ -60,7 +60,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// Records a finding if no pod has the labels. Searches all namespaces if `namespace` is `None`.
+/// Adds a problem to `found` if the workload selector `labels` matches no pod in `namespace`. Searches all namespaces
+/// if `namespace` is `None`.
 pub(super) fn check_selector(
     mesh: &Mesh,
     labels: &BTreeMap<String, String>,
@@ -167,7 +168,7 @@ fn credentials(
             Concern::Limited,
             "",
             "IdentitiesNotIssued",
-            "The server is disabled because TLS mode ISTIO_MUTUAL requires the mesh CA (Secret \
+            "This Gateway server is disabled because TLS mode ISTIO_MUTUAL requires the mesh CA (Secret \
              istio-system/istio-ca-secret), which does not exist"
                 .to_owned(),
         );

@@ -14,11 +14,12 @@ use crate::mesh::Mesh;
 use crate::ownership::{DenialReason, Source, Violation, violations};
 use crate::view::View;
 
-/// Maximum number of messages per object. Objects in other namespaces can trigger these messages, so the limit prevents
-/// another namespace from flooding the object's status.
+/// Maximum number of host ownership conflicts that are reported on one object. Objects in other namespaces can cause
+/// these conflicts, so the limit prevents another namespace from flooding the object's status.
 const MAX_MESSAGES_PER_OBJECT: usize = 8;
 
-/// Returns the reason and message of each report, by object.
+/// Finds host ownership violations, in which an object uses a host, port or address that its namespace may not use.
+/// Returns the reasons and messages to report, keyed by the object on which to report them.
 fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
     let mut reports: BTreeMap<Source, Vec<(&'static str, String)>> = BTreeMap::new();
     let mut add = |source: &Source, reason, message| {
@@ -68,7 +69,8 @@ fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
         if let DenialReason::OwnedBy(owner) = objection {
             let (kind, key) = (offender.kind.kind(), &offender.key);
             let message = format!(
-                "{kind} {key} claims {subject}, which this object owns and has not shared with that namespace. {effect}"
+                "{kind} {key} claims {subject}, which this object owns and has not shared with the claiming \
+                 object's namespace. {effect}"
             );
             add(owner, "HostClaimedByOtherNamespace", message);
         }
@@ -80,7 +82,8 @@ fn has_conditions(source: &Source) -> bool {
     source.kind.group() == trireme_model::istio::GROUP
 }
 
-/// Returns the ownership violations of Istio objects as findings.
+/// Returns the host ownership violations that involve Istio objects, as `Conflict` findings. A violation is the use of
+/// a host, port or address that the object's namespace may not use.
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let mut found = Vec::new();
     for (source, reports) in reports(mesh.view())
@@ -99,8 +102,9 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// Returns the current Warning events for objects whose kind has no status conditions. The caller must track which
-/// events it has already recorded.
+/// Returns Warning events for problems with objects that have no status conditions, such as Ingresses. The events
+/// report hostname conflicts between namespaces, and Ingresses that the built-in gateway does not serve. The caller
+/// must track which events it has already recorded.
 pub fn warnings(mesh: &Mesh) -> Vec<EventRecord> {
     let mut all = reports(mesh.view());
     all.retain(|source, _| !has_conditions(source));

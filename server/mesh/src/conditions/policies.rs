@@ -97,8 +97,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     all.concat()
 }
 
-/// Checks a policy's selector and target references. If `mesh_wide_in_root` is true, a selector in the root namespace
-/// applies to all namespaces.
+/// Reports a problem if a policy's workload selector or `targetRefs` match nothing. If `mesh_wide_in_root` is true, the
+/// selector of a policy in the Istio root namespace is matched against pods in all namespaces.
 fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &mut Findings<'_>) {
     let (view, key) = (mesh.view(), found.key);
     let mesh_wide = mesh_wide_in_root && key.namespace == view.mesh.root_namespace;
@@ -121,8 +121,8 @@ fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &m
     }
 }
 
-/// Checks that an extension provider exists and is reachable. `uses_grpc` returns whether the provider is called over
-/// gRPC, or `None` if it has the wrong type.
+/// Checks that the MeshConfig extension provider `name` exists and is reachable. The `uses_grpc` callback returns
+/// whether the provider is called over gRPC, or `None` if it is not the type of provider that the caller needs.
 fn provider(
     view: &View,
     name: &str,
@@ -199,7 +199,8 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
                 || [root, policy_namespace, ""].contains(&it.namespace.as_str())
         })
     {
-        let message = "The policy matches on JWTs, but no RequestAuthentication applies, so no request has a validated token";
+        let message = "The policy has rules that match JWT claims, but no RequestAuthentication applies to its workloads, so \
+             no request has a validated token";
         found.add(
             Concern::Unresolved,
             "",

@@ -1,5 +1,6 @@
-//! Reports the parts of an object that proxies would reject, by generating and parsing each part in isolation. The
-//! `validate` module removes the same parts from generated configuration.
+//! Finds the parts of an Istio object that proxies would reject. The xDS configuration for each part is generated and
+//! parsed in isolation. This module only reports those parts; the `validate` module removes them from the configuration
+//! that proxies receive.
 
 use std::sync::Arc;
 
@@ -30,7 +31,8 @@ fn rejection_findings<T>(
     })
 }
 
-/// Returns a message for each list item that fails validation.
+/// Runs `check` on each item of the list `spec.<field>`, and returns a message for each item that fails. `effect` is
+/// the text that states the consequence of the failure.
 fn items<T>(
     field: &str,
     all: &[T],

@@ -74,7 +74,8 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
             .filter(|host_name| !admits(host_name))
             .map(String::as_str)
             .collect();
-        // If the VirtualService also applies to the mesh, some of its hosts may be intended for sidecars only.
+        // A VirtualService that applies to sidecars as well as to this Gateway may have hosts that are intended for
+        // sidecars only. Do not report those hosts if the Gateway declares at least one of the other hosts.
         let for_mesh_only = routing.for_mesh() && undeclared.len() < routing.hosts.len();
         if !undeclared.is_empty() && !for_mesh_only {
             found.add(
@@ -327,7 +328,7 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
                     "IST0130",
                     "VirtualServiceUnreachableRule",
                     format!("On gateway {gateway}, the catch-all route for {host} is unreachable: the older \
-                         VirtualService {before} also has one"),
+                         VirtualService {before} also has a catch-all route for that host"),
                 );
                 found.append(&mut object_findings.found);
             }

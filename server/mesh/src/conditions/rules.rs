@@ -112,8 +112,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// Returns true if a pod or endpoint belongs to the subset. Readiness is ignored, because a DestinationRule is not
-/// misconfigured just because its pods are still starting.
+/// Returns true if at least one pod or endpoint of `service` has the labels of the DestinationRule subset. Readiness is
+/// ignored, because a DestinationRule is not misconfigured just because its pods are still starting.
 fn has_subset(view: &View, service: &Service, subset: &Subset) -> bool {
     if service.origin == Origin::Kubernetes && !service.selector.is_empty() {
         let mut pods = view.pods.iter();

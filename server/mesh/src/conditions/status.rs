@@ -14,7 +14,8 @@ use super::{Concern, Finding, by_object};
 use crate::ObjectKey;
 use crate::mesh::Mesh;
 
-/// A pending status update and its events.
+/// A status that must be written to an Istio object to reflect the results of configuration analysis, and the Warning
+/// events to record with it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StatusUpdate {
     pub kind: &'static Kind,
@@ -24,7 +25,8 @@ pub struct StatusUpdate {
     pub resource_version: String,
     /// The complete `status`, including the fields that other controllers wrote.
     pub status: Value,
-    /// Reason and message of a Warning event for each new finding.
+    /// The reason and message of each Warning event to record. There is one event for each problem that the object's
+    /// status does not show yet.
     pub warnings: Vec<(&'static str, String)>,
 }
 
@@ -74,9 +76,9 @@ pub fn pending_updates(mesh: &Mesh, now: Timestamp) -> Vec<StatusUpdate> {
 /// The field manager for status updates and the reporting component for events.
 pub const CONTROLLER: &str = "mesh-conditions";
 
-/// Returns the controller plan: a status patch for each outdated object, with UID and resource version preconditions,
-/// and a Warning event for each new finding. Also includes Ingress addresses and Gateway API reconciliation. Empty if
-/// everything is up to date.
+/// Returns the writes that the mesh status controller must perform. Each object with an outdated status gets a status
+/// patch with UID and resource version preconditions, and a Warning event for each newly found problem. The plan also
+/// includes Ingress address updates and Gateway API reconciliation. It is empty if everything is up to date.
 pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
     for due in pending_updates(mesh, now) {
@@ -201,7 +203,8 @@ fn status_update(
             }),
         }
     }
-    // Report the codes as `validationMessages`, the format that Istio's tools read.
+    // Also list the Istio analysis codes (such as `IST0101`) in `status.validationMessages`, which is the field that
+    // Istio's tools read.
     let coded: BTreeSet<&Finding> = findings.iter().filter(|it| !it.code.is_empty()).collect();
     let mut messages: Vec<Value> = coded
         .into_iter()

@@ -46,7 +46,8 @@ pub fn legacy_policy(mesh: &Mesh, workload_port: WorkloadPort<'_>) -> Option<Str
 }
 
 impl<'a> AccessCheck<'a> {
-    /// Creates a check for a request from an unidentified client.
+    /// Creates a simulated access check for a request to the workload `host`. The client has no certificate and no
+    /// known address.
     pub fn new(mesh: &'a Mesh, host: &'a Workload, request: &Request) -> AccessCheck<'a> {
         AccessCheck {
             mesh,
@@ -248,7 +249,8 @@ impl<'a> AccessCheck<'a> {
         ))
     }
 
-    /// Returns the names of the objects that define the workload's `ALLOW` rules.
+    /// Returns a comma-separated list of the AuthorizationPolicies and ServiceRoleBindings that define the workload's
+    /// `ALLOW` rules. If `shadow` is true, lists the dry-run objects instead of the enforced ones.
     fn allow_sources(&self, shadow: bool) -> String {
         let view = self.mesh.view();
         let policies = authorization::policies(view, self.host, AuthorizationAction::Allow, shadow)

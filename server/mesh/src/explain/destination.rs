@@ -111,7 +111,8 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
     }
 }
 
-/// Explains every cluster of the route, including those not selected for this request.
+/// Adds a step to `explanation` for every upstream cluster of the route, including weighted clusters that were not
+/// selected for this request.
 pub fn clusters(
     mesh: &Mesh,
     workload: &Workload,
@@ -149,7 +150,11 @@ pub fn cluster(
         None => format!("cluster {name}"),
     };
     let Some(message) = generated_cluster(mesh, workload, name) else {
-        explanation.add(subject, "does not exist: 503 NC", None);
+        explanation.add(
+            subject,
+            "the cluster does not exist, so requests fail with 503 (response flag NC)",
+            None,
+        );
         return;
     };
     let object = metadata::object(message.metadata.as_ref());
@@ -200,7 +205,7 @@ pub fn cluster(
         explanation.add(
             "  ejection",
             format!(
-                "a host is ejected after {}, for {base}; at most {cap}% of hosts are ejected",
+                "after {}, a host is ejected for {base}; at most {cap}% of hosts are ejected",
                 causes.join(" or ")
             ),
             object,

@@ -13,7 +13,7 @@ use crate::service::{ANY_ADDRESS, Resolution, Service};
 use crate::workload::{Role, Workload};
 use crate::{Kind, cluster, gateway};
 
-/// How the listener handles a connection.
+/// How a proxy's listener handles the connection that `trireme explain route` is tracing.
 pub enum Entry {
     /// Handled as HTTP, with the named route configuration.
     Routes(String),
@@ -46,7 +46,10 @@ pub fn find(
         let reference = crate::reference("Sidecar", &key);
         explanation.add(
             format!("workload {workload_name}"),
-            format!("has {} hosts in scope", scope.services.len()),
+            format!(
+                "has {} hosts in its Sidecar egress scope",
+                scope.services.len()
+            ),
             Some(&reference),
         );
     }
@@ -201,7 +204,11 @@ fn at_gateway(
         let hosts: Vec<&str> = server.hosts.iter().map(|(_, host)| host.as_str()).collect();
         explanation.add(
             format!("port {}", request.port),
-            format!("{} for hosts {}", server.protocol, hosts.join(", ")),
+            format!(
+                "serves protocol {} for hosts {}",
+                server.protocol,
+                hosts.join(", ")
+            ),
             server.reference.as_deref(),
         );
     }

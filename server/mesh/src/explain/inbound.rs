@@ -17,9 +17,9 @@ use crate::mtls::{self, Mode};
 use crate::view::{Pod, selects};
 use crate::workload::Workload;
 
-/// Maximum number of pod groups to check per service. Pods form a group if they have the same labels and agree on
-/// whether they have a sidecar. Checking a group requires generating its listeners. A service rarely has more than
-/// three groups.
+/// Maximum number of pod groups that `trireme explain route` checks per service. Pods are in the same group if they
+/// have the same labels, and either all have a sidecar or none has. Checking a group requires generating its Envoy
+/// listeners. A service rarely has more than three groups.
 const MAX_POD_GROUPS: usize = 16;
 
 /// Whether the client originates mTLS. The string in a variant names the object that configures the setting.
@@ -31,7 +31,8 @@ pub enum ClientMtls<'a> {
     Disabled(Option<&'a str>),
 }
 
-/// Returns the request after the route's rewrites.
+/// Returns a copy of the request as the upstream server receives it, after the rewrites of the matched route have been
+/// applied.
 pub fn rewritten(request: &Request, matched: &MatchedRoute) -> Request {
     let mut upstream_request = request.clone();
     upstream_request.head.https = false;
@@ -39,8 +40,8 @@ pub fn rewritten(request: &Request, matched: &MatchedRoute) -> Request {
     upstream_request
 }
 
-/// Checks the request at a cluster's endpoints, and returns the reason if it is denied. If the cluster has no
-/// endpoints, adds to the explanation why there are none.
+/// Simulates the mTLS and authorization checks for a request at the endpoints of the Envoy cluster `name`. Returns the
+/// reason if the request is denied. If the cluster has no endpoints, the cause is added to `explanation`.
 pub fn at_cluster(
     mesh: &Mesh,
     client: &Workload,
@@ -103,7 +104,8 @@ pub fn at_cluster(
     at_endpoints(mesh, client, request, &found, client_mtls, explanation)
 }
 
-/// Checks the request at the pods behind the endpoints. Returns the reason for the first denial, if any.
+/// Simulates the mTLS and authorization checks for a request at the pods behind the endpoints in `found`. If any pod
+/// denies the request, returns the reason for the first denial.
 pub fn at_endpoints(
     mesh: &Mesh,
     client: &Workload,
@@ -189,7 +191,7 @@ fn handshake(
             "503: {policy} requires mTLS, but {rule} disables it"
         )),
         (ClientMtls::Disabled(None), Some(Mode::Strict)) => Err(format!(
-            "closed: {policy} requires mTLS, but the client has no sidecar"
+            "connection closed: {policy} requires mTLS, but the client has no sidecar"
         )),
         (ClientMtls::Disabled(_), _) => Ok(false),
     }

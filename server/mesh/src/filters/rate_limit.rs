@@ -86,7 +86,8 @@ pub fn http_filter(value: &Fields) -> Option<hcm::HttpFilter> {
     }
 }
 
-/// Returns the name of the rate limit service cluster that a filter calls.
+/// Given the JSON of a global rate limit HTTP filter, returns the name of the Envoy cluster through which the filter
+/// calls its rate limit service.
 pub fn service_cluster(value: &Fields) -> Option<String> {
     let (_, config) = typed(inner(value, "typed_config")?)?;
     let service = inner(&config, "rate_limit_service")?;
@@ -287,7 +288,8 @@ fn descriptor(fields: &Fields) -> shared::LocalRateLimitDescriptor {
     }
 }
 
-/// Converts `rate_limits`, the actions that build descriptors from a request.
+/// Converts the `rate_limits` field of an EnvoyFilter patch from JSON to Envoy messages. Each entry lists the actions
+/// that build a rate limit descriptor from a request.
 pub fn rate_limits(value: &Fields) -> Vec<route::RateLimit> {
     let one = |fields: &Fields| route::RateLimit {
         stage: number(fields, "stage").and_then(uint),

@@ -36,7 +36,8 @@ const SHARED_CLASS: &str = "trireme";
 /// Ports that the proxy reserves for its own endpoints.
 const RESERVED_PORTS: [u32; 4] = [15000, 15020, 15021, 15090];
 
-/// The reason, as defined by the Gateway API, and the message of a failing condition.
+/// The `reason` and `message` of a status condition that reports a failure. The reason is one of the values that the
+/// Gateway API defines.
 type ConditionError = (&'static str, String);
 
 /// A Gateway whose class is managed by this controller.
@@ -44,7 +45,8 @@ pub struct ManagedGateway<'a> {
     object: &'a Gateway,
     /// The Service that exposes the Gateway.
     pub service: ObjectKey,
-    /// True if the Service and its proxies are deployed for this Gateway alone.
+    /// True if the Gateway has its own Service and proxy Deployment, instead of using an existing Service such as that
+    /// of the ingress gateway.
     is_dedicated: bool,
     /// Set if the whole Gateway is invalid and is not served.
     error: Option<ConditionError>,
@@ -86,13 +88,14 @@ impl<'a> ManagedGateway<'a> {
         {
             Some((
                 "UnsupportedAddress",
-                "Each address must be of type IPAddress, or of type Hostname and name a Service that selects gateway proxies",
+                "Each address must have type IPAddress or Hostname, and a Hostname address must name a Service \
+                 that selects gateway proxies",
             ))
         } else if spec.tls.is_some() {
             Some((
                 "Invalid",
                 "spec.tls is not supported; use an Istio Gateway to require client certificates, or a \
-                 DestinationRule to present one to backends",
+                 DestinationRule to present a client certificate to backends",
             ))
         } else if !["", "None"].contains(&spec.allowed_listeners.namespaces.from.as_str()) {
             Some((
@@ -304,14 +307,16 @@ fn reference(kind: &str, key: &ObjectKey) -> String {
     )
 }
 
-/// Returns a workload for the proxies of each Gateway.
+/// Returns one `Workload` for each Gateway API Gateway that this controller manages. The workload represents the proxy
+/// pods that serve the Gateway.
 pub fn workloads(view: &View) -> Vec<Workload> {
     let all = ManagedGateway::all(view).into_iter();
     all.filter_map(|it| Some(Workload::router(&it.service.namespace, it.selector(view)?)))
         .collect()
 }
 
-/// Returns a server for each listener that the workload serves, before conflicts with other Gateways are resolved.
+/// Converts each valid Gateway API listener that `workload` serves into the internal `Server` type, which also
+/// represents Istio Gateway servers. Port conflicts with other Gateways are not resolved yet.
 pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
     let mut servers = Vec::new();
     for gateway in ManagedGateway::all(view)

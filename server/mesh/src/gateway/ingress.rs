@@ -23,8 +23,8 @@ use crate::workload::{Role, Workload};
 
 pub use hosts::{Host, hosts};
 
-/// The placeholder Gateway name used for Ingress servers. It cannot collide with a real Gateway, because real Gateways
-/// are named `namespace/name`.
+/// The placeholder Gateway name for the gateway servers that are generated from Ingresses. It cannot collide with a
+/// real Gateway, because real Gateways are named `namespace/name`.
 pub const NAME: &str = "ingress";
 pub const HTTP_PORT: u32 = 80;
 pub const HTTPS_PORT: u32 = 443;
@@ -53,7 +53,7 @@ pub enum NotServedReason<'a> {
 }
 
 impl NotServedReason<'_> {
-    /// Returns the reason and message of the Warning event.
+    /// Returns the reason and message of the Warning event that tells the user why the Ingress is not served.
     pub fn report(&self) -> (&'static str, String) {
         match self {
             NotServedReason::Orphaned { class, controller } => {
@@ -167,7 +167,8 @@ fn annotation<'a>(ingress: &'a networking::Ingress, name: &str) -> Option<&'a st
     annotations.get(name).map(String::as_str)
 }
 
-/// Returns the Ingresses that a workload has routes for, including those that only return 403.
+/// Returns the Ingresses that a gateway workload has routes for. This includes Ingresses with unsupported
+/// access-control annotations, whose routes only return 403.
 pub fn for_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> {
     let services = view
         .registry
@@ -273,8 +274,9 @@ pub fn add_servers(
     }
 }
 
-/// Returns each set of hostnames with its TLS Secret and the Ingress that declares it. The first certificate is also
-/// the default for all other names. Missing Secrets are skipped.
+/// Returns the TLS certificates of the Ingresses in `served`. Each entry holds the hostnames, the key of the TLS Secret
+/// and the Ingress that declares it. The first certificate is also the default for all other hostnames. Entries whose
+/// Secret is missing are skipped.
 fn certificates<'a>(
     view: &View,
     served: &'a [Ingress<'a>],

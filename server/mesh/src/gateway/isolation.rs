@@ -12,7 +12,8 @@ use crate::view::View;
 
 /// Identifies which namespace receives the connections of a filter chain.
 pub enum Receiver {
-    /// The chain uses the routes of all Ingresses, whose ownership is checked per host.
+    /// The filter chain serves the routes of all Ingresses, from any namespace. Host ownership is therefore checked for
+    /// each virtual host instead of for the chain.
     Ingresses,
     /// The chain uses the HTTP routes of a Gateway in this namespace.
     Gateway(String),
@@ -34,8 +35,9 @@ fn specificity(chain: &Chain, name: &str) -> Option<usize> {
         .max()
 }
 
-/// Returns a listener's filter chains. If several candidates have the same match criteria, only the first is kept. An
-/// extra chain is added for each owned host that another namespace's wildcard would otherwise capture.
+/// Selects the filter chains of a gateway listener from `candidates`. If several candidates have the same match
+/// criteria, only the first is kept. If a wildcard chain would capture a host that another namespace owns, a separate
+/// chain for that host is added to prevent this.
 pub fn chains(
     view: &View,
     owners: &GatewayOwners,
@@ -96,9 +98,9 @@ pub fn chains(
     chains
 }
 
-/// Returns the owned hosts that need an empty virtual host. The empty virtual host prevents requests for such a host
-/// from matching another namespace's wildcard. `receivers` maps each existing virtual host to the namespaces that have
-/// routes in it.
+/// Returns the hosts that one namespace owns, but whose requests would match another namespace's wildcard virtual host.
+/// The caller adds an empty virtual host for each of them to prevent that. `receivers` maps each existing virtual host
+/// to the namespaces that have routes in it.
 pub fn hosts_to_isolate<'a>(
     view: &'a View,
     owners: &'a GatewayOwners,

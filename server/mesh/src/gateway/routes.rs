@@ -127,15 +127,17 @@ pub fn routes(
                 .extend(namespaces);
             let is_new = !hosts.contains_key(&host);
             let vhost = hosts.entry(host.clone());
-            // The deep subdomain routes limit an Ingress wildcard to one label. Add them only if no VirtualService has
-            // already created this virtual host, because a VirtualService wildcard matches subdomains at any depth.
+            // `subdomain_routes` make an Ingress wildcard host match only one DNS label. Add them only if no
+            // VirtualService has already created this virtual host, because a VirtualService wildcard matches
+            // subdomains at any depth.
             let vhost = vhost.or_insert_with(|| pb::VirtualHost {
                 routes: subdomain_routes,
                 metadata: routes.first().and_then(|it| it.metadata.clone()),
                 ..virtual_host(&host, server.number)
             });
             if !is_new {
-                // Put blocking routes first, so that no VirtualService route can expose a blocked path.
+                // The first `blocking_count` Ingress routes include the routes that deny a path with 403. Put them
+                // before the VirtualService routes, so that no VirtualService can expose a denied path.
                 vhost.routes.splice(0..0, routes.drain(..blocking_count));
             }
             vhost.routes.extend(routes);

@@ -14,8 +14,8 @@ use tls::tls_parameters::TlsProtocol as Version;
 
 const HTTP_PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
-/// Returns the SDS name for a certificate Secret in any namespace. An Istio Gateway cannot use such a name, because the
-/// Secrets of an Istio Gateway must be in the same namespace as the gateway pods.
+/// Returns the `kubernetes-gateway://` SDS resource name for a TLS Secret, which may be in any namespace. Istio
+/// Gateways cannot use this form, because their Secrets must be in the same namespace as the gateway pods.
 pub fn secret_name(secret: &ObjectKey) -> String {
     format!("kubernetes-gateway://{secret}")
 }
@@ -34,8 +34,8 @@ pub fn with_certificate(secret: &ObjectKey, http: bool) -> core::TransportSocket
     finish(common, false)
 }
 
-/// Builds the transport socket for a server's TLS settings. Returns `None` if there is no certificate, in which case
-/// the server cannot be served.
+/// Builds the transport socket that terminates TLS for an Istio Gateway server. Returns `None` if there is no
+/// certificate, in which case the gateway cannot accept connections for that server.
 pub fn downstream(
     view: &View,
     settings: &ServerTlsSettings,

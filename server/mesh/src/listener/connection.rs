@@ -153,7 +153,8 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
         local_reply_config: replies,
         common_http_protocol_options: (manager.class == ListenerClass::Gateway).then(|| {
             core::HttpProtocolOptions {
-                // Eventually close connections from external clients that have disappeared.
+                // Close idle connections on a gateway after one hour, so that connections from external clients that
+                // have disappeared do not stay open forever.
                 idle_timeout: duration(std::time::Duration::from_secs(3600)),
                 ..core::HttpProtocolOptions::default()
             }

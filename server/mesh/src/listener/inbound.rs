@@ -18,13 +18,15 @@ use crate::service::ANY_ADDRESS;
 use crate::view::View;
 use crate::workload::Workload;
 
-/// A placeholder that represents all ports that no Service or Sidecar declares.
+/// A placeholder with port number 0. It stands for all inbound ports of a workload that no Service or Sidecar resource
+/// declares.
 const UNDECLARED_PORT: TcpPort = TcpPort {
     port: 0,
     detects_http: true,
 };
 
-/// Returns `virtualInbound`, which receives intercepted traffic, and the listeners that a Sidecar binds directly.
+/// Returns a sidecar's inbound listeners. The `virtualInbound` listener receives all intercepted traffic. There is also
+/// one listener for each port that a Sidecar resource binds directly, without interception.
 pub fn inbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource> {
     let ports = inbound_ports(view, scope, workload);
     let mut listeners = vec![virtual_inbound(view, workload, &ports)];
@@ -36,7 +38,7 @@ pub fn inbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource>
 
 fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> pb::Listener {
     let mut chains = vec![
-        // A connection to the proxy's own port would loop forever.
+        // Drop connections whose destination is the sidecar's own inbound port. Forwarding them would loop forever.
         Chain {
             name: "virtualInbound-blackhole".to_owned(),
             destination_port: Some(INBOUND_PORT),
@@ -92,7 +94,8 @@ fn mode(view: &View, workload: &Workload, port: u32) -> Mode {
     mtls::mode_at(view, WorkloadPort::of(view, workload, port))
 }
 
-/// The filters for one inbound port: HTTP, TCP, or both with protocol detection.
+/// The network filters for one inbound port of a sidecar. A port has HTTP filters, TCP filters, or both. If it has
+/// both, protocol detection chooses between them.
 struct PortFilters {
     name: String,
     port: Option<u32>,
@@ -144,7 +147,8 @@ impl PortFilters {
             plain_http: both,
             ..chain(filters)
         }));
-        // Other traffic to undeclared ports is handled by the listener's default filter chain.
+        // Add the catch-all TCP filter chain only for a declared port. On ports that no Service or Sidecar declares,
+        // the listener's default filter chain handles the remaining traffic.
         let tcp_filters = self.tcp.iter().filter(|_| self.port.is_some());
         chains.extend(tcp_filters.map(|filters| chain(filters)));
         chains
@@ -216,7 +220,8 @@ fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chai
         None => None,
         Some(settings) => match crate::gateway::downstream(view, settings, is_http) {
             Some(socket) => Some(socket),
-            // The port cannot be served without a certificate.
+            // The Sidecar resource requests TLS termination on this port, but there is no certificate. Generate no
+            // filter chains for the port.
             None => return Vec::new(),
         },
     };

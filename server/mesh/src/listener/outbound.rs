@@ -24,12 +24,13 @@ use crate::service::{ANY_ADDRESS, Port, Service};
 use crate::view::View;
 use crate::workload::Workload;
 
-/// The protocols that a listener under construction handles.
+/// The protocols that an outbound sidecar listener handles, based on the service ports that have been added to it so
+/// far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ListenerProtocol {
     Http,
     Tcp,
-    /// Both HTTP and TCP, using protocol detection.
+    /// The listener handles both HTTP and TCP, and uses protocol detection to choose for each connection.
     Either,
 }
 
@@ -46,7 +47,7 @@ struct ListenerEntry {
 
 type Entries = BTreeMap<(String, u32), ListenerEntry>;
 
-/// Returns all outbound listeners of a scope.
+/// Returns all outbound listeners of a sidecar, for the services that are visible to it (`scope`).
 pub fn outbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource> {
     let gateways = BTreeSet::from([MESH_GATEWAY.to_owned()]);
     let mut entries = Entries::new();
@@ -89,7 +90,8 @@ pub fn route_names(view: &View, scope: &Scope) -> BTreeSet<String> {
     names
 }
 
-/// Returns true if a port with protocol detection gets a listener dedicated to its service.
+/// For a service port that uses protocol detection, returns true if the service gets its own outbound listener instead
+/// of sharing the wildcard listener for that port.
 fn has_dedicated_listener(view: &View, service: &Service, port: &Port) -> bool {
     match service.is_headless() {
         true => !endpoints(view, service, port).is_empty() || !is_entry_without_selector(service),
@@ -413,7 +415,7 @@ fn virtual_outbound(view: &View, scope: &Scope) -> pb::Listener {
         core::TrafficDirection::Outbound,
     );
     listener.use_original_dst = boolean(true);
-    // A connection to the proxy's own port would loop forever.
+    // Drop connections whose destination is the sidecar's own outbound port. Forwarding them would loop forever.
     let loop_guard = Chain {
         name: "virtualOutbound-trafficloop".to_owned(),
         destination_port: Some(OUTBOUND_PORT),

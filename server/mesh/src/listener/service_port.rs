@@ -1,4 +1,5 @@
-//! A service port to add to an outbound listener, and its TCP and TLS passthrough filter chains.
+//! Defines `ServicePort`, which describes one service port on a sidecar's outbound listener. Also builds the TCP and
+//! TLS passthrough filter chains for such a port.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use crate::routing::Routing;
 use crate::service::{ANY_ADDRESS, Port, Service};
 use crate::view::selects;
 
-/// A service port to add to an outbound listener.
+/// One port of a service, together with the address and port of the sidecar's outbound listener that handles its
+/// traffic.
 pub struct ServicePort<'a> {
     pub service: &'a Arc<Service>,
     pub port: &'a Port,

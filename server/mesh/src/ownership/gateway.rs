@@ -23,22 +23,25 @@ pub struct GatewayOwners {
     is_active: bool,
     owners: Owners,
     claims: Vec<Claim>,
-    /// Maps each Gateway that lost a port conflict to the object that holds the port.
+    /// The Gateways that cannot use a port because an object in another namespace holds it. The key is the losing
+    /// Gateway and the port, and the value is the object that holds the port.
     displaced: BTreeMap<(Source, u32), Source>,
 }
 
-/// A server's use of a port.
+/// Records that a gateway server listens on a port, for resolving port conflicts between namespaces.
 struct PortUse {
     source: Source,
     port: u32,
-    /// The kind of traffic that other servers must carry in order to share the port. `None` if this server needs the
-    /// port exclusively. That is the case if the server cannot distinguish connections by hostname, or if it binds a
-    /// specific address, which takes precedence over the wildcard address.
+    /// The kind of traffic (HTTP or TLS) that other gateway servers must carry in order to share this port. `None` if
+    /// this server needs the port exclusively. A server needs that if it cannot distinguish connections by hostname. It
+    /// also needs that if it binds a specific address, because a specific address takes precedence over the wildcard
+    /// address.
     shares_with: Option<Traffic>,
     rank: Rank,
 }
 
-/// Returns the name under which a host is claimed on a port.
+/// Returns the key under which ownership of `host` is tracked. The catch-all host `*` is owned separately on each port,
+/// as `*:PORT`. Any other host has one owner for all ports.
 fn name(host: &str, port: u32) -> String {
     match host {
         "*" => format!("*:{port}"),
@@ -59,7 +62,8 @@ fn claim(claimant: &Claimant, name: String, rank: Rank) -> Claim {
     }
 }
 
-/// Collects the claims on one gateway.
+/// Collects the hostnames and ports that Ingresses, Gateways and routes use (claim) on one gateway, so that their
+/// owners can be determined.
 struct Collector<'a> {
     view: &'a View,
     /// VirtualServices, keyed by the `namespace/name` of the Gateway that they are bound to.
@@ -168,7 +172,8 @@ impl<'a> Collector<'a> {
                 route.is_invited =
                     is_offered && (server.listener.is_some() || host_namespace != "*");
                 if route.is_invited {
-                    // Only the owner of a host may share it with other namespaces.
+                    // This route only uses a host that the Gateway's namespace offers to it. Ignore the route's own
+                    // sharing annotation, because only the owner of a host may share it with other namespaces.
                     route.shares.clear();
                 }
                 self.claims.push(route);
@@ -177,7 +182,8 @@ impl<'a> Collector<'a> {
         Some(())
     }
 
-    /// Returns the claims of the routes of a Gateway API listener.
+    /// Returns one ownership claim for each hostname of each route that is attached to the Gateway API listener
+    /// `server`.
     fn api_routes(&self, server: &Server) -> Vec<Claim> {
         let gateway = server.source.key.to_string();
         let mut found = Vec::new();
@@ -197,9 +203,9 @@ impl<'a> Collector<'a> {
         found
     }
 
-    /// Returns the claims of the VirtualServices that match one entry in a server's `hosts` list. The claims of TLS and
-    /// TCP routes are the same for every entry, so `admitted` tracks the VirtualServices that have already been handled
-    /// for an earlier entry.
+    /// Returns the hostname ownership claims of the VirtualServices that match one entry (`host_namespace/outer`) in a
+    /// Gateway server's `hosts` list. TLS and TCP routes claim the same hosts for every entry. To add those claims only
+    /// once, `admitted` tracks the VirtualServices that were handled for an earlier entry.
     fn istio_routes(
         &self,
         server: &Server,
@@ -264,8 +270,9 @@ impl GatewayOwners {
             ..
         } = collector;
         let privileged = vec![view.mesh.root_namespace.clone(), workload.namespace.clone()];
-        // On ports 80 and 443, a server that routes by hostname takes precedence, regardless of which claim came first.
-        // Only servers from privileged namespaces rank higher.
+        // Sort the gateway servers by their priority for holding a port. Servers from the root namespace or the
+        // gateway's own namespace come first. Next are HTTP servers on port 80 and TLS servers on port 443, which route
+        // by hostname and so can share the port. Within each group, the earliest claim comes first.
         ports.sort_by_cached_key(|it| {
             let is_standard_port = match it.shares_with {
                 Some(Traffic::Http) => http.contains(&it.port),
@@ -281,8 +288,8 @@ impl GatewayOwners {
             )
         });
         let mut displaced = BTreeMap::new();
-        // For each port, the first use of the port that was accepted for each combination of namespace and kind of
-        // traffic.
+        // The gateway servers that have been granted a port so far. The outer key is the port. The inner map keeps the
+        // first such server for each combination of namespace and kind of traffic.
         let mut accepted: BTreeMap<u32, BTreeMap<(&str, Option<Traffic>), &PortUse>> =
             BTreeMap::new();
         for new in &ports {
@@ -303,8 +310,8 @@ impl GatewayOwners {
                 ),
             }
         }
-        // Drop the catch-all claims of servers that lost a port conflict, so that those claims do not block the
-        // namespaces that hold the port.
+        // A gateway server that lost a port conflict must not own the catch-all host `*` on that port. Drop such
+        // ownership claims, so that they do not block the namespaces that hold the port.
         let displaced_names: BTreeSet<(&str, String)> = displaced
             .keys()
             .map(|(source, port)| (source.key.namespace.as_str(), name("*", *port)))
@@ -342,8 +349,8 @@ impl GatewayOwners {
         }
     }
 
-    /// Removes the hosts that a server is not permitted to use. Returns `None` if it has no hosts left or has lost its
-    /// port.
+    /// Removes from a gateway server the hosts that its namespace may not use under host ownership. Returns `None` if
+    /// no hosts are left, or if another namespace holds the server's port.
     pub fn restrict(&self, view: &View, mut server: Server) -> Option<Server> {
         if !self.is_active {
             return Some(server);

@@ -22,11 +22,12 @@ const MAX_REPORTED_PER_WILDCARD: usize = 16;
 
 #[derive(Debug)]
 pub struct MeshOwners {
-    /// Owners of hosts that are not Services, based on the claims of ServiceEntries and the claims on the ingress
-    /// gateway.
+    /// The namespace that owns each host that is not a Kubernetes Service. Such a host is owned by the first namespace
+    /// to use it, either in a ServiceEntry or on the ingress gateway.
     external: Owners,
     ingress_hosts: BTreeSet<String>,
-    /// The addresses of ServiceEntries, earliest claim first.
+    /// The IP ranges that ServiceEntries declare, each with its ServiceEntry. They are sorted so that the range that
+    /// was declared first comes first.
     entry_addresses: Vec<(IpRange, Source)>,
     /// ServiceEntries whose addresses or ports would capture connections intended for other destinations.
     capturing: BTreeMap<ObjectKey, (String, DenialReason)>,
@@ -193,7 +194,8 @@ fn expanded(view: &View, host: &str) -> Option<String> {
     is_service.then(|| format!("{host}.svc.{CLUSTER_DOMAIN}"))
 }
 
-/// Checks whether a namespace may route a host for the clients of other namespaces.
+/// Checks whether host ownership allows `namespace` to define routes for `host` that apply to clients in other
+/// namespaces.
 fn check(view: &View, namespace: &str, host: &str) -> Result<(), DenialReason> {
     if namespace == view.mesh.root_namespace {
         return Ok(());
@@ -237,10 +239,9 @@ pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool
     !is_clients_entry && check(view, namespace, &host.to_ascii_lowercase()).is_ok()
 }
 
-/// Returns true if the client namespace's own VirtualService for `host` takes precedence over VirtualServices in other
-/// namespaces. This is the case if the client namespace does not own the host. A VirtualService for a host that its
-/// namespace does not own affects only the clients in that namespace, so it can safely take precedence regardless of
-/// its age.
+/// Returns true if a VirtualService for `host` in namespace `client` takes precedence over VirtualServices in other
+/// namespaces, for clients in namespace `client`. This is the case if host ownership is enforced and `client` does not
+/// own the host. The VirtualService then affects only its own namespace, so it can safely win regardless of its age.
 pub fn prefers_own_route(view: &View, client: &str, host: &str) -> bool {
     view.ownership.is_enforced && check(view, client, host).is_err()
 }
@@ -264,12 +265,15 @@ pub fn is_visible(view: &View, service: &Service, client: &str, role: Role) -> b
     {
         return true;
     }
-    // Only sidecars intercept connections by address.
+    // The namespace must be allowed to use the host. For sidecars, the ServiceEntry also must not capture another
+    // destination's addresses or ports. Other proxies skip that check, because only sidecars intercept connections by
+    // address.
     check(view, &service.namespace, &service.host).is_ok()
         && (role != Role::Sidecar || !mesh_owners(view).capturing.contains_key(&service.source))
 }
 
-/// Returns the violations of VirtualServices and ServiceEntries that are exported to other namespaces.
+/// Returns the host ownership violations that affect sidecars: cases in which an exported VirtualService or
+/// ServiceEntry uses a host, address or port that its namespace may not use.
 pub fn violations(view: &View) -> BTreeSet<Violation> {
     let mut found = BTreeSet::new();
     let mut add = |offender: &Source, subject: String, reason: DenialReason| {

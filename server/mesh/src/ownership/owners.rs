@@ -6,26 +6,29 @@ use super::{DenialReason, Rank, Source, includes};
 use crate::host;
 use crate::view::View;
 
-/// An object's claim on one name.
+/// Records that an object uses a hostname. The namespace with the earliest claim on a hostname becomes its owner.
 #[derive(Debug, Clone)]
 pub struct Claim {
     pub source: Source,
-    /// A host, a wildcard, or `*:PORT` for all requests to a port that match no other name.
+    /// The claimed name. It is an exact host, a wildcard host, or `*:PORT`. The last form stands for all requests to
+    /// that port that match no other host.
     pub name: String,
-    /// The sort key of the claim. The first rank is the time at which the claim took effect. The second rank is the
-    /// time at which the object itself claimed the name, which is earlier if the object was created before its Gateway.
+    /// The sort key of this hostname claim; the earliest claim wins. The first element tells when the claim took
+    /// effect. The second tells when the object itself first listed the hostname, which is earlier if the object was
+    /// created before its Gateway.
     pub order: (Rank, Rank),
     /// True if the claim comes from a route, which determines where the traffic goes. False if it comes from a Gateway
     /// server, which only accepts the traffic.
     pub is_route: bool,
-    /// True if a wildcard claim also reserves the names below it.
+    /// True if a claim on a wildcard host, such as `*.example.com`, also makes the claiming namespace the owner of the
+    /// subdomains that the wildcard matches.
     pub reserves_subdomains: bool,
     /// The namespace of the Gateway that a route is attached to.
     pub gateway_namespace: Option<String>,
     /// True if the route's Gateway explicitly offers this name to the route's namespace. The claim is then attributed
     /// to the Gateway's namespace.
     pub is_invited: bool,
-    /// Other namespaces that may use the name.
+    /// The other namespaces that the claiming object allows to use this hostname.
     pub shares: Vec<String>,
 }
 
@@ -39,16 +42,16 @@ impl Claim {
 #[derive(Debug)]
 struct Owner {
     namespace: String,
-    /// The object with the first claim.
+    /// The object that claimed the hostname first.
     source: Source,
     shared_with: BTreeSet<String>,
     reserves_subdomains: bool,
-    /// True once a route uses the name. Until then, the owner's Gateway accepts a route from any namespace as the first
-    /// route for the name.
+    /// True once a route uses this hostname. While only a Gateway server lists the hostname, that Gateway accepts the
+    /// first route for it from any namespace.
     is_routed: bool,
 }
 
-/// The owner of each name, on one gateway or in the mesh.
+/// The namespace that owns each hostname, either on one gateway or for all sidecars in the mesh.
 #[derive(Debug, Default)]
 pub struct Owners {
     by_name: BTreeMap<String, Owner>,
@@ -83,7 +86,8 @@ fn closest<'a, T>(
     })
 }
 
-/// Checks a namespace against the administrator's assignment of a name. Returns `None` if the name is not assigned.
+/// Checks whether `namespace` is among the namespaces to which an administrator has explicitly assigned the hostname
+/// `name`. Returns `None` if no assignment covers the hostname.
 pub fn assignment(view: &View, namespace: &str, name: &str) -> Option<Result<(), DenialReason>> {
     let name = if is_catch_all(name) { "*" } else { name };
     let assigned = closest(&view.ownership.assigned, name, |_| true)?;

@@ -26,7 +26,8 @@ pub struct Context<'a> {
     pub view: &'a View,
     pub scope: &'a Scope,
     pub workload: &'a Workload,
-    /// `mesh` for sidecars, or the names of the Gateways that the routes are for.
+    /// The gateway names that a route match's `gateways` field is compared with. This is the reserved name `mesh` for a
+    /// sidecar, or the names of the Gateways that the routes are generated for.
     pub gateways: &'a BTreeSet<String>,
     /// The listener's port, as clients see it.
     pub port: u32,
@@ -35,7 +36,8 @@ pub struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Calls `generate` with an empty context, for generating an object's routes in isolation.
+    /// Calls `generate` with a placeholder `Context` for a gateway that sees no services. This is used to generate one
+    /// object's routes on their own, so that they can be validated.
     pub fn isolated<T>(view: &View, generate: impl FnOnce(&Context<'_>) -> T) -> T {
         generate(&Context {
             view,
@@ -70,7 +72,8 @@ pub fn routes(routing: &Routing, context: &Context<'_>) -> Vec<pb::Route> {
     routes
 }
 
-/// Builds the route for one match. Returns `None` if the match applies to other clients, gateways or ports.
+/// Builds the Envoy route for one match condition of a VirtualService HTTP route. Returns `None` if the condition only
+/// applies to other clients, gateways or ports.
 fn route(
     routing: &Routing,
     http: &HttpRoute,
@@ -444,7 +447,8 @@ struct HeaderChanges {
     authority: Option<String>,
 }
 
-/// Returns true for pseudo-headers and `Host`, which header operations cannot modify directly.
+/// Returns true for pseudo-headers (such as `:path`) and `Host`. The header operations of a VirtualService cannot
+/// modify these headers directly.
 fn is_internal(name: &str) -> bool {
     name.starts_with(':') || name.eq_ignore_ascii_case("host")
 }

@@ -31,8 +31,9 @@ pub fn is_catch_all(matched: &pb::RouteMatch) -> bool {
         && matched.dynamic_metadata.is_empty()
 }
 
-/// Returns true if the match applies to this client. If the match lists gateways, it must list one of `gateways`.
-/// Otherwise, its source conditions must match `namespace` and `labels`.
+/// Returns true if a VirtualService match condition applies to the proxy that is being configured. If the condition
+/// lists gateways, it must list one of `gateways`. Otherwise, its `sourceNamespace` and `sourceLabels` must match
+/// `namespace` and `labels`.
 pub fn source_matches(
     matched: &HttpMatchRequest,
     labels: &BTreeMap<String, String>,
@@ -61,7 +62,8 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
         }
         let mut matcher = header(name, value);
         matcher.invert_match = true;
-        // Treat a missing header as empty, so that it satisfies the inverted value match.
+        // For a `withoutHeaders` condition on a header's value, treat a missing header as empty, so that a request
+        // without the header satisfies the inverted match.
         matcher.treat_missing_header_as_empty = string_match(value).is_some();
         out.headers.push(matcher);
     }
@@ -97,7 +99,8 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
     out
 }
 
-/// Builds a matcher for a pseudo-header that refers to a JWT claim. Returns `None` for an ordinary header name.
+/// Builds a JWT claim matcher if `name` is one of the special header names with which a VirtualService matches on
+/// claims. Returns `None` for an ordinary header name.
 fn claim(name: &str, value: &StringMatch, invert: bool) -> Option<matcher::MetadataMatcher> {
     let path = claim_of_header(name)?;
     let expected = string_match(value).unwrap_or_else(|| wildcard_match("*"));

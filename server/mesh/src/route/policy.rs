@@ -23,13 +23,14 @@ pub const CORS_FILTER: &str = "envoy.filters.http.cors";
 const DEFAULT_RETRY_ON: &str =
     "connect-failure,refused-stream,unavailable,cancelled,retriable-status-codes";
 const DEFAULT_RETRIES: u32 = 2;
-/// Maximum number of attempts to select a host that has not been tried yet.
+/// Maximum number of times that the load balancer picks an upstream host for a retry, in search of a host that the
+/// request has not been sent to yet.
 const HOST_SELECTION_ATTEMPTS: i64 = 5;
 const INBOUND_RETRY_ON: &str = "reset-before-request";
 const STATUS_CODES: &str = "retriable-status-codes";
 
-/// Builds a retry policy, or returns `None` if retries are disabled. With consistent hashing, a retry goes to the same
-/// host.
+/// Converts a VirtualService's `retries` to an Envoy retry policy, or returns `None` if retries are disabled. `hashed`
+/// is true if the destination uses consistent hashing, in which case a retry goes to the same upstream host.
 pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolicy> {
     let mut policy = pb::RetryPolicy {
         retry_on: DEFAULT_RETRY_ON.to_owned(),
@@ -232,7 +233,8 @@ pub fn direct_response(response: &HttpDirectResponse) -> pb::DirectResponseActio
     }
 }
 
-/// Builds the hash policy for consistent hashing. Returns `None` if the rule specifies no hash key.
+/// Converts a DestinationRule's `consistentHash` setting to the hash policy of an Envoy route. Returns `None` if the
+/// setting specifies no hash key, such as a header or cookie.
 pub fn hash(hash: &ConsistentHash) -> Option<pb::route_action::HashPolicy> {
     use pb::route_action::hash_policy::{
         ConnectionProperties, Cookie, CookieAttribute, Header, PolicySpecifier, QueryParameter,

@@ -21,8 +21,9 @@ const DEFAULT_SAMPLING_PERCENT: f64 = 1.0;
 /// OpenTelemetry's default export timeout.
 const EXPORT_TIMEOUT_SECONDS: u64 = 10;
 
-/// Returns the effective tracing configuration. Each field comes from the most specific level that sets it. Without a
-/// provider, spans are sent to the Trireme servers.
+/// Computes the Envoy tracing configuration from the Telemetry resources in `levels`, which are ordered mesh,
+/// namespace, workload. Each field comes from the most specific Telemetry that sets it. If no tracing provider is
+/// configured, spans are sent to the Trireme servers.
 pub fn of(
     view: &View,
     workload: &Workload,

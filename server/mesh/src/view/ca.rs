@@ -14,12 +14,13 @@ pub struct SigningCa {
     pub chain: Vec<u8>,
     /// The root certificates that workloads must trust for this CA.
     pub roots: Vec<u8>,
-    /// True once every proxy has had time to receive this CA's roots.
+    /// True if this CA has been activated for signing. It is activated once every proxy has had time to receive its
+    /// root certificates.
     pub in_use: bool,
 }
 
-/// Annotation that activates the CA in a Secret. From then on, workloads present certificates and peers may require
-/// them.
+/// The annotation on a mesh CA Secret that activates the CA. Once it is set, workloads present certificates from that
+/// CA, and their peers may require them.
 pub const CA_IN_USE_ANNOTATION: &str = "mesh.trireme.io/in-use";
 
 /// Name of the Secret with the built-in, self-signed CA.
@@ -52,9 +53,9 @@ impl View {
 
     /// Returns true if workloads are issued certificates and can authenticate each other.
     pub fn issues_identities(&self) -> bool {
-        // If only the plug-in CA exists, treat it as in use even without the in-use annotation. The built-in CA is
-        // deleted only after the plug-in CA is in use, so the plug-in CA must have been activated already. The
-        // annotation can only be missing briefly, after the `cacerts` Secret has been rewritten.
+        // If only the user-supplied (plug-in) CA exists, treat it as active even if its Secret lacks the
+        // `mesh.trireme.io/in-use` annotation. The built-in CA is deleted only after the plug-in CA has been activated.
+        // The annotation can therefore only be missing briefly, after the `cacerts` Secret has been rewritten.
         let is_replaced = self.cas.keys().eq([PLUG_IN_CA_SECRET]);
         is_replaced || self.cas.values().any(|it| it.in_use)
     }

@@ -1,4 +1,5 @@
-//! The view of Gateway API objects and of the objects generated for Gateways.
+//! The mesh control plane's in-memory copies of Gateway API objects, and of the Deployments, Services and
+//! ServiceAccounts that it generates for Gateways.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use super::ingress::GATEWAY_TYPES;
 use super::{MeshError, Typed, View, read, store_object};
 use crate::invalidation::Invalidation;
 
-/// Annotation on generated objects that holds a digest of their desired state.
+/// An annotation on the Deployment, Service and ServiceAccount that are generated for a Gateway. It holds a digest of
+/// the object's desired state.
 pub const DIGEST_ANNOTATION: &str = "gateway.trireme.io/digest";
 
 #[derive(Debug, Default)]
@@ -23,8 +25,9 @@ pub struct GatewayApi {
     http_routes: Typed<Route>,
     grpc_routes: Typed<Route>,
     tls_routes: Typed<Route>,
-    /// All Deployments, Services and ServiceAccounts, for detecting name conflicts. The full object is kept only if it
-    /// was generated for a Gateway.
+    /// All Deployments, Services and ServiceAccounts in the cluster. They are tracked to detect whether the name of an
+    /// object to be generated for a Gateway is already taken. The value is the full object if it was generated for a
+    /// Gateway, and `None` otherwise.
     pub objects: BTreeMap<(Kind, ObjectKey), Option<Value>>,
     /// The external addresses of each Service of type LoadBalancer.
     pub load_balancers: BTreeMap<ObjectKey, Vec<String>>,

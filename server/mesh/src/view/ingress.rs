@@ -1,4 +1,5 @@
-//! The view of Ingresses, IngressClasses and the ingress gateway's addresses.
+//! The mesh control plane's in-memory copies of Ingresses, IngressClasses and the load balancer addresses of the
+//! ingress gateway.
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::networking::v1 as networking;
@@ -12,7 +13,7 @@ use crate::mesh_config::NAMESPACE;
 
 /// Name of the ingress gateway's Service in [`NAMESPACE`].
 pub const INGRESS_GATEWAY_SERVICE: &str = "istio-ingressgateway";
-/// The resource types that an Ingress affects.
+/// The xDS resource types that become stale when an Ingress or a Gateway API object changes.
 pub(super) const GATEWAY_TYPES: Types = Types::ROUTES.union(Types::LISTENERS).union(Types::SECRETS);
 
 impl ConfigEq for networking::Ingress {
@@ -97,7 +98,8 @@ impl View {
         changed
     }
 
-    /// Returns the credential in a Secret, if it contains a certificate.
+    /// Returns the TLS certificate, private key and CA bundle that are stored in `secret`. Returns `None` if the Secret
+    /// does not exist or contains no certificate.
     pub fn certificate(&self, secret: &ObjectKey) -> Option<&Credential> {
         let found = self.credentials.get(secret).map(|it| it.as_ref());
         found.filter(|it| !it.certificate.is_empty())

@@ -1,4 +1,5 @@
-//! The parts of Namespaces, Services and Nodes that host ownership depends on.
+//! Tracks the fields of Namespaces, Services and Nodes that determine host ownership, that is, which namespace may
+//! route a hostname or address.
 
 use std::net::IpAddr;
 
@@ -27,7 +28,8 @@ pub fn address_range(text: &str) -> Option<IpRange> {
 }
 
 impl View {
-    /// Updates the cluster's host ownership settings if the changed Namespace is the one whose annotations hold them.
+    /// Reloads the cluster's host ownership settings if the changed Namespace is `kube-system`, whose annotations hold
+    /// them. Changes to other Namespaces are ignored.
     pub(super) fn update_settings(
         &mut self,
         name: &str,
@@ -47,7 +49,8 @@ impl View {
         Invalidation::when(changed, Types::ALL)
     }
 
-    /// Updates a Service's ownership information. Returns true if it changed.
+    /// Records a Service as the owner of its hostnames, together with the namespaces that it shares them with. Returns
+    /// true if this information changed.
     pub(super) fn update_service_owner(
         &mut self,
         key: &ObjectKey,
@@ -88,7 +91,7 @@ impl View {
         Invalidation::when(changed, Types::LISTENERS.union(Types::ROUTES))
     }
 
-    /// Returns true if a change to this object can change the owner of a host.
+    /// Returns true if a change to this object can change which namespace owns a hostname.
     pub(super) fn claims_hosts(&self, kind: &Kind, key: &ObjectKey) -> bool {
         match kind == kinds::VIRTUAL_SERVICE {
             true => self
@@ -99,8 +102,10 @@ impl View {
         }
     }
 
-    /// Clears the cached host owners after a change. If a host gets a new owner, objects in other namespaces may gain
-    /// or lose the right to use the host, so their configuration changes too.
+    /// Clears the cache of which namespace owns each hostname, if `invalidation` affects listeners or routes. If the
+    /// changed object claims hostnames and host ownership is enforced, the gateway configuration is marked as stale
+    /// too. The reason is that when a hostname gets a new owner, objects in other namespaces may gain or lose the right
+    /// to use it.
     pub(super) fn invalidate_owners(
         &mut self,
         claims_hosts: bool,

@@ -19,7 +19,7 @@ pub struct Pod {
     pub service_account: String,
     /// The name of the Deployment or other workload that owns the pod.
     pub workload: String,
-    /// Named container ports.
+    /// The pod's named container ports, as a map from port name to port number.
     pub ports: BTreeMap<String, u32>,
     /// True if the pod has an IP and has not terminated.
     pub live: bool,
@@ -28,11 +28,11 @@ pub struct Pod {
     pub meshed: bool,
     /// True if inbound traffic passes through a proxy, either a sidecar or the node's ambient proxy.
     pub sidecar: bool,
-    /// True if the pod's spec runs the proxy as a gateway.
+    /// True if the pod's spec runs the mesh proxy container as a gateway rather than as a sidecar.
     pub gateway: bool,
-    /// The inbound ports that are intercepted. `None` means all ports.
+    /// The inbound ports whose traffic is redirected to the pod's mesh proxy. `None` means all ports.
     pub intercepted_ports: Option<BTreeSet<u32>>,
-    /// The inbound ports that are excluded from interception.
+    /// The inbound ports whose traffic bypasses the pod's mesh proxy, from the `excludeInboundPorts` annotation.
     pub excluded_ports: BTreeSet<u32>,
 }
 
@@ -62,9 +62,9 @@ impl Pod {
                 ports.entry(name.clone()).or_insert(number);
             }
         }
-        // Check the pod condition rather than the ambient label. The node sets the condition once it redirects the
-        // pod's traffic to the ambient proxy. A pod with the label may not be served by the ambient proxy yet, and
-        // clients must not use mTLS until the proxy serves the pod.
+        // Decide whether the pod is in ambient mode from its status condition, not from the ambient label. The node
+        // sets the condition once it redirects the pod's traffic to the ambient proxy. A labelled pod may not be
+        // redirected yet, and clients must not use mTLS to it until it is.
         let is_ambient = ambient::is_redirected(pod);
         // The ambient proxy intercepts every port, so the annotations that include or exclude inbound ports do not
         // apply.
@@ -126,7 +126,8 @@ fn is_gateway(spec: &core::PodSpec) -> bool {
     proxies.any(|it| !has_sidecar(spec) || it.args.iter().flatten().any(|it| it == "router"))
 }
 
-/// Returns true if the proxy container runs next to an application. A proxy that runs alone is a gateway.
+/// Returns true if the pod runs the mesh proxy container next to an application container. A pod that runs only the
+/// proxy is a gateway.
 fn has_sidecar(spec: &core::PodSpec) -> bool {
     let mut before = spec.init_containers.iter().flatten();
     let main = &spec.containers;
@@ -134,8 +135,9 @@ fn has_sidecar(spec: &core::PodSpec) -> bool {
         || (main.len() > 1 && main.iter().any(|it| it.name == PROXY_CONTAINER))
 }
 
-/// Returns a workload's Istio canonical name and revision: from Istio's labels, or else from the `app.kubernetes.io`
-/// labels, or else from `app` and `version`.
+/// Returns the Istio canonical service name and revision for a workload with these labels. The
+/// `service.istio.io/canonical-*` labels take precedence, followed by the `app.kubernetes.io` labels, and then by `app`
+/// and `version`. The defaults are `workload` and `latest`.
 pub fn canonical(labels: &BTreeMap<String, String>, workload: &str) -> (String, String) {
     let first = |names: [&str; 3], default: &str| {
         let mut found = names.iter().filter_map(|name| labels.get(*name));

@@ -1,4 +1,5 @@
-//! The view of authentication policies, authorization policies, Telemetry resources and cached JWKS.
+//! The mesh control plane's in-memory copies of authentication policies, authorization policies, Telemetry resources
+//! and fetched JWKS.
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
@@ -13,7 +14,8 @@ use crate::jwks::{CachedJwks, SECRET_TYPE};
 use crate::mesh_config::NAMESPACE;
 use crate::workload::Workload;
 
-/// The resource types that mTLS settings affect: listeners on the server, and clusters and endpoints on clients.
+/// The xDS resource types that become stale when mTLS settings change. The settings affect the listeners of the
+/// receiving proxy, and the clusters and endpoints of its clients.
 const MTLS_TYPES: Types = Types::LISTENERS
     .union(Types::ENDPOINTS)
     .union(Types::CLUSTERS);
@@ -25,7 +27,8 @@ pub fn in_namespace<'a, T>(objects: &'a Typed<T>, namespace: &str) -> impl Itera
 }
 
 impl View {
-    /// Returns the objects in the root namespace and the workload's namespace that apply to the workload.
+    /// Returns the policies in `objects` whose selector or target references apply to `workload`. Only the Istio root
+    /// namespace and the workload's own namespace are searched.
     pub(crate) fn targeting<'a, S: Default + Targeted>(
         &self,
         objects: &'a Typed<Object<S>>,
@@ -76,8 +79,8 @@ impl View {
         })
     }
 
-    /// Applies a change to a JWKS Secret. Returns `None` if the Secret was not a JWKS Secret before the change and is
-    /// not one afterwards.
+    /// Applies a change to a Secret in which the leader stores a fetched JWKS. Returns `None` if the Secret is not of
+    /// that type, neither before nor after the change.
     pub(super) fn update_jwks(
         &mut self,
         key: &ObjectKey,

@@ -13,11 +13,12 @@ pub struct Registry {
     by_source: BTreeMap<(Origin, ObjectKey), Vec<Arc<Service>>>,
     /// The services for each host in order of precedence: Kubernetes Services before ServiceEntries, then oldest first.
     by_host: BTreeMap<String, Vec<Arc<Service>>>,
-    /// Services that select pods or WorkloadEntries.
+    /// An index for finding the services whose selector matches the labels of a pod or WorkloadEntry.
     services_selecting: SelectorIndex,
-    /// The services that select pods or WorkloadEntries and come from ServiceEntries.
+    /// Like `services_selecting`, but only for the services that ServiceEntries define. It finds those whose workload
+    /// selector matches the labels of a pod or WorkloadEntry.
     entries_selecting: SelectorIndex,
-    /// The default visibility for services without `exportTo`.
+    /// The `exportTo` list from MeshConfig that applies to services that do not specify their own.
     default_export_to: Vec<String>,
 }
 
@@ -50,7 +51,8 @@ impl SelectorIndex {
         }
     }
 
-    /// Returns the services whose selector matches the labels, in order of precedence.
+    /// Returns the services in `namespace` whose selector matches `labels`. Kubernetes Services come before
+    /// ServiceEntries, and older objects come before newer ones.
     fn matching(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<&Arc<Service>> {
         let Some(in_namespace) = self.0.get(namespace) else {
             return Vec::new();
@@ -72,7 +74,8 @@ fn rank(service: &Service) -> impl Ord + '_ {
 }
 
 impl Registry {
-    /// Replaces the services that one object defines. Returns true if they changed.
+    /// Replaces the registry's services for one Kubernetes Service or ServiceEntry (`origin` and `key`) with
+    /// `services`. Returns true if they changed.
     pub fn replace(&mut self, origin: Origin, key: &ObjectKey, mut services: Vec<Service>) -> bool {
         for service in services.iter_mut().filter(|it| !it.has_export_to) {
             service.visibility = Visibility::read(
@@ -136,7 +139,8 @@ impl Registry {
         self.by_host.get(host).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the service with this host that is visible in a namespace.
+    /// Returns the service for `host` that is exported to `namespace`. If several services have that host, one that is
+    /// defined in `namespace` is preferred.
     pub fn visible(&self, host: &str, namespace: &str) -> Option<&Arc<Service>> {
         self.visible_if(host, namespace, |_| true)
     }

@@ -12,7 +12,8 @@ use trireme_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("../golden/base.yaml");
 
-/// Returns the inbound filter chains of `app=reviews` in `default` under these policies.
+/// Applies the YAML `policies` to the base test cluster, and returns the inbound filter chains of a sidecar with the
+/// label `app=reviews` in namespace `default`.
 fn chains(policies: &str) -> Vec<FilterChain> {
     let mesh = mesh(&format!("{BASE}\n---\n{policies}"));
     let server = workload("sidecar default app=reviews");
@@ -43,7 +44,8 @@ const OTHER: Client = Client {
     address: "10.2.0.1",
 };
 
-/// Returns true if the client is allowed. `request` is `METHOD PATH` for HTTP, or empty for a TCP connection.
+/// Returns true if the RBAC filters in `chains` allow a request from `client`. `request` is `METHOD PATH` for an HTTP
+/// request, or empty for a TCP connection.
 fn is_allowed(chains: &[FilterChain], client: &Client, request: &str) -> bool {
     let certificate = PeerCertificate {
         forwarded: http::HeaderValue::from_static(""),
@@ -133,7 +135,8 @@ spec:
             (&WEB, "POST /reviews/7", false),
             (&WEB, "GET /admin", false),
             (&OTHER, "GET /reviews/7", false),
-            // A TCP connection has no method or path, so the rule cannot match.
+            // An empty request stands for a TCP connection. It has no method or path, so the `ALLOW` rule cannot match
+            // and the connection is denied.
             (&WEB, "", false),
         ],
     );
@@ -169,7 +172,8 @@ spec: {action: DENY, rules: [{to: [{operation: {methods: [DELETE]}}], when: [{ke
             (&OTHER, "GET /", false),
             (&OTHER, "", false),
             (&WEB, "DELETE /", false),
-            // On a TCP connection, the rule's HTTP-only fields are ignored, but its other fields still apply.
+            // An empty request stands for a TCP connection. For TCP, a `DENY` rule ignores its HTTP-only fields and
+            // matches on its other fields, so the connection is denied.
             (&WEB, "", false),
         ],
     );

@@ -1,11 +1,13 @@
-//! Scenario tests for host ownership, and for Ingresses that must not be served. In the scenarios, the namespace
-//! `default` owns the hosts, and the namespace `away` makes the conflicting claims.
+//! Scenario tests for two features: host ownership (which namespace may route a hostname), and the refusal to serve
+//! certain Ingresses. In the scenarios, the namespace `default` owns the hosts, and the namespace `away` tries to use
+//! them.
 
 use trireme_model::ingress::is_access_control;
 
 use crate::{file, scenarios};
 
-/// Abbreviations that are expanded in the scenario files.
+/// Abbreviations for the `.scenarios` test files. Each `$NAME` is replaced with its YAML text before a scenario is
+/// parsed.
 const MACROS: [(&str, &str); 10] = [
     (
         "$ENFORCED",

@@ -35,7 +35,8 @@ fn admit(mut object: Value) -> Result<Value, String> {
     }
 }
 
-/// Returns the admitted objects of `cluster.yaml` and of `yaml`.
+/// Parses the base objects in `cluster.yaml` and the additional objects in `yaml`, and runs all of them through
+/// admission. Returns the objects as they would be stored, or the first admission error.
 fn objects(yaml: &str) -> Result<Vec<Value>, String> {
     let all = support::documents(&format!("{}\n---\n{yaml}", file("cluster.yaml")));
     all.into_iter().map(admit).collect()

@@ -13,7 +13,8 @@ const TYPES: [&str; 2] = [
     include_str!("../../../../lib/model/src/istio/mesh_config/providers.rs"),
 ];
 
-/// Collects every field under `path` as a pair of its parent's JSON pointer and its name.
+/// Recursively appends every object field in `value` to `found`. Each field is recorded as the JSON pointer of its
+/// parent and the field's name. `path` is the JSON pointer of `value`.
 fn fields(value: &Value, path: &str, found: &mut Vec<(String, String)>) {
     for (index, item) in value.as_array().into_iter().flatten().enumerate() {
         fields(item, &format!("{path}/{index}"), found);
@@ -132,7 +133,8 @@ fn no_traffic_bypasses_the_egress_proxy() {
 ---\nkind: ServiceEntry\nmetadata: {name: known}
 spec: {hosts: [known.test], resolution: DNS, ports: [{number: 443, name: tls, protocol: TLS}]}";
     let proxy = "outboundTrafficPolicy: {mode: ALLOW_ANY, egressProxy: {host: bare.default.svc.cluster.local, port: {number: 80}}}";
-    // Returns the HTTP, TLS and TCP resources that send traffic directly to `PassthroughCluster`.
+    // This closure inserts `field` into the Sidecar resource. It returns the names of the generated listeners and
+    // routes that send HTTP, TLS or TCP traffic directly to `PassthroughCluster`.
     let direct = |field: &str| -> Vec<String> {
         let mesh = crate::cluster(&sidecar.replace("FIELD", field));
         let sent = support::all_resources(&mesh, &workload(&mesh, "web")).into_iter();

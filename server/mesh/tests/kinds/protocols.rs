@@ -1,4 +1,4 @@
-//! Tests for the upstream HTTP version of ports without a declared protocol.
+//! Tests of which HTTP version a proxy uses for upstream connections to a Service port that declares no protocol.
 
 use trireme_proxy_core::config::HttpProtocol;
 use trireme_xds::parse::{self, Parsed};

@@ -1,11 +1,13 @@
-//! Runner for the `.scenarios` files. Each scenario starts with `=== NAME`, followed by objects and assertions:
+//! Runs the mesh tests in the `.scenarios` files. Each scenario starts with `=== NAME`, followed by YAML objects and
+//! these assertions:
 //!
-//! - `> POD METHOD URL [HEADER=VALUE]... => TEXT`: the explanation of the request contains the text. The last line of
-//!   an explanation begins with `=> `.
-//! - `! TEXT`: some condition or event contains the text. `! nothing` asserts that there are no conditions or events.
+//! - `> POD METHOD URL [HEADER=VALUE]... => TEXT`: the output of `trireme explain route` for this request contains the
+//!   text. The last line of that output begins with `=> `.
+//! - `! TEXT`: some status condition or event contains the text. `! nothing` asserts that there are no conditions or
+//!   events.
 //! - `refused: TEXT`: admission rejects the objects with an error that contains the text.
 //!
-//! `$NAME` expands to the entry of that name in `tokens.txt`, and `$STARS` expands to a pattern that is too large to
+//! `$NAME` expands to the entry of that name in `tokens.txt`. `$STARS` expands to a pattern that is too large to
 //! compile. Every scenario also checks that the proxy accepts all generated resources.
 
 use trireme_mesh::conditions::{findings, plan, warnings};

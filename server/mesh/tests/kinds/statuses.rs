@@ -26,7 +26,8 @@ fn find<'a>(all: &'a mut [Value], kind: &str, name: &str) -> &'a mut Value {
         .expect(name)
 }
 
-/// Applies planned actions until the plan is empty.
+/// Simulates the Gateway controller: repeatedly computes its planned writes and applies them to the objects in `all`,
+/// until there is nothing left to write.
 fn reconcile(all: &mut Vec<Value>) {
     for second in 0..5 {
         let intents = plan(&mesh_of(all), Timestamp::from_second(second).unwrap()).intents;

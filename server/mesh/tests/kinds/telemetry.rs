@@ -34,7 +34,8 @@ spec:
 #[test]
 fn most_specific_level_wins() {
     let mesh = cluster(LEVELS);
-    // Returns the sampling percentage, whether each log has a filter, and the number of dropped metrics.
+    // This closure returns three telemetry settings of a pod's listener: the trace sampling percentage, a flag per
+    // access log that tells whether the log has a filter, and the number of dropped metrics.
     let settings = |pod: &str, listener: &str| {
         let names = Subscription::Names([listener.to_owned()].into());
         let generated = mesh.generate(&workload(&mesh, pod), Kind::Listener, &names);

@@ -28,8 +28,8 @@ pub fn kind_of(object: &Value) -> &'static kinds::Kind {
     }
 }
 
-/// Parses all documents in order and normalizes deprecated fields. The n-th document is created n seconds after the
-/// first.
+/// Parses the objects in a multi-document YAML string, and normalizes their deprecated fields. The n-th object gets a
+/// creation timestamp that is n seconds after that of the first.
 pub fn documents(yaml: &str) -> Vec<Value> {
     let mut documents = Vec::new();
     for (index, text) in yaml.split("\n---").enumerate() {

@@ -40,7 +40,7 @@ impl Codec for Candidate {
     fn take(from: &mut &[u8]) -> Result<Candidate, DecodeError> {
         Ok(LeaderId {
             term: Codec::take(from)?,
-            // The format encodes this field as optional, but it is always present.
+            // The on-disk and wire format encodes `voted_for` as an optional value, but the value is always present.
             voted_for: <Option<u64> as Codec>::take(from)?.ok_or(DecodeError::Kind(0))?,
         })
     }

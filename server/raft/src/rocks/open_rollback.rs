@@ -9,8 +9,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Directory for the hard links. Like every directory with the prefix `making-`, it is removed when the store is next
-/// opened.
+/// The directory that holds hard links to the database files while the database is being opened, so that a failed open
+/// can be rolled back. Like every directory with the prefix `making-`, it is removed when the store is next opened.
 const BACKUP_DIRECTORY: &str = "making-way-back";
 
 pub struct OpenRollback {
@@ -24,8 +24,8 @@ fn names(directory: &Path) -> io::Result<BTreeSet<std::ffi::OsString>> {
 }
 
 impl OpenRollback {
-    /// Saves the current files of the database, so that the database can be restored to this state after it has been
-    /// opened and closed.
+    /// Saves hard links to the database's current files, before RocksDB opens the database and rewrites them. If the
+    /// integrity check then fails, `roll_back` restores these files.
     pub fn prepare(directory: &Path, database: &Path) -> io::Result<OpenRollback> {
         let backup = directory.join(BACKUP_DIRECTORY);
         if backup.exists() {
@@ -43,12 +43,13 @@ impl OpenRollback {
         })
     }
 
-    /// Accepts the database in its new state and removes the saved files.
+    /// Keeps the changes that opening the database has made, and removes the hard links that were saved for a rollback.
     pub fn commit(self) -> io::Result<()> {
         std::fs::remove_dir_all(&self.backup)
     }
 
-    /// Restores the saved files. The database must be closed.
+    /// Undoes the changes that opening the database has made, by restoring the files that `prepare` saved. The database
+    /// must be closed.
     pub fn roll_back(self) -> io::Result<()> {
         let before = names(&self.backup)?;
         // Restore `CURRENT` last. That file determines which other files RocksDB uses, so the database stays consistent

@@ -86,8 +86,9 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     // The index and filter blocks of each open file (about 1% of its size) stay in memory, because each lookup consults
     // several files.
     table.set_block_size(BLOCK_BYTES);
-    // The Raft log column uses the same compression as the state column. Compression pays off for the log because
-    // RocksDB rewrites each log SST file when the file reaches the last level, and again after a purge.
+    // Only the state column family gets the following tuning. The Raft log column family keeps the same compression
+    // setting, which pays off because RocksDB rewrites each log SST file twice: when the file reaches the last level,
+    // and again after a purge.
     if column == Column::State {
         options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
         // Use Bloom filters, because most writes create a new key, so most lookups are for keys that do not exist.
@@ -99,8 +100,9 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     options
 }
 
-/// Returns the options of the column family that marks the store's cluster version. The comparator name is stored on
-/// disk, and appears in the error of a release that cannot open the store.
+/// Returns the options of the empty column family that stops older releases from opening this store. Its custom
+/// comparator is unknown to those releases. The comparator's name states the store's cluster version, and appears in
+/// their error message.
 pub(super) fn version_marker_options(cluster_version: &str) -> Options {
     let mut options = Options::default();
     let name = format!("of a newer release of trireme: this store is of level {cluster_version}");

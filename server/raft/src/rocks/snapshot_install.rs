@@ -22,7 +22,8 @@ use super::{
 use crate::engine::{Checkpoint, IncomingCheckpoint};
 
 const SNAPSHOT_PREFIX: &str = "snapshot-";
-/// Size of the SST files through which the state is imported. It matches RocksDB's default file size.
+/// Size of each temporary SST file that is written to import a received Raft snapshot into the database. It matches
+/// RocksDB's default file size.
 const IMPORT_FILE_BYTES: u64 = 64 << 20;
 
 static NEXT_TEMP_NUMBER: AtomicU64 = AtomicU64::new(0);
@@ -30,7 +31,8 @@ static NEXT_TEMP_NUMBER: AtomicU64 = AtomicU64::new(0);
 pub(crate) struct RocksCheckpoint {
     weak_self: Weak<RocksCheckpoint>,
     path: Mutex<PathBuf>,
-    /// Opened lazily, because most checkpoints are never sent.
+    /// The checkpoint, opened as a read-only RocksDB database. It is opened lazily, because most checkpoints are never
+    /// sent to another replica.
     database: Mutex<Option<Arc<Database>>>,
     persistent: AtomicBool,
 }
@@ -100,7 +102,8 @@ impl RocksCheckpoint {
         Ok(())
     }
 
-    /// Marks the checkpoint as superseded. It is removed when the last reference is dropped.
+    /// Marks this checkpoint as no longer needed. Its directory is deleted when the last reference to the checkpoint is
+    /// dropped.
     pub(super) fn discard(&self) {
         self.persistent.store(false, Ordering::Release);
     }
@@ -122,7 +125,8 @@ impl RocksCheckpoint {
         }
         let options = Options::default();
         let mut names = Database::list_cf(&options, &path).map_err(to_io_error)?;
-        // Skip the version marker column family, which is empty and has a custom comparator.
+        // Do not open the column family that only marks the store's cluster version. It is empty, and opening it would
+        // require its custom comparator.
         names.retain(|name| !name.starts_with(VERSION_FAMILY_PREFIX));
         let opened =
             Database::open_cf_for_read_only(&options, &path, names, false).map_err(to_io_error)?;

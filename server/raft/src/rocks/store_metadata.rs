@@ -34,12 +34,13 @@ pub struct StoreMetadata {
     /// The release that last wrote this file. Informational only.
     #[serde(default)]
     pub program: String,
-    /// Present after a clean shutdown.
+    /// The sizes of the database files when the store was last closed. It is present only after a clean shutdown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub closed: Option<ShutdownState>,
 }
 
-/// The database files at a clean shutdown.
+/// The name of the RocksDB manifest and the sizes of the database files at a clean shutdown. The next open compares
+/// them with the actual files to detect truncation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShutdownState {
     pub manifest: String,

@@ -30,19 +30,22 @@ use serde::de::DeserializeOwned;
 
 use super::store_metadata::ShutdownState as FileSizes;
 
-/// The key of the sync counter in the meta column. Its value is a big-endian `u64`.
+/// The key, in the `meta` column family, of a counter that is incremented with each batch of synced writes (group
+/// commit). Its value is a big-endian `u64`.
 pub(super) const COUNTER_KEY: &[u8] = b"sync_counter";
 
 const NAME: &str = "synced";
-/// File offset of the record that holds the sync counter. The record that holds the file sizes follows at
-/// `SIZES_OFFSET`. Each record starts in its own sector, and is overwritten in place so that updates work on a full
-/// disk.
+/// Offsets of the two records in the `synced` file. The record at `COUNTER_OFFSET` holds the number of synced commits,
+/// and the record at `SIZES_OFFSET` holds the sizes of the database files. Each record starts in its own sector, and is
+/// overwritten in place so that updates work on a full disk.
 const COUNTER_OFFSET: usize = 0;
 const SIZES_OFFSET: usize = 512;
-/// Maximum delay before the marker is synced. Two additional syncs per second do not affect commit latency.
+/// Maximum delay between a commit and the fsync of the `synced` file that records it. Two additional syncs per second
+/// do not affect commit latency.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The content of a marker. A record that is missing or corrupt is `None`.
+/// The content of the `synced` file, which records how much of the database is known to be durable. A field is `None`
+/// if its record in the file is missing or corrupt.
 #[derive(Default)]
 pub(super) struct MarkerContent {
     pub counter: Option<u64>,
@@ -64,7 +67,7 @@ impl MarkerContent {
         if synced.counter.is_none() || synced.sizes.is_none() {
             tracing::warn!(
                 file = %directory.join(NAME).display(),
-                "the sync marker is corrupt; verifying the store without it"
+                "the sync marker file, which records the last synced write, is corrupt; verifying the store without it"
             );
         }
         Ok(synced)
@@ -88,16 +91,19 @@ fn write_record(file: &File, offset: usize, value: &impl Serialize) -> io::Resul
     file.write_all_at(&[&checksum[..], &length, &payload].concat(), offset as u64)
 }
 
-/// Keeps the marker of an open store up to date.
+/// Keeps the `synced` file of an open store up to date. That file records how much of the database is durable, so that
+/// data loss can be detected at the next start.
 pub(super) struct SyncMarker {
     file: Arc<File>,
-    /// The first sender wakes the flusher thread. Dropping both senders stops the thread.
+    /// Channels to the background thread that syncs the marker file. Sending on the first channel wakes the thread.
+    /// Dropping both senders stops the thread.
     signals: Option<(mpsc::SyncSender<()>, mpsc::Sender<()>)>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl SyncMarker {
-    /// Resets the marker so that it describes a database that has just been recovered and verified.
+    /// Rewrites the `synced` file with the commit counter and file sizes of a database that has just been recovered and
+    /// verified. Then starts the background thread that syncs the file.
     pub fn start(directory: &Path, database: &Path, counter: u64) -> io::Result<SyncMarker> {
         let mut options = File::options();
         options.write(true).create(true).truncate(false);
@@ -145,21 +151,24 @@ impl Drop for SyncMarker {
 struct Flusher {
     file: Arc<File>,
     database: PathBuf,
-    /// The file sizes in the marker, with zero for the active WAL.
+    /// The database file sizes that were last written to the `synced` file, keyed by file name. The entry for the
+    /// active WAL is zero, so that its growth does not count as a change.
     recorded: BTreeMap<String, u64>,
 }
 
 impl Flusher {
     fn run(mut self, woken: &mpsc::Receiver<()>, stopped: &mpsc::Receiver<()>) {
         while woken.recv().is_ok() {
-            // Returns early when the store closes.
+            // Wait for `FLUSH_INTERVAL`, so that one sync covers many commits. The wait ends early when the store
+            // closes.
             stopped.recv_timeout(FLUSH_INTERVAL).ok();
             // Discard any pending wakeup, because this flush also covers the commits that happened during the wait.
             woken.try_recv().ok();
-            // A failed update is not fatal, because the values already in the marker remain valid lower bounds.
+            // A failure to update the `synced` file is not fatal. The values that it already contains remain valid
+            // lower bounds on the durable data.
             match self.flush() {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, "failed to update the sync marker");
+                    tracing::warn!(%error, "failed to update the sync marker file, which records the last synced write");
                 }
                 // RocksDB deleted an obsolete file during the update; the next flush catches up.
                 Err(_) | Ok(()) => {}

@@ -30,12 +30,15 @@ struct Queue {
 
 #[derive(Default)]
 struct Pending {
-    /// The queued writes. A call to `Writer::write`, which does not sync, also drains this list. Some callbacks in
-    /// `done` may therefore belong to writes that are no longer in the list.
+    /// The writes that are queued for the next group commit. Both the writer thread and `Writer::write`, which does not
+    /// sync, take writes from this list. Some callbacks in `done` may therefore belong to writes that have already left
+    /// the list and only await the sync.
     writes: Vec<Write>,
-    /// The error from a `Writer::write` call that drained the queue but failed to write the queued writes.
+    /// Set if a `Writer::write` call took the queued writes but failed to write them. The writer thread then passes
+    /// this error to the callbacks of those writes.
     failed: Option<io::Error>,
-    /// The end key of the latest queued log purge.
+    /// The exclusive end key of the latest queued Raft log purge. Once the purge is durable, the writer thread deletes
+    /// the SST files that contain only earlier keys.
     purged: Option<Bytes>,
     done: Vec<Done>,
     closed: bool,
@@ -108,7 +111,8 @@ fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
-/// Runs the group commit loop. `counter` is the number of the last group commit; see
+/// The main loop of the WAL writer thread: writes all queued batches together and syncs once (group commit), until the
+/// queue is closed. `counter` is the number of the last group commit, which is recorded to detect data loss; see
 /// [`sync_marker`](super::sync_marker).
 fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
     loop {

@@ -20,8 +20,9 @@ pub(super) fn verify_files(database: &Path, synced: &MarkerContent) -> io::Resul
         return Err(damaged(corruption));
     }
     match &synced.sizes {
-        // Every open starts a new manifest. If the manifest differs, the recorded sizes predate the last recovery and
-        // do not apply.
+        // Compare the file sizes that were recorded in the `synced` file only if they refer to the current RocksDB
+        // manifest. Every open starts a new manifest, so sizes recorded with another manifest predate the last recovery
+        // and do not apply.
         Some(sizes) if sizes.manifest == current_manifest(database)? => {
             verify_file_sizes(database, sizes)
         }
@@ -36,7 +37,9 @@ fn verify_file_sizes(database: &Path, sizes: &FileSizes) -> io::Result<()> {
             Ok(file) if file.len() >= *synced => {}
             Ok(file) => {
                 let size = file.len();
-                let loss = format!("db/{name} has {size} bytes, but {synced} were synced");
+                let loss = format!(
+                    "db/{name} has {size} bytes, but {synced} bytes were previously synced to disk"
+                );
                 return Err(damaged(loss));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -65,10 +68,13 @@ fn oldest_needed_wal(path: &Path) -> io::Result<u64> {
     let database = Database::open_cf_descriptors_read_only(&options, path, families, false);
     let number = database.map_err(open_error)?.property_int_value(PROPERTY);
     let number = number.map_err(open_error)?;
-    number.ok_or_else(|| io::Error::other(format!("RocksDB does not report {PROPERTY}")))
+    number.ok_or_else(|| {
+        io::Error::other(format!("RocksDB returned no value for property {PROPERTY}"))
+    })
 }
 
-/// Checks the recovered database against the sync counter, and verifies the checksum of every block.
+/// Checks that the recovered database contains as many synced commits as the `synced` file has recorded. Also reads the
+/// data to verify the checksum of every block.
 pub(super) fn verify_content(store: &Inner, synced: &MarkerContent) -> io::Result<()> {
     let lost = synced.counter.unwrap_or(0);
     let lost = lost.saturating_sub(store.stored_sync_counter()?);

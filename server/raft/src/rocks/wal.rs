@@ -87,8 +87,9 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-/// Returns true if `start..end` contains a sector that a power loss may have left unwritten. In the first sector, only
-/// the bytes from `start` on belong to the interrupted write.
+/// Returns true if the byte range `start..end` of the WAL contains an all-zero disk sector, which a power loss may have
+/// left unwritten. In the first sector, only the bytes from `start` on are checked, because the earlier bytes belong to
+/// a previous write.
 fn has_unwritten_sector(wal: &[u8], start: usize, end: usize) -> bool {
     let boundary = (start + 1).next_multiple_of(SECTOR_BYTES);
     boundary <= end
@@ -96,9 +97,9 @@ fn has_unwritten_sector(wal: &[u8], start: usize, end: usize) -> bool {
             || wal[boundary..end].chunks_exact(SECTOR_BYTES).any(is_zero))
 }
 
-/// Returns true if RocksDB would skip the gap at `offset` and replay the writes after the gap, even though the writes
-/// inside the gap are missing. RocksDB treats a header of zeros as preallocated space and continues with the next
-/// block.
+/// Returns true if RocksDB's recovery would skip a zeroed region of the WAL at `offset` and replay the writes after it,
+/// silently losing the writes inside it. This can happen because RocksDB treats a record header of zeros as
+/// preallocated space, and continues with the next block.
 fn replay_resumes(wal: &[u8], mut offset: usize) -> bool {
     while wal.get(offset..offset + HEADER_BYTES).is_some_and(is_zero) {
         offset = next_block(offset);
@@ -143,7 +144,8 @@ mod tests {
 
     #[test]
     fn fragments_and_block_padding_are_valid() {
-        // The first record ends 0 to 11 bytes before the end of its block.
+        // Choose the size of the first value so that its record ends 0 to 11 bytes before the end of a WAL block. This
+        // covers the cases in which the rest of the block is padding.
         let overhead = wal_of(&[30_000]).len() - 30_000;
         for left in 0..12 {
             let wal = wal_of(&[BLOCK_BYTES - overhead - left, 100_000, 5]);

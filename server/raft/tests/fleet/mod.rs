@@ -108,7 +108,8 @@ pub struct Fleet {
     pub timing: Timing,
     pub members: BTreeMap<u64, Member>,
     pub running: BTreeMap<u64, RunningServer>,
-    /// Simulated link latency. It applies only to the servers that start after it is set.
+    /// If set, connections between servers go through this simulated slow network link. It applies only to the servers
+    /// that start after it is set.
     pub link: Option<slow_link::SlowLink>,
     client: Arc<rustls::ClientConfig>,
     server: Arc<rustls::ServerConfig>,

@@ -1,4 +1,4 @@
-//! Fixtures: the stores that past releases wrote, from `tests/data/releases`.
+//! Test fixtures: loads the Raft stores that past Trireme releases wrote, which are archived in `tests/data/releases`.
 
 #![allow(dead_code)]
 
@@ -14,7 +14,8 @@ const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/re
 pub const FIRST: &str = "12b4c14";
 pub const SECOND: &str = "5c8f601f";
 
-/// The unpacked data directories of three servers.
+/// The data directories of a three-server cluster that a past release wrote, unpacked from an archive into a temporary
+/// directory.
 pub struct RecordedStores {
     commit: &'static str,
     directory: TempDir,
@@ -52,7 +53,8 @@ impl RecordedStores {
     }
 }
 
-/// Returns the kind, namespace, name and UID of every object, as the release's own API reported them.
+/// Returns the objects that the archived store of release `commit` must contain, as that release's API listed them.
+/// Each string holds an object's kind, namespace, name and UID.
 pub fn expected(commit: &str) -> BTreeSet<String> {
     let text = std::fs::read_to_string(format!("{RELEASES}/{commit}/store.objects")).unwrap();
     text.lines().map(str::to_owned).collect()

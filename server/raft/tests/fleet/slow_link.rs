@@ -29,14 +29,15 @@ impl SlowLink {
         self.0.send_modify(|it| it.round_trip = round_trip);
     }
 
-    /// Delays all data for `duration`.
+    /// Stops delivering data on all connections that use this link for `duration`. The data is delivered afterwards.
     pub async fn pause(&self, duration: Duration) {
         self.0.send_modify(|it| it.paused = true);
         tokio::time::sleep(duration).await;
         self.0.send_modify(|it| it.paused = false);
     }
 
-    /// Copies one direction of a connection.
+    /// Copies data from `from` to `to`, which is one direction of a connection. The data is delayed by half of the
+    /// configured round-trip time, and held back while the link is paused.
     async fn relay(self, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
         let (sent, mut in_flight) = mpsc::unbounded_channel();
         let mut conditions = self.0.subscribe();

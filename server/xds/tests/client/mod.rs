@@ -1,7 +1,8 @@
-//! A simulated xDS client that behaves like Envoy, and a simulated configuration source.
+//! Test support for the xDS server: a simulated client that behaves like Envoy, and a simulated configuration source
+//! (`World`).
 //!
-//! The source has route configurations that each point to one cluster, a listener for each route configuration, and the
-//! clusters that the routes point to.
+//! Each route configuration in the source points to one cluster. The source also contains those clusters, and one
+//! listener for each route configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +28,8 @@ fn resource(kind: Kind, name: &str, content: &str) -> Resource {
 
 #[derive(Default)]
 pub struct World {
-    /// The target cluster and additional content of each route configuration.
+    /// The route configurations, keyed by name. Each value holds the cluster that the route points to, and arbitrary
+    /// text that tests change to give the route a new version.
     routes: BTreeMap<String, (String, String)>,
     cluster_versions: BTreeMap<String, u32>,
     endpoint_versions: BTreeMap<String, u32>,
@@ -136,8 +138,8 @@ impl World {
         versions(table)
     }
 
-    /// Returns the versions of the resources of one type that the client should have, given the references in its other
-    /// resources.
+    /// Returns the names and versions of the resources of type `kind` that `client` should have. For endpoints, these
+    /// are only those of the clusters that the client has.
     pub fn needed(&self, kind: Kind, client: &Client) -> BTreeMap<String, u64> {
         let mut all = self.expected(kind);
         if kind == Kind::Endpoint {
@@ -205,11 +207,13 @@ pub struct Client {
     subscribed: BTreeMap<Kind, BTreeSet<String>>,
     nonces: BTreeMap<Kind, u64>,
     references: fn(&Resource) -> Vec<String>,
-    /// True if routes come from a [`World`], so that their cluster references can be checked.
+    /// True if the client asserts after each response that every route points to a cluster that it has. This only works
+    /// for routes from the simulated source, [`World`].
     checks_routes: bool,
 }
 
-/// Returns the name that a [`World`] resource refers to: a cluster's endpoints or a listener's routes.
+/// Returns the name of the resource that a cluster or listener from the simulated source ([`World`]) refers to. A
+/// cluster refers to its endpoints, and a listener refers to its route configuration.
 fn world_references(resource: &Resource) -> Vec<String> {
     vec![resource.name.trim_start_matches("l-").to_owned()]
 }
@@ -294,7 +298,8 @@ impl Client {
             }
             let subscribed = self.subscribed.get(&kind);
             for one in &response.resources {
-                // Ignore resources that were in flight when the client unsubscribed.
+                // Ignore a resource that the client has unsubscribed from. The server may have sent it before it
+                // received the unsubscription.
                 if kind.is_complete()
                     || subscribed.is_some_and(|subscribed| subscribed.contains(&*one.name))
                 {

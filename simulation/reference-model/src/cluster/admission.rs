@@ -1,4 +1,5 @@
-//! Admission plugins that depend on other objects: NamespaceLifecycle, StorageObjectInUseProtection and ResourceQuota.
+//! The simulated API server's admission plugins, for those plugins that read other objects: NamespaceLifecycle,
+//! StorageObjectInUseProtection and ResourceQuota.
 
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind, Kinds};

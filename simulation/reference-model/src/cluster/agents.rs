@@ -127,7 +127,8 @@ impl World {
         true
     }
 
-    /// Publishes the configured resource usage of ready pods to the view.
+    /// Simulates the metrics pipeline: reports the resource usage that the test has configured in `self.usage` for each
+    /// ready pod to the controllers' cache.
     pub fn measure(&mut self) {
         if self.usage.is_empty() {
             return;

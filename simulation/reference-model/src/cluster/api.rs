@@ -287,7 +287,8 @@ impl World {
                 if *subresource == Subresource::Status {
                     patch = json!({"metadata": patch["metadata"], "status": patch["status"]});
                 }
-                // A patch of the scale subresource applies directly to the object's replicas.
+                // A patch of the `scale` subresource needs no special handling. It is applied directly to the object,
+                // where it sets `spec.replicas`.
                 self.patch(
                     kind,
                     ObjectKey::new(namespace.clone(), name.clone()),
@@ -335,8 +336,8 @@ impl World {
             Action::FinalizeNamespace { object, .. } => {
                 let id = Self::id(kinds::NAMESPACE, object);
                 self.check_preconditions(&id, object)?;
-                // The controller may not have seen the latest objects, so the executor checks that the namespace is
-                // empty.
+                // Check again that the namespace is empty before removing it, because the namespace controller's cache
+                // may not contain the latest objects.
                 let mut left = self.objects.keys();
                 if left.any(|(_, key)| key.namespace == id.1.name) {
                     return Err(Rejection::Conflict);
@@ -349,8 +350,8 @@ impl World {
                 name,
                 patch,
             } => {
-                // The controller may not have seen the latest objects, so the executor checks that no custom resources
-                // remain.
+                // Check again that no custom resources of the CRD remain before removing its finalizer, because the
+                // controller's cache may not contain the latest objects.
                 let mut left = self.objects.keys();
                 if left.any(|(kind, _)| Some(kind) == objects.as_ref()) {
                     return Err(Rejection::Conflict);

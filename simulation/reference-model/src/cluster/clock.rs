@@ -15,13 +15,13 @@ const DEGRADED_HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(4)
 const HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(9);
 /// Minimum time step, so that time always advances.
 const MIN_TIME_STEP: SignedDuration = SignedDuration::from_millis(1);
-/// Delay before an object is reconciled again after one of its writes was rejected as forbidden. The delay equals the
-/// real executor's maximum backoff.
+/// Delay before a controller reconciles an object again after the API rejected one of its writes as forbidden. The
+/// delay equals the maximum retry backoff that controllers have in production.
 const FORBIDDEN_BACKOFF: SignedDuration = SignedDuration::from_secs(30);
 
 impl World {
-    /// Returns the total number of changes so far. If two calls return the same number, no observable state changed
-    /// between them.
+    /// Returns the number of changes so far to the API objects and to the containers on the simulated nodes. If two
+    /// calls return the same number, nothing changed between them.
     pub fn changes(&self) -> u64 {
         self.revision + self.machines.as_ref().map_or(0, |it| it.changes())
     }

@@ -50,8 +50,8 @@ impl World {
     }
 }
 
-/// Returns true if the PodDisruptionBudget has enough healthy pods that an unready pod can be evicted without consuming
-/// an allowed disruption.
+/// Returns true if the PodDisruptionBudget's `desiredHealthy` is above zero and `currentHealthy` has reached it. In
+/// that case, an unready pod can be evicted without reducing `disruptionsAllowed`.
 fn has_enough_healthy(budget: &Value) -> bool {
     let count = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
     count("desiredHealthy") > 0 && count("currentHealthy") >= count("desiredHealthy")

@@ -1,5 +1,5 @@
-//! Safety invariants that must hold at every step, however stale the controllers' view is. Each check returns a
-//! [`Violation`] if its invariant does not hold.
+//! Safety invariants of the simulated cluster. They must hold after every step, however stale the controllers' cache
+//! is. Each check returns a [`Violation`] if its invariant does not hold.
 
 use std::collections::BTreeMap;
 
@@ -70,8 +70,9 @@ fn has_app_label(object: &Value, app: &str) -> bool {
     object["metadata"]["labels"]["app"] == app
 }
 
-/// Checks a Deployment's ReplicaSet sizes, pod count and ready pods against the rollout bounds. Assumes that the
-/// Deployment's pods become ready, and that only its own controllers delete them.
+/// Checks that the rollout of the Deployment with the label `app` stays within `maxSurge` and `maxUnavailable`. The
+/// check covers the sizes of its ReplicaSets, its number of pods and its number of ready pods. It assumes that the pods
+/// become ready, and that only the Deployment's own controllers delete them.
 pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Violation> {
     let Bounds {
         replicas,

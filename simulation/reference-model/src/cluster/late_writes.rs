@@ -6,9 +6,9 @@ use trireme_model::meta;
 
 use super::World;
 
-/// Returns true if the write identifies its target object. A create with `generateName` has no fixed target. If such a
-/// create arrives late, the API cannot distinguish it from a request of the current leader. The object is therefore
-/// created, and the object's controller later deletes it as surplus.
+/// Returns true if a controller's planned write (intent) names the object that it affects. A create with `generateName`
+/// does not. If such a create arrives after its leader has crashed, the API cannot distinguish it from a request of the
+/// current leader. The object is then created, and its controller later deletes it as surplus.
 fn has_fixed_target(intent: &Intent) -> bool {
     match &intent.action {
         Action::Create { object, .. } => meta::generate_name(object).is_empty(),
@@ -18,8 +18,8 @@ fn has_fixed_target(intent: &Intent) -> bool {
 }
 
 impl World {
-    /// Crashes the leader after it has sent the first wave (group of concurrent writes) in `rest`. The writes of that
-    /// wave stay in flight.
+    /// Simulates a leader crash with writes in flight. `rest` holds the planned writes that have not been executed yet.
+    /// The first group of concurrent writes (wave) in `rest` is saved, to be delivered after the crash.
     pub(super) fn crash_in_flight(&mut self, rest: &[&Intent]) {
         if !self.late_writes {
             return;

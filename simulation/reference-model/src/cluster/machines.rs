@@ -17,7 +17,8 @@ use super::{World, is_ready};
 const KILLED: i32 = 137;
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
-/// Behaviour of an application whose pods run to completion.
+/// Describes how the simulated pods of a run-to-completion application, such as a Job, behave: how long each pod runs,
+/// and how many attempts fail.
 #[derive(Clone, Copy, Debug)]
 pub struct Task {
     pub seconds: i64,
@@ -26,7 +27,8 @@ pub struct Task {
     pub failures: u32,
 }
 
-/// An application and a completion index. The index is empty for pods that have none.
+/// Identifies one unit of work of a Job: the pods' `app` label and their completion index. The index is empty if the
+/// Job is not Indexed.
 type WorkKey = (String, String);
 
 /// A pod whose containers are running.
@@ -37,7 +39,7 @@ pub struct RunningPod {
     pub node: String,
     /// The PersistentVolumeClaims that the pod mounts, by UID.
     pub claims: BTreeMap<String, ObjectKey>,
-    /// The pod's attached volumes, named as in node statuses.
+    /// The CSI volumes that are attached for this pod, with the names that they have in a Node's `status.volumesInUse`.
     pub disks: Vec<String>,
     work: WorkKey,
     completes_at: Option<Timestamp>,
@@ -60,13 +62,15 @@ pub struct Machines {
     running: BTreeMap<String, RunningPod>,
     /// Exit codes of terminated pods by UID, to be reported to the API.
     exits: BTreeMap<String, i32>,
-    /// Number of attempts that ran to completion without being killed.
+    /// For each application and Job completion index, the number of pods that have run to the end without being killed,
+    /// whether they succeeded or failed.
     attempts: BTreeMap<WorkKey, u32>,
     changes: u64,
 }
 
 impl Machines {
-    /// Creates the model. Pods with one of these `app` labels run their task and exit; all others run forever.
+    /// Creates the model of what runs on the nodes. `tasks` maps an `app` label to how long its pods run and how often
+    /// they fail. Pods with any other label run forever.
     pub fn new(tasks: impl IntoIterator<Item = (String, Task)>) -> Machines {
         Machines {
             tasks: tasks.into_iter().collect(),
@@ -95,7 +99,8 @@ impl Machines {
         }
     }
 
-    /// Records a completed attempt and returns its exit code.
+    /// Records that a pod for `work` has run to the end, and returns its exit code. The code is 1 until the configured
+    /// number of failures has been reached, and 0 afterwards.
     fn record_attempt(&mut self, work: &WorkKey) -> i32 {
         let attempts = self.attempts.entry(work.clone()).or_default();
         *attempts += 1;
@@ -230,7 +235,8 @@ impl World {
         };
         let mut due: Vec<(ObjectKey, String, Step)> = Vec::new();
         for it in self.running().filter(|it| self.alive.contains(&it.node)) {
-            // The pod object was force-deleted or replaced.
+            // Stop the containers of a running pod if its Pod object was force-deleted, or was replaced by a new pod
+            // with the same name.
             let stored = self.get(kinds::POD, &it.pod.namespace, &it.pod.name);
             if stored.is_none_or(|pod| meta::uid(pod) != it.uid) {
                 due.push((it.pod.clone(), it.uid.clone(), Step::Stop));

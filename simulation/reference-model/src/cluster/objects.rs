@@ -96,8 +96,8 @@ impl World {
         self.update(kind, object)
     }
 
-    /// Executes the first `limit` intents (planned writes) of a plan that was not made by this cluster's controllers.
-    /// Returns the number of writes that succeeded.
+    /// Executes the first `limit` writes in `plan`, which the caller obtained from something other than this simulated
+    /// cluster's own controllers. Returns the number of writes that succeeded.
     pub fn execute_external_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
         let mut written = 0;
         for intent in plan.intents.iter().take(limit) {

@@ -96,7 +96,8 @@ pub async fn measure(
     Ok((times[last / 2], times[last * 99 / 100]))
 }
 
-/// Reports the arrival time of each event. Holds the client to keep its connection open.
+/// Reads a watch stream and sends the arrival time of each measured event to `arrivals_tx`. The function owns `_client`
+/// only to keep the connection open.
 async fn report_arrivals(
     _client: Client,
     mut lines: Incoming,

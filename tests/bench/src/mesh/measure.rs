@@ -52,11 +52,11 @@ impl Memory {
 
 /// Route propagation latencies, from just before the write until a request through the proxy sees the change.
 pub struct RouteChanges {
-    /// Sorted latencies for every proxy and change.
+    /// The time that each route change took to reach each proxy, in ascending order.
     pub latencies: Vec<Duration>,
-    /// Sorted latencies of the slowest proxy for each change.
+    /// For each route change, the time until the slowest proxy had applied it. The values are in ascending order.
     pub slowest_latencies: Vec<Duration>,
-    /// Sorted times until the write was acknowledged.
+    /// For each route change, the time until the API server acknowledged the write. The values are in ascending order.
     pub write_latencies: Vec<Duration>,
     /// CPU time per route change. `servers_cpu` is the sum over all servers. `proxies_cpu` is the sum over all proxies,
     /// including the time spent answering polls. `polling_cpu` is the time used by the polling client.
@@ -91,7 +91,8 @@ pub fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     sorted.get(rank - 1).copied().unwrap_or_default()
 }
 
-/// Changes the route `count` times, each time polling every proxy until it applies the change.
+/// Changes the benchmark's VirtualService `count` times. After each change, polls every proxy until the proxy has
+/// applied the change, and measures the latency.
 pub async fn route_changes(
     plane: &ControlPlane,
     objects: &mut Objects,
@@ -157,7 +158,7 @@ pub async fn route_changes(
     Ok(results)
 }
 
-/// Cumulative CPU times.
+/// The CPU time used so far by the servers, the proxies and the benchmark process.
 #[derive(Default)]
 struct CpuTimes {
     servers: Duration,
@@ -212,10 +213,10 @@ async fn poll_until_applied(
 /// Total server CPU time for one endpoint change, excluding idle usage.
 pub struct EndpointCost {
     pub services: usize,
-    /// Cost for a Service that every proxy's workload calls.
+    /// Server CPU time, in microseconds, for an endpoint change of a Service that every proxy's workload calls.
     pub called_us: f64,
-    /// Cost for a Service that no workload calls. The change is pushed only to the single proxy that has no Sidecar
-    /// resource.
+    /// Server CPU time, in microseconds, for an endpoint change of a Service that no workload calls. Only one proxy
+    /// receives this change: the proxy whose configuration no Sidecar resource restricts.
     pub uncalled_us: f64,
     /// Idle CPU usage, as a fraction of a core.
     pub idle: f64,

@@ -1,5 +1,5 @@
-//! Objects for the mesh benchmark: Services with ten endpoints each, the Sidecar resource that limits which Services a
-//! proxy is configured with, and the route that the benchmark changes.
+//! The API objects of the mesh benchmark. There are Services with ten endpoints each, and a Sidecar resource that
+//! limits which Services a proxy is configured with. There is also a VirtualService whose route the benchmark changes.
 
 use std::time::Instant;
 
@@ -11,16 +11,18 @@ use trireme_model::kinds;
 
 use super::TIMEOUT;
 
-/// Namespace of all Services and of the workloads with a Sidecar resource. Each workload calls five of the Services.
+/// Namespace that contains all Services of the benchmark. It also contains the workloads whose configuration a Sidecar
+/// resource restricts. Each of these workloads calls five Services.
 pub const NAMESPACE: &str = "shop";
 /// Namespace of workloads without a Sidecar resource, which receive the full configuration.
 pub const UNSCOPED_NAMESPACE: &str = "wide";
 /// Number of Services that a workload calls.
 pub const CALLED: usize = 5;
 const ENDPOINTS: usize = 10;
-/// Port of the upstream, on all addresses.
+/// Port on which the benchmark's upstream HTTP server listens. The server accepts connections on all local addresses.
 pub const UPSTREAM_PORT: u16 = 8080;
-/// Response header that carries the generation of the changing route.
+/// Response header that identifies which version of the benchmark's route handled the request. The value is a counter
+/// (generation) that increases with each route change.
 pub const GENERATION: &str = "x-generation";
 /// Number of concurrent create requests.
 const CREATE_CONCURRENCY: usize = 32;
@@ -219,13 +221,14 @@ impl Objects {
         }
     }
 
-    /// Returns the generation for the next route change.
+    /// Increments and returns the counter that identifies each version of the benchmark's route.
     pub fn next_generation(&mut self) -> u64 {
         self.generation += 1;
         self.generation
     }
 
-    /// Changes the route. The patch is idempotent, so it is retried if the response is lost.
+    /// Patches the benchmark's VirtualService so that its responses carry `generation`. The patch is idempotent, so it
+    /// is retried if the API response is lost.
     pub async fn change_route(&self, generation: u64) -> anyhow::Result<()> {
         let patch = json!({"spec": virtual_service(generation)["spec"]});
         let kind = kinds::VIRTUAL_SERVICE;

@@ -86,7 +86,8 @@ impl Pods {
         })
     }
 
-    /// Starts a proxy.
+    /// Creates a pod network namespace with traffic interception, and starts a sidecar proxy in it. `namespace` is the
+    /// pod's Kubernetes namespace.
     pub fn start(&mut self, namespace: &str) -> anyhow::Result<SidecarProxy> {
         self.count += 1;
         let [high, low] = self.count.to_be_bytes();
@@ -128,7 +129,7 @@ impl Pods {
 }
 
 impl SidecarProxy {
-    /// Waits until the proxy serves every Service.
+    /// Waits until a request through the proxy returns status 200 for every Service that the workload calls.
     pub async fn ready(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         for caller in &mut self.callers {

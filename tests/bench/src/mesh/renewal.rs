@@ -42,13 +42,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Report {
     pub services: usize,
-    /// Results with a Sidecar resource that lists five Services.
+    /// Certificate renewal costs for workloads whose configuration a Sidecar resource restricts to five Services.
     pub scoped: Renewals,
-    /// Results without a Sidecar resource.
+    /// Certificate renewal costs for workloads without a Sidecar resource, which receive the full configuration.
     pub unscoped: Renewals,
 }
 
-/// CPU times, scaled to [`REFERENCE_WORKLOADS`] workloads.
+/// The CPU time that the servers and the xDS clients spent on certificate renewals, scaled to [`REFERENCE_WORKLOADS`]
+/// workloads.
 pub struct Renewals {
     pub workloads: u16,
     pub servers: Duration,
@@ -106,7 +107,8 @@ async fn renewals(
         all.push(Workload::create(plane, directory, namespace, number).await?);
     }
     let idle_nanos = plane.settle().await?;
-    // Spread the starts evenly over one renewal period, like pods that started at different times.
+    // Start the workloads' xDS clients at even intervals over one certificate renewal period, to resemble pods that
+    // started at different times.
     let mut ticks = tokio::time::interval(CERTIFICATE_TTL / 2 / u32::from(count));
     for workload in &all {
         ticks.tick().await;

@@ -17,13 +17,14 @@ pub struct Report {
     pub services: usize,
     pub proxies: usize,
     pub servers: usize,
-    /// Memory of a proxy scoped to five Services, and of an unscoped proxy.
+    /// Memory usage of two proxies. A Sidecar resource restricts the first to five Services. The second receives the
+    /// full configuration.
     pub memory: Vec<Memory>,
     /// Largest RSS of any proxy after all changes.
     pub memory_after_bytes: u64,
-    /// Results with a Sidecar resource that lists five Services.
+    /// Route propagation results while a Sidecar resource restricts each proxy to five Services.
     pub scoped: RouteChanges,
-    /// Results without a Sidecar resource.
+    /// Route propagation results without a Sidecar resource, when every proxy receives the full configuration.
     pub unscoped: RouteChanges,
     pub costs: Vec<EndpointCost>,
     /// Number of requests that reached the upstream.

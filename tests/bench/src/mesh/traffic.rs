@@ -71,7 +71,8 @@ pub struct Caller {
 
 pub struct CallResult {
     pub status: u16,
-    /// Generation of the route that handled the request, if reported.
+    /// The version counter (generation) of the route that handled the request, taken from a response header. `None` if
+    /// the header is missing.
     pub generation: Option<u64>,
 }
 
@@ -102,7 +103,8 @@ impl Caller {
                 .and_then(|value| value.to_str().ok()?.parse().ok()),
         };
         response.into_body().collect().await?;
-        // The connection becomes ready again shortly after the last byte of the response.
+        // Wait until the connection can accept another request, so that the next call reuses it. This happens shortly
+        // after the last byte of the response.
         sender.ready().await.ok();
         self.sender = Some(sender);
         Ok(result)

@@ -34,7 +34,8 @@ pub struct Node {
 struct ClusterGuard {
     program: PathBuf,
     data: PathBuf,
-    /// This field is declared last, so that the directory is removed after the other fields are dropped.
+    /// The cluster's temporary directory. This field is declared last, so that the directory is removed only after the
+    /// other fields are dropped.
     _directory: TempDir,
 }
 

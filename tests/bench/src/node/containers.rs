@@ -23,11 +23,12 @@ const PEERS: [&str; 2] = ["crun", "runc"];
 /// Path of a statically linked BusyBox. The container's root file system needs nothing besides this binary.
 const BUSYBOX: &str = "/bin/busybox";
 
-/// Runtime, cgroup and directory shared by all runs.
+/// The container runtime, parent cgroup and temporary directory that all container startup measurements share.
 struct Fixture {
     runtime: Runtime,
     cgroup: Cgroup,
-    /// This field is declared last, so that the directory is removed after the other fields are dropped.
+    /// The benchmark's temporary directory. This field is declared last, so that the directory is removed only after
+    /// the other fields are dropped.
     directory: TempDir,
 }
 
@@ -49,7 +50,8 @@ pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
     for peer in PEERS {
         match fixture.start_with_peer(peer, 0, config.clone()) {
             Ok(_) => peers.push((peer, Vec::new())),
-            // crun does not support hosts with a hybrid cgroup v1 and v2 hierarchy.
+            // Skip a runtime that cannot start a container on this host. For example, crun does not support a hybrid
+            // cgroup v1 and v2 hierarchy.
             Err(error) => eprintln!("bench: skipping {peer}, which fails on this host: {error}"),
         }
     }
@@ -109,7 +111,8 @@ impl Fixture {
         self.directory.path().join(name)
     }
 
-    /// Starts and deletes a container. Returns the startup time and the OCI configuration.
+    /// Starts a container with Trireme's runtime and then deletes it. Returns the startup time and the container's OCI
+    /// configuration.
     async fn start(&self, id: &str) -> anyhow::Result<(Duration, Value)> {
         let spec: ContainerSpec = serde_json::from_value(json!({
             "id": id,
@@ -129,7 +132,8 @@ impl Fixture {
         Ok((time, config))
     }
 
-    /// Starts and deletes a container with another runtime. Returns the startup time.
+    /// Starts a container with the runtime named by `peer` (crun or runc) and then deletes it. Returns the startup
+    /// time.
     fn start_with_peer(
         &self,
         peer: &str,
@@ -140,8 +144,8 @@ impl Fixture {
         config["ociVersion"] = "1.0.2".into();
         config["root"]["path"] = "rootfs".into();
         drop_nulls(&mut config);
-        // The cgroup path appears in the mounts as well as in `cgroupsPath`, so replace it throughout the
-        // configuration.
+        // Give the container its own cgroup in place of the one that Trireme's runtime used. The path appears in the
+        // mounts as well as in `cgroupsPath`, so replace it throughout the OCI configuration.
         let ours = config["linux"]["cgroupsPath"].as_str();
         let (ours, peer_cgroup) = (
             ours.context("OCI configuration has no cgroupsPath")?,

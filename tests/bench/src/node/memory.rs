@@ -18,7 +18,7 @@ const AGENT_LIMIT_MB: f64 = 30.0;
 const SHIM_LIMIT_MB: f64 = 7.0;
 /// Process name of a shim.
 const SHIM: &str = "trireme-shim";
-/// The agent is idle once it uses less than this fraction of a core over `WINDOW`.
+/// The node agent counts as idle once its average CPU usage during one `WINDOW` is below this fraction of a core.
 const IDLE_THRESHOLD: f64 = 0.05;
 const WINDOW: Duration = Duration::from_secs(1);
 /// Time to wait for the agent to release the memory that it needed only while starting pods.
@@ -67,7 +67,7 @@ async fn wait_until_idle(agent: u32) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the PIDs of the node's shims.
+/// Returns the PIDs of the container shim processes that belong to the node with data directory `data`.
 fn shims(data: &Path) -> anyhow::Result<Vec<u32>> {
     let data = data.display().to_string();
     let mut found = Vec::new();

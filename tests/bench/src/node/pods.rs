@@ -25,7 +25,7 @@ const MEDIAN_LIMIT_MS: f64 = 60.0;
 const P99_LIMIT_MS: f64 = 300.0;
 const AT_ONCE_LIMIT_MS: f64 = 10_000.0;
 
-/// Watches all pods in the namespace.
+/// Starts and deletes the benchmark's pods, and tracks their state through a watch on the namespace.
 pub struct Pods {
     client: Client,
     changes: mpsc::Receiver<Change>,
@@ -141,7 +141,8 @@ impl Pods {
         Ok(metrics)
     }
 
-    /// Creates all pods concurrently and leaves them running.
+    /// Creates `count` pods concurrently, and returns the time until all of them are running. The pods are not deleted
+    /// afterwards.
     pub async fn at_once(&mut self, count: u32) -> anyhow::Result<Metric> {
         let names: BTreeSet<String> = (0..count).map(|number| format!("many-{number}")).collect();
         let begin = Instant::now();

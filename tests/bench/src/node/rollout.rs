@@ -19,7 +19,7 @@ use crate::metrics::Metric;
 const NAME: &str = "updated";
 /// Interval between checks of a condition that cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time that the load runs before the update starts.
+/// How long the benchmark sends requests before it starts the rolling update.
 const WARMUP: Duration = Duration::from_secs(2);
 
 fn deployment(replicas: u32) -> Value {
@@ -138,7 +138,7 @@ async fn wait_for_rollout(client: &Client, replicas: u32) -> anyhow::Result<()> 
     bail!("the watch on {NAME} closed");
 }
 
-/// Waits until only the desired number of pods exists.
+/// Waits until the Deployment has exactly `replicas` pods, which means that the old pods have been deleted.
 async fn wait_for_old_pods_deleted(client: &Client, replicas: u32) -> anyhow::Result<()> {
     let options = ListOptions {
         namespace: Some(NAMESPACE.to_owned()),

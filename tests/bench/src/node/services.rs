@@ -18,10 +18,10 @@ use crate::mesh::percentile;
 use crate::metrics::Metric;
 
 const NAMESPACE: &str = "services";
-/// The Service whose endpoint changes. It has a single endpoint, so every connection shows whether the change is
-/// applied.
+/// Name of the Service whose endpoint the benchmark changes. The Service has a single endpoint, so any new connection
+/// shows whether the change has been applied.
 const CHANGED: &str = "changed";
-/// Number of endpoints of every other Service.
+/// Number of endpoints of each background Service, that is, each Service that the benchmark does not change.
 const ENDPOINTS: u32 = 5;
 /// Number of concurrent create requests.
 const CREATE_CONCURRENCY: usize = 32;
@@ -29,7 +29,7 @@ const CREATE_CONCURRENCY: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Pause between endpoint changes, so that the servers and the node are idle when each change starts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Latency limit for a change.
+/// Upper limit for the median time until an endpoint change takes effect on the node.
 const LIMIT_MS: f64 = 20.0;
 
 /// Returns an unused IP address for an endpoint of a background Service. Background Services receive no traffic.
@@ -79,7 +79,8 @@ async fn create(
     Ok(created)
 }
 
-/// Creates the Services that do not change.
+/// Creates `count` background Services. They only increase the size of the cluster, and the benchmark never changes
+/// them.
 async fn create_background_services(client: &Client, count: u32) -> anyhow::Result<()> {
     let mut creating = JoinSet::new();
     for number in 0..count {
@@ -102,7 +103,8 @@ async fn create_background_services(client: &Client, count: u32) -> anyhow::Resu
     Ok(())
 }
 
-/// Responds to every connection with the listener's port.
+/// Accepts connections and writes the listener's port number to each one, so that the client can tell which endpoint it
+/// reached.
 async fn serve_port(listener: TcpListener, port: u16) {
     while let Ok((mut stream, _)) = listener.accept().await {
         if let Err(error) = stream.write_u16(port).await {
@@ -129,8 +131,9 @@ fn source_address(node: Ipv4Addr) -> anyhow::Result<Ipv4Addr> {
     }
 }
 
-/// Points the Service at `port`. Returns the write latency and the time until a connection reached that port. Returns
-/// an error if any connection is refused while the change propagates.
+/// Changes the port in the measured Service's EndpointSlice to `port`. Returns the latency of the API write and the
+/// time until a connection reached the new port. Returns an error if any connection is refused while the change
+/// propagates.
 async fn change(client: &Client, service: SocketAddr, port: u16) -> anyhow::Result<[Duration; 2]> {
     let change = json!({"ports": ports(port)});
     let begin = Instant::now();
@@ -167,7 +170,8 @@ pub async fn measure(
     )
     .await?;
 
-    // The endpoint is this process, alternating between two ports.
+    // This process acts as the Service's endpoint. It listens on two ports, and each endpoint change switches from one
+    // port to the other.
     let local_address = source_address(cluster.node.address)?;
     let mut servers = JoinSet::new();
     let mut endpoints = Vec::new();

@@ -1,7 +1,10 @@
-//! Minimal TCP forwarder, which gives the lower bound on the forwarding cost of a process that runs under the default
-//! container seccomp profile. The forwarder does one read and one write per message, with no routing, limits or
-//! statistics. Like the Trireme proxy, the forwarder pauses under load to batch events, reads all sockets before
-//! writing, and does not use BBR congestion control. Any cost above this baseline is the proxy's own overhead.
+//! A minimal TCP forwarder that serves as the baseline for the proxy benchmark. It shows the lowest forwarding cost
+//! that a process can reach under the default container seccomp profile. Any cost above this baseline is the proxy's
+//! own overhead.
+//!
+//! The forwarder does one read and one write per message, with no routing, limits or statistics. It shares three
+//! techniques with the Trireme proxy. It pauses under load to batch events, it reads all sockets before writing, and it
+//! does not use BBR congestion control.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,5 +1,5 @@
-//! Equivalent configurations for the four proxies: ten routing rules, of which the last matches, and at most 1,024
-//! concurrent requests.
+//! Equivalent benchmark configurations for Trireme, Envoy, HAProxy and nginx. Each has ten routing rules, and only the
+//! last rule matches the benchmark's requests. Each allows at most 1,024 concurrent requests.
 
 use std::path::Path;
 
@@ -31,9 +31,10 @@ pub struct Ports {
     pub http2: u16,
     pub tcp: u16,
     pub admin: u16,
-    /// Listener with 100 authorization policies.
+    /// Port of the listener that evaluates 100 authorization policies for its requests.
     pub policies: u16,
-    /// Listener of the client-side proxy in the mTLS pair. `mutual` is the server-side listener.
+    /// Ports for the measurement that chains two proxies with mTLS. The client-side proxy listens on `pair`, and the
+    /// server-side proxy listens on `mutual`.
     pub pair: u16,
     pub mutual: u16,
 }
@@ -312,7 +313,8 @@ pub fn upstream_cluster(name: &str, port: u16, http2: bool) -> cluster::Cluster 
     cluster
 }
 
-/// Returns the equivalent configuration in the format of `trireme-proxy static`.
+/// Returns the benchmark configuration for the Trireme proxy, as the encoded xDS `DiscoveryResponse` that
+/// `trireme-proxy static` reads.
 pub fn trireme(ports: &Ports) -> Vec<u8> {
     use http::http_connection_manager::CodecType;
     let tcp_config = tcp::TcpProxy {

@@ -46,7 +46,7 @@ pub struct Options {
     pub credential: std::path::PathBuf,
 }
 
-/// One measurement.
+/// The throughput, latency and CPU cost from one load generator run against one proxy.
 #[derive(Clone, Copy, Debug)]
 pub struct Measurement {
     pub requests_per_second: f64,
@@ -60,7 +60,8 @@ pub struct Measurement {
 const STREAMS: usize = 8;
 /// Number of HTTP/2 connections. Each carries several streams.
 const HTTP2_CONNECTIONS: usize = 8;
-/// The path that only the last of the ten rules matches.
+/// The URL path of the benchmark's requests. Each proxy has ten routing rules, and only the last rule matches this
+/// path.
 pub const PATH: &str = "/last/of/ten";
 
 fn output(mut command: Command) -> anyhow::Result<String> {
@@ -75,7 +76,8 @@ fn output(mut command: Command) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
 
-/// Runs one measurement.
+/// Sends load to the proxy at `address`, and returns the throughput, the latency and the CPU time that `processes` used
+/// per request.
 ///
 /// # Errors
 /// Fails if the load generator is missing or receives no responses.

@@ -51,7 +51,8 @@ pub struct Upstream {
     _process: Process,
 }
 
-/// Returns the ports of a system. They must be unused on the host.
+/// Returns the fixed ports on which the given proxy listens during the benchmark. No other process on the host may be
+/// using them.
 fn ports(system: System) -> Ports {
     let base = 21000
         + match system {
@@ -62,7 +63,8 @@ fn ports(system: System) -> Ports {
             System::Bare => 50,
         };
     Ports {
-        // The bare forwarder is protocol-agnostic, so HTTP/1.1 uses its TCP port.
+        // The minimal baseline forwarder (`Bare`) only copies bytes and has a single port, so HTTP/1.1 requests go to
+        // its TCP port.
         http1: if system == System::Bare {
             base + 2
         } else {
@@ -102,8 +104,8 @@ pub fn upstream(directory: &Path, cores: &str) -> anyhow::Result<Upstream> {
 pub struct Peer {
     pub system: System,
     pub process: Process,
-    /// The server-side and client-side proxies of the mTLS pair. They run in their own processes, separate from the
-    /// proxy whose memory is measured.
+    /// The two proxy processes for the mTLS measurements: first the server side, then the client side. They are
+    /// separate from the proxy process whose memory is measured.
     pair: Vec<Process>,
     ports: Ports,
 }

@@ -21,7 +21,8 @@ use super::peer::System;
 use super::{load, pinned, wait_for};
 use crate::process::Process;
 
-/// File with the certificate and key that all parties present. `CA_FILE` contains the issuer.
+/// `CREDENTIAL` names the file with the certificate and key that the proxies and the load generator use for mTLS.
+/// `CA_FILE` names the file with the certificate of the issuing CA.
 pub const CREDENTIAL: &str = "workload.pem";
 const CA_FILE: &str = "authority.pem";
 const IDENTITY: &str = "spiffe://cluster.local/ns/shop/sa/web";
@@ -130,7 +131,8 @@ fn policies() -> http::HttpFilter {
     }
 }
 
-/// Starts the server-side and client-side proxies on one core.
+/// Starts two proxies that connect to each other with mTLS, one as the server side and one as the client side. Both are
+/// pinned to `core`.
 pub fn start(
     system: System,
     program: &Path,

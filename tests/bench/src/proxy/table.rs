@@ -21,7 +21,7 @@ fn median_of(measured: &[Measurement], value: fn(&Measurement) -> f64) -> f64 {
     median(measured.iter().map(value).collect())
 }
 
-/// Returns the median of the per-round ratios to Envoy.
+/// Divides a proxy's result by Envoy's result for each benchmark round, and returns the median of these ratios.
 fn ratio(
     ours: &[Measurement],
     envoy_results: Option<&[Measurement]>,

@@ -31,7 +31,8 @@ impl Client {
             .await?;
         let (requests, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // Connection errors surface on the request in flight.
+        // Drive the connection in the background. Its result can be ignored, because a connection error is also
+        // returned to the request in flight.
         tokio::spawn(connection);
         Ok(Client {
             requests,

@@ -1,4 +1,5 @@
-//! Write and read load on three servers, and its CPU cost.
+//! Generates write and read load on a control plane of three servers, and measures the CPU time that the servers spend
+//! on it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +18,8 @@ use crate::control_plane::ControlPlane;
 const WARM_UP: Duration = Duration::from_millis(500);
 /// Number of objects that each client updates in rotation.
 const OBJECTS_PER_CLIENT: usize = 16;
-/// Number of clients that fill the store, chosen for maximum throughput.
+/// Number of concurrent clients that create objects in bulk before a measurement. The value is chosen for maximum
+/// throughput.
 const FILL_CLIENTS: usize = 32;
 /// Number of list requests per measurement.
 const LISTS: u32 = 3;
@@ -50,7 +52,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Creates the namespaces and the objects that are listed.
+    /// Creates the benchmark's namespaces, and creates `listed` ConfigMaps for the list measurements.
     pub async fn new(plane: ControlPlane, listed: usize) -> anyhow::Result<Load> {
         let mut tls = plane.tls.clone();
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -87,7 +89,8 @@ impl Load {
         Ok(clients)
     }
 
-    /// Writes for `time`, with one request in flight per client.
+    /// Runs `clients` concurrent clients that create or update ConfigMaps for the duration `time`, each with one
+    /// request in flight. Returns the throughput, p99 latency and server CPU time per write.
     pub async fn write(
         &mut self,
         write: Write,
@@ -162,7 +165,7 @@ impl Load {
         Ok((begin.elapsed() / times, cpu / times))
     }
 
-    /// Creates objects until there are `target`.
+    /// Creates ConfigMaps until the benchmark has created `target` objects in total.
     pub async fn grow(&mut self, target: usize) -> anyhow::Result<()> {
         self.create_objects(WRITTEN, target.saturating_sub(self.objects))
             .await

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Value, json};
 
-/// The direction in which a metric counts as a regression.
+/// Whether a lower or a higher value of a metric is a regression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegressionDirection {
     Less,
@@ -41,13 +41,15 @@ fn median(values: &[f64]) -> f64 {
 const NOISE_THRESHOLD: f64 = 0.02;
 
 impl Row {
-    /// Returns the sorted per-round ratios of the current binary to the released one.
+    /// Divides the current binary's result by the released binary's result for each benchmark round, and returns the
+    /// ratios in ascending order.
     fn ratios(&self) -> Vec<f64> {
         let [old, new] = &self.measured;
         sorted(old.iter().zip(new).map(|(old, new)| new / old))
     }
 
-    /// Returns true if three quarters of the rounds show a regression. That many rounds rarely agree by chance.
+    /// Returns true if the current binary is worse than the released binary, by more than the noise threshold, in three
+    /// quarters of the rounds. That many rounds rarely agree by chance.
     fn is_regression(&self) -> bool {
         let ratios = self.ratios();
         let quarter = ratios.len() / 4;

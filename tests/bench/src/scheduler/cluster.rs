@@ -20,8 +20,8 @@ const CREATE_CONCURRENCY: usize = 64;
 /// Timeout for every wait in this benchmark. It is long because the preemption workload must first schedule 20,000
 /// pods.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Interval at which a single pod is polled. The resulting 100 requests per second are a negligible load on the
-/// servers.
+/// Interval between reads of the one object that the benchmark is waiting for. The resulting 100 requests per second
+/// are a negligible load on the servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Cluster<'a> {
@@ -99,7 +99,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Adds the scheduler profile that the measured pods request in `schedulerName`.
+    /// Starts the scheduling of the measured pods by creating the scheduler profile that their `schedulerName` refers
+    /// to. Until then, the pods stay pending.
     pub async fn enable_scheduler(&self) -> anyhow::Result<()> {
         let file = json!({
             "apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
@@ -158,7 +159,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Verifies the pod placement. Returns the number of high-priority pods that are bound.
+    /// Checks that the pods were placed according to the workload's scheduling constraints. Returns the number of
+    /// high-priority pods that are bound to a node.
     pub async fn check(&self) -> anyhow::Result<usize> {
         let measured = self.list(MEASURED).await?;
         ensure!(

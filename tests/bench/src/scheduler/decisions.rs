@@ -1,4 +1,5 @@
-//! Schedules the same pods in-process without an API, to measure the CPU cost of the decisions alone.
+//! Runs the scheduler on a benchmark workload inside this process, without an API server. This measures only the CPU
+//! cost of the scheduling decisions.
 
 use std::time::Duration;
 
@@ -10,10 +11,11 @@ use trireme_model::kinds::{self, Kind};
 use super::workloads::{BEFORE, PRIORITY, Workload};
 use crate::process::own_cpu_nanos;
 
-/// Number of high-priority pods among the pending pods in a preemption workload. About this many would be created
-/// during a few seconds of a run with servers.
+/// Number of high-priority pods that are added to the pending pods of a workload that uses preemption. The variant of
+/// the benchmark that uses real servers creates about this many within a few seconds.
 const PREEMPTORS: usize = 15;
-/// Maximum number of planning passes. One pass places thousands of pods, so no workload comes close to this limit.
+/// Maximum number of scheduling passes (calls to `scheduler::plan`) for one batch of pods. One pass places thousands of
+/// pods, so no workload comes close to this limit.
 const MAX_PLANS: u64 = 1_000;
 
 /// Returns the number of pods scheduled per second of CPU time.
@@ -46,7 +48,8 @@ pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
     Ok(pods as f64 / cluster.spent.as_secs_f64())
 }
 
-/// A cluster view to which every scheduling decision is applied immediately.
+/// An in-memory cluster without an API server. Every scheduling decision is applied directly to the scheduler's cache
+/// of cluster objects (`View`).
 struct SimulatedCluster {
     view: View,
     created_count: usize,
@@ -84,7 +87,8 @@ impl SimulatedCluster {
         Ok(())
     }
 
-    /// Applies an action to the view. Returns true if it bound a pod.
+    /// Applies an action that the scheduler planned to the scheduler's cache of cluster objects. Returns true if the
+    /// action bound a pod to a node.
     fn apply_action(&mut self, action: Action) -> anyhow::Result<bool> {
         match action {
             Action::Bind {
@@ -100,8 +104,8 @@ impl SimulatedCluster {
             Action::UpdateStatus { kind, object } => {
                 self.view.update(&kind, Change::Upsert(object))?;
             }
-            // The patch adds a disruption condition to a preemption victim. The patch can be ignored, because the same
-            // plan deletes the victim.
+            // This patch adds a disruption condition to a pod that is being preempted. It can be ignored, because the
+            // same scheduling pass also deletes that pod.
             Action::Patch { namespace, .. } if namespace == BEFORE => {}
             Action::Delete {
                 kind,

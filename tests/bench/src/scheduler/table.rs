@@ -11,7 +11,8 @@ pub struct Line {
     /// Target throughput in pods per second.
     pub target_per_second: f64,
     pub decided_per_second: f64,
-    /// `None` if the benchmark ran without servers.
+    /// The throughput and CPU cost of binding the pods through real servers. `None` if the benchmark ran without
+    /// servers.
     pub bound: Option<BindResult>,
 }
 

@@ -13,7 +13,7 @@ pub const BEFORE: &str = "sched-0";
 pub const MEASURED: &str = "sched-1";
 pub const HIGH_PRIORITY: &str = "sched-2";
 
-/// Scheduler name of the measured pods.
+/// The `schedulerName` of the pods whose scheduling the benchmark times.
 pub const SCHEDULER: &str = "measured";
 /// PriorityClass of the high-priority pods. `PRIORITY` is its value.
 pub const PRIORITY_CLASS_NAME: &str = "important";
@@ -24,7 +24,8 @@ pub const PREEMPTOR_INTERVAL: Duration = Duration::from_millis(200);
 const ZONE: &str = "topology.kubernetes.io/zone";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const MAX_SKEW: usize = 5;
-/// The target throughput is the upstream threshold times this factor.
+/// The benchmark's target throughput is this multiple of the throughput threshold that the Kubernetes `scheduler_perf`
+/// suite sets for the same workload.
 const TARGET_FACTOR: f64 = 10.0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,7 +41,7 @@ enum Shape {
 
 pub struct Workload {
     pub name: &'static str,
-    /// Throughput threshold of the upstream benchmark, in pods per second.
+    /// The throughput threshold that the Kubernetes `scheduler_perf` suite sets for this workload, in pods per second.
     upstream_threshold: f64,
     zones: &'static [&'static str],
     pub before: usize,

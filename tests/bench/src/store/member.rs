@@ -1,4 +1,5 @@
-//! A Trireme store member that serves the subset of the etcd API that the benchmark uses.
+//! One member of a Trireme Raft cluster for the store benchmark. It serves the subset of the etcd gRPC API that the
+//! benchmark uses.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -54,7 +55,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         .peers
         .get(index)
         .context("--id exceeds the number of peers")?;
-    // Peers use plain TCP, as etcd does in this comparison.
+    // Raft peers connect over plain TCP without TLS, to match the etcd cluster that the benchmark compares against.
     let replica = Replica::open(ReplicaConfig {
         id: options.id,
         storage: Storage::Directory(options.directory),

@@ -9,7 +9,8 @@ use super::load::Measurement;
 
 pub struct Row {
     pub clients: usize,
-    /// Measurements per system. Values at the same index were measured back to back.
+    /// The measurements of each system (etcd and Trireme), with one measurement per round. Measurements with the same
+    /// round index were taken back to back.
     pub rounds: Vec<Vec<Measurement>>,
 }
 
@@ -65,7 +66,8 @@ impl Column {
         median(rounds.iter().map(self.value))
     }
 
-    /// Returns the median ratio of Trireme to etcd.
+    /// Divides Trireme's value in this column by etcd's value for each benchmark round, and returns the median of these
+    /// ratios. Returns `None` if only one system was measured.
     fn ratio(&self, row: &Row) -> Option<f64> {
         let [theirs, ours] = &row.rounds[..] else {
             return None;

@@ -1,4 +1,5 @@
-//! Input limits on a real server. `lib/model/tests/limits` tests each limit with caps on CPU time and memory.
+//! Tests that a real API server enforces its limits on request input. The tests in `lib/model/tests/limits` check each
+//! limit separately, under caps on CPU time and memory.
 
 use std::time::{Duration, Instant};
 

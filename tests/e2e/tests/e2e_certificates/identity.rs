@@ -1,5 +1,5 @@
-//! Authentication by CertificateSigningRequest, bootstrap token, node certificate and OIDC, and impersonation. Uses
-//! kubectl and openssl.
+//! End-to-end tests of authentication and impersonation, using kubectl and openssl. They cover client certificates from
+//! a CertificateSigningRequest, bootstrap tokens, node certificates and OIDC tokens.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -32,7 +32,7 @@ fn openssl(directory: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>
         .spawn()
         .context("failed to start openssl")?;
     let mut stdin = child.stdin.take().context("openssl has no stdin pipe")?;
-    // Subcommands that read no input may have exited already.
+    // Ignore write errors. An openssl subcommand that reads no input may have exited already.
     stdin.write_all(input).ok();
     drop(stdin);
     let output = child.wait_with_output()?;
@@ -210,7 +210,7 @@ struct Issuer {
 
 impl Drop for Issuer {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // Ignore errors, because the issuer's HTTPS server process may have exited already.
         self.server.kill().ok();
         self.server.wait().ok();
     }
@@ -368,14 +368,15 @@ fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
     }
     kubectl_for("RS256", "mallory")?.fails(&["auth", "whoami"])?;
 
-    // An invalid file is reported with the field path, and the previous configuration stays in effect.
+    // Write an invalid AuthenticationConfiguration file. The server must log an error with the field path, and must
+    // keep using the previous configuration.
     std::fs::write(file, configuration(&json!({"url": issuer.url})).to_string())?;
     eventually("the validation error is logged", TIMEOUT, || {
         let logs = cluster.logs();
         ensure!(logs.contains("jwt[0].issuer.audiences"), "{logs}");
         Ok(())
     })?;
-    // Tokens stay valid while the issuer is unavailable.
+    // Stop the OIDC issuer. Tokens that it has already issued must still be accepted.
     drop(issuer);
     let ann = cluster.scratch().join("ann.kubeconfig");
     let ann = Kubectl::new(VERSION, &ann, cluster.scratch())?;

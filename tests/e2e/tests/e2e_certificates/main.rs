@@ -40,7 +40,8 @@ fn run(arguments: &[&str]) -> Result<(bool, String)> {
     Ok((output.status.success(), String::from_utf8(output_text)?))
 }
 
-/// A node join token cannot be used to join a server and obtain the server keys, and a revoked token is rejected.
+/// Checks two properties of join tokens. A token for nodes cannot be used to join the cluster as a server, which would
+/// expose the servers' keys. A revoked token is rejected.
 #[test]
 fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "0"])?;
@@ -166,7 +167,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     let listed = String::from_utf8(output.stdout)?;
     ensure!(listed.contains("system:node:node-1"), "{listed}");
 
-    // A node that was offline for longer than its certificate's lifetime can rejoin.
+    // Stop the node until its certificate has expired. The node must still be able to rejoin the cluster afterwards.
     let args = cluster.stop_machine("node-1", Signal::SIGKILL)?;
     wait_for_expiry(
         "the node certificate expires",

@@ -1,4 +1,4 @@
-//! Kubeconfig handling, with stock kubectl as the reference.
+//! Tests that the `trireme` CLI reads kubeconfig files in the same way as an unmodified kubectl.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
@@ -205,5 +205,8 @@ pub fn check_context_selection(first: &Cluster, other: &Cluster) -> Result<()> {
     let missing = first.scratch().join("missing");
     let list = std::env::join_paths([&missing, &selection, &path])?;
     ensure!(succeeds(&mut command(list, "status")?)?.contains("node-1"));
-    fails(&mut command(&missing, "status")?, "no file in KUBECONFIG")
+    fails(
+        &mut command(&missing, "status")?,
+        "none of the files listed in KUBECONFIG",
+    )
 }

@@ -1,4 +1,5 @@
-//! Operator commands: cluster and user selection from the kubeconfig, and RBAC enforcement.
+//! End-to-end tests of the `trireme` commands for cluster operators. They check that the commands select the cluster
+//! and user from the kubeconfig, and that RBAC applies to the commands.
 
 mod kubeconfig;
 mod permissions;
@@ -14,7 +15,8 @@ use serde_json::{Value, json};
 
 const KUBECTL: &str = "1.37";
 
-/// Returns `trireme` with the arguments in `line`, and with `KUBECONFIG` set.
+/// Builds a command that runs `trireme` with the space-separated arguments in `line`. The `KUBECONFIG` environment
+/// variable is set to `kubeconfig`.
 fn command(kubeconfig: impl AsRef<Path>, line: &str) -> Result<Command> {
     let mut command = Command::new(trireme()?);
     command.args(line.split(' ')).stdin(Stdio::null());
@@ -69,8 +71,8 @@ fn check_version_reporting(cluster: &Cluster) -> Result<()> {
     let commit = suffix
         .context("unexpected --version output")?
         .trim_matches([' ', '(', ')']);
-    // Check only that the reported commit exists in the repository. Do not compare it with HEAD, which may have moved
-    // since the binary was built.
+    // Check only that the commit that `trireme --version` reports exists in the repository. Do not compare it with
+    // HEAD, which may have moved since the binary was built.
     let is_known = |name: &str| {
         let mut git = Command::new("git");
         succeeds(git.args(["--git-dir=../../.git", "cat-file", "-e", name])).is_ok()
@@ -113,8 +115,8 @@ fn commands_follow_the_kubeconfig_and_rbac() -> Result<()> {
 #[test]
 fn a_backup_url_is_rejected_before_anything_is_created() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    // Each command line also contains an unrelated error, so that the command cannot start a server or cluster even if
-    // the URL validation under test fails to reject it.
+    // Each command line also contains an unrelated error as a safeguard. If the check for a URL in
+    // `TRIREME_BACKUP_DIRECTORY` were broken, the command still could not start a server or a cluster.
     for line in ["server --bootstrap", "up --registries missing"] {
         let mut command = command("", &format!("{line} --data data"))?;
         command.current_dir(directory.path());

@@ -36,7 +36,8 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
     let backup = format!("backup save {}", file.display());
     let explain = |namespace| format!("explain route -n {namespace} --from pod/a --to http://b");
 
-    // A RoleBinding allows `explain` in its namespace, but no cluster-scoped operation.
+    // A RoleBinding must allow `trireme explain` only in the binding's namespace. It must not allow cluster-scoped
+    // commands such as `status` or a backup.
     grant(json!([rule("*", "*")]))?;
     bind("rolebinding", "operator")?;
     fails(
@@ -99,7 +100,8 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
             let denied = format!("cannot {verb} resource \"{resource}\"");
             match line == granted {
                 true => drop(succeeds(&mut run(line)?)?),
-                // Use a new file name, because an existing file is rejected before the request is sent.
+                // For a backup that must be denied, use a new file name. The CLI rejects an existing file before it
+                // sends the request, so authorization would not be tested.
                 false => fails(&mut run(&line.replace(".backup", ".denied"))?, &denied)?,
             }
         }

@@ -1,4 +1,5 @@
-//! Per-case test context: an API connection, a dedicated namespace and images.
+//! The context of one conformance test case. It provides an API connection, a namespace that only this case uses, and
+//! container images.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -12,8 +13,8 @@ pub const IDLE: &str = "trap exit TERM; sleep 100000 & wait";
 pub struct CaseContext<'a> {
     pub wire: ApiConnection,
     pub cluster: &'a e2e::Cluster,
-    /// The name of the case's namespace. The same string is the name of the case's cluster-scoped objects, and is a
-    /// label key on the namespace.
+    /// The name of the namespace that belongs to this test case. The case also uses this string as the name of its
+    /// cluster-scoped objects, and as a label key on the namespace.
     pub namespace: String,
     /// A busybox image with `v1` in `/etc/version`.
     pub image: &'a str,
@@ -90,8 +91,8 @@ impl CaseContext<'_> {
         )))
     }
 
-    /// Runs `env` in a container with the given fields, and checks that the output contains every line that `lines`
-    /// returns for the pod.
+    /// Creates a pod that runs `env`, with the fields in `container` added to its container. Then calls `lines` with
+    /// the finished pod, and checks that the pod's log contains every returned line.
     pub fn expect_environment(
         &self,
         container: Value,

@@ -1,4 +1,5 @@
-//! Conformance cases for the Dynamic Resource Allocation (DRA) kinds: every verb and patch type, observed by informers.
+//! Conformance cases for the Dynamic Resource Allocation (DRA) kinds. The cases use every API verb and patch type, and
+//! check that watches receive each change.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -28,7 +29,8 @@ struct CrudTest<'a> {
     objects: Objects<'a>,
     initial: Value,
     selector: &'a str,
-    /// Watches on all namespaces and on the object's namespace, each with the latest revision that it received.
+    /// The watches that act as informers: one across all namespaces, and one on the object's namespace. Each is paired
+    /// with the latest revision that it has received.
     informers: Vec<(StreamingResponse, u128)>,
     current: Value,
 }
@@ -112,7 +114,8 @@ impl<'a> CrudTest<'a> {
         self.expect_change(after, subresource, change)
     }
 
-    /// Recreates the object and patches it with `change`. `steps` expresses the same change in JSON Patch format.
+    /// Deletes and recreates the object under test, and then patches it with the patch type `media_type`. `change` is
+    /// the patch as a partial object, and `steps` is the same change in JSON Patch format.
     fn patch(
         &mut self,
         subresource: &str,
@@ -215,7 +218,7 @@ fn claims(context: &CaseContext) -> Result<()> {
         &context.namespaced(RESOURCE, "ResourceClaim"),
         claim_spec(),
     )?;
-    // An empty allocation is valid.
+    // This status patch marks the ResourceClaim as allocated. An empty `allocation` object is valid.
     let allocated = json!({"status": {"allocation": {}}});
     test.update("", &label())?;
     test.update("/status", &allocated)?;

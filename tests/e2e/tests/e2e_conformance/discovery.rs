@@ -106,7 +106,8 @@ pub fn create_crd(context: &CaseContext, kind: &str, spec: Value) -> Result<Stri
     Ok(group)
 }
 
-/// Tests discovery of a CRD. Its kind is lowercase, which is allowed.
+/// Tests that discovery lists a CRD's resource after the CRD is created, and stops listing it after the CRD is deleted.
+/// The CRD's kind is lowercase, which is allowed.
 fn custom_resource(context: &CaseContext, accept: &str) -> Result<()> {
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let group = create_crd(
@@ -140,8 +141,8 @@ fn custom_resource(context: &CaseContext, accept: &str) -> Result<()> {
     wait_for_discovery(false)
 }
 
-/// Checks that the three legacy discovery documents list a resource. Each of `parts` is a subresource, or empty for the
-/// resource itself.
+/// Checks that non-aggregated discovery lists a resource in `/apis`, `/apis/GROUP` and `/apis/GROUP/VERSION`. Each
+/// entry of `parts` is a subresource suffix such as `/status`, or an empty string for the resource itself.
 pub fn expect_in_discovery(objects: &Objects, parts: &[&str]) -> Result<()> {
     let get = |path: &str| {
         objects

@@ -49,7 +49,8 @@ fn jobs<'a>(context: &'a CaseContext) -> Objects<'a> {
     context.namespaced("batch/v1", "Job")
 }
 
-/// Returns an Indexed Job with parallelism 2. The fields in `spec` override these defaults.
+/// Returns the manifest of a Job whose pods run `script`. By default, the Job is Indexed and has parallelism 2. The
+/// fields in `spec` override these defaults.
 fn job(context: &CaseContext, script: &str, spec: Value) -> Value {
     let pod = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [context.container("main", script)]});
     let defaults = json!({"parallelism": 2, "completionMode": "Indexed", "manualSelector": false, "template": {"spec": pod}});
@@ -102,7 +103,8 @@ fn exit_code(context: &CaseContext) -> Result<()> {
     wait_for_finish(context, "Failed", "PodFailurePolicy").map(drop)
 }
 
-/// Evicts three pods of a Job whose backoff limit is two.
+/// Tests a pod failure policy that ignores disruptions. The test evicts three pods of a Job whose backoff limit is two,
+/// and the evictions must not count as failures.
 fn disruptions(context: &CaseContext) -> Result<()> {
     let marker = "/notes/$JOB_COMPLETION_INDEX";
     let script = format!("[ -e {marker} ] && exit 0; : > {marker}; sleep 100000");
@@ -198,7 +200,7 @@ fn check_succeeds_with_first_index(
     )
 }
 
-/// Checks that a condition added by a client survives the controller's status updates.
+/// Checks that a Job condition that a client has added is preserved when the Job controller updates the Job's status.
 fn status(context: &CaseContext) -> Result<()> {
     let jobs = jobs(context);
     let spec = json!({"completionMode": "NonIndexed", "completions": 4});

@@ -33,7 +33,8 @@ pub fn label_by_patch(objects: &Objects, created: &Value, media_type: &str) -> R
     Ok(selector)
 }
 
-/// Adds a label by update and checks that a list across all namespaces finds the object. Returns the selector.
+/// Adds a label to the object `created` with an update (PUT) request. Checks that a list across all namespaces finds
+/// the object by that label, and returns the label selector.
 pub fn label_by_update(objects: &Objects, created: &Value) -> Result<String> {
     let name = name(created);
     objects.set(name, &json!({"metadata": {"labels": {name: "updated"}}}))?;
@@ -42,7 +43,8 @@ pub fn label_by_update(objects: &Objects, created: &Value) -> Result<String> {
     Ok(selector)
 }
 
-/// Deletes by name or query, and waits until no object matches `selector`.
+/// Deletes one object by name, or several objects by a query string. Then waits until no object matches the label
+/// selector `selector`.
 pub fn remove(objects: &Objects, name_or_query: &str, selector: &str) -> Result<()> {
     objects.delete(name_or_query)?;
     wait_until(&format!("{name_or_query} is deleted"), &|| {
@@ -50,8 +52,8 @@ pub fn remove(objects: &Objects, name_or_query: &str, selector: &str) -> Result<
     })
 }
 
-/// Patches one object and deletes it by name. Then updates a second object and deletes it with a DeleteCollection
-/// request.
+/// Tests the basic lifecycle of a kind with two objects. The first is created, patched and deleted by name. The second
+/// is created, updated and deleted with a DeleteCollection request.
 pub fn run_lifecycle(
     objects: &Objects,
     object: &dyn Fn(&str) -> Value,

@@ -49,8 +49,8 @@ fn page(templates: &Objects, limit: usize, token: &str) -> Result<Value> {
     templates.get(&format!("?continue={}&limit={limit}", escaped(token)))
 }
 
-/// Reads the remaining pages, starting at a continue token that was returned after `count` objects. Returns the
-/// revision that all pages share.
+/// Continues a paginated list from the continue token `token`, after `count` objects have already been read. Checks the
+/// remaining pages, and returns the revision that they all share.
 fn read_remaining_pages(
     templates: &Objects,
     limit: usize,
@@ -117,7 +117,8 @@ fn pages_after_compaction(context: &CaseContext) -> Result<()> {
     Ok(())
 }
 
-/// Converts between the storage version v1, which has `hostPort`, and v2, which has `host` and `port`.
+/// Builds the response of the test's CRD conversion webhook. It converts objects between v1 and v2. The storage version
+/// v1 has one `hostPort` field, and v2 has separate `host` and `port` fields.
 fn conversion_response(review: &Value) -> Value {
     let version = &review["desiredAPIVersion"];
     let convert = |object: &Value| {
@@ -194,7 +195,8 @@ fn by_fields(context: &CaseContext) -> Result<()> {
         let expected: Vec<Value> = names.iter().map(|name| object_named(name)).collect();
         expect_fields(&objects.get(query)?["items"], &json!(expected)).context(query.clone())?;
     }
-    // One object is deleted and one stops matching the selector. Watches see both as deletions.
+    // Delete one object, and change another so that it no longer matches the field selector. The watches must report a
+    // `DELETED` event for each of the two.
     v2.send(
         "DELETE",
         &views[1].1,

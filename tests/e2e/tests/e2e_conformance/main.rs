@@ -1,9 +1,10 @@
-//! Kubernetes conformance requirements added between 1.28 and 1.36. Each upstream conformance test that is new since
-//! 1.28, or is known to have changed, has one case here with the same title.
+//! Tests of the Kubernetes conformance requirements that were added between 1.28 and 1.36. There is one case for each
+//! upstream conformance test that is new since 1.28 or is known to have changed. Each case has the same title as its
+//! upstream test.
 //!
-//! Requests are encoded as client-go encodes them: protobuf for built-in kinds and JSON otherwise. All cases share one
-//! cluster and run concurrently, each in its own namespace. `TRIREME_CASES=text` runs only the cases whose titles
-//! contain the text.
+//! Requests use the same encodings as client-go: protobuf for built-in kinds and JSON for all others. All cases share
+//! one cluster and run concurrently, each in its own namespace. Set `TRIREME_CASES=text` to run only the cases whose
+//! titles contain that text.
 
 mod accounts;
 mod context;
@@ -37,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 /// leave too little CPU for node heartbeats.
 const CONCURRENCY: usize = 16;
 
-/// The upstream title of a case and the function that tests it.
+/// A conformance test case: the title of the upstream Kubernetes test, and the function that implements it here.
 type Case = (&'static str, fn(&CaseContext) -> Result<()>);
 
 #[test]
@@ -108,7 +109,8 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
             .delete(&context.namespace)
             .map(drop)
             .or_else(|error| {
-                // The case may have deleted the namespace itself.
+                // If deleting the namespace fails, check whether it is already gone, because the test case may have
+                // deleted it.
                 context
                     .cluster_scoped("v1", "Namespace")
                     .expect_not_found(&context.namespace)

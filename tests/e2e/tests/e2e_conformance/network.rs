@@ -66,7 +66,7 @@ pub fn service(context: &CaseContext, name: &str, spec: Value) -> Result<Value> 
         .create(json!({"metadata": {"name": name}, "spec": spec}))
 }
 
-/// A Service name and the pods and ports that it must route to.
+/// The name of a Service and its expected endpoints. Each endpoint is a Pod object and the target port on that pod.
 type ServiceTargets = (&'static str, Vec<(Value, u16)>);
 
 /// Creates two pods that use the same port name for different port numbers. Also creates two Services: one selects its
@@ -103,8 +103,8 @@ fn numbered_and_named(context: &CaseContext) -> Result<[ServiceTargets; 2]> {
     ])
 }
 
-/// Checks that the list `parts` has exactly one entry for each target pod. The function `part` builds the expected
-/// fields of an entry from the pod's IP and object reference.
+/// Checks that the JSON list `parts` has exactly one entry for each pod in `targets`. The callback `part` receives a
+/// pod's IP and its object reference, and returns the fields that the pod's entry must contain.
 fn expect_entries(
     parts: &Value,
     targets: &[(Value, u16)],
@@ -220,8 +220,8 @@ fn manual_endpoints(context: &CaseContext) -> Result<()> {
     endpoints.expect_not_found("own")
 }
 
-/// Tests the status of a Service with a third-party load balancer class. Service conditions may omit the transition
-/// time.
+/// Tests updates to the status of a LoadBalancer Service whose `loadBalancerClass` names a third-party implementation.
+/// The conditions in a Service's status may omit `lastTransitionTime`.
 fn status(context: &CaseContext) -> Result<()> {
     let services = context.core("Service");
     let mut watch = services.watch_from_list("")?;
@@ -238,7 +238,8 @@ fn status(context: &CaseContext) -> Result<()> {
     let expected = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Test", "message": "by a client"}]}});
     services.set("balanced/status", &expected)?;
     expect_event(&mut watch, "MODIFIED", &with(status_patch, expected))?;
-    // This is how Go serializes a Service that has only a label.
+    // The patch contains an empty `spec` and `status`, because a Go client emits them when it serializes a Service that
+    // has only a label.
     let label = json!({"metadata": {"labels": {"stage": "patched"}}, "spec": {}, "status": {"loadBalancer": {}}});
     services.patch_and_verify(&created, "", STRATEGIC, &label)?;
     expect_event(&mut watch, "MODIFIED", &label)?;
@@ -287,7 +288,8 @@ fn service_cidrs(context: &CaseContext) -> Result<()> {
     expect_event(&mut cidrs.watch("?")?, "ADDED", &expected).map(drop)
 }
 
-/// Tests IPAddress objects, using addresses that can never be allocated to a Service.
+/// Tests the API operations on IPAddress objects. The test uses IP addresses that the cluster can never allocate to a
+/// Service.
 fn addresses(context: &CaseContext) -> Result<()> {
     let addresses = context.cluster_scoped("networking.k8s.io/v1", "IPAddress");
     let parent = json!({"group": "example", "resource": "things", "namespace": "elsewhere", "name": "thing"});

@@ -1,4 +1,5 @@
-//! A client for one kind that behaves like client-go's typed and dynamic clients, and assertions on its responses.
+//! An API client for the objects of one kind, modelled on client-go's typed and dynamic clients. This module also has
+//! helpers that check the responses.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,8 @@ pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
 pub const JSON_PATCH: &str = "application/json-patch+json";
 pub const APPLY: &str = "application/apply-patch+yaml";
 
-/// Poll interval, moderate because many cases poll concurrently.
+/// Interval between checks while a test case waits for a condition. It is not shorter because many cases poll the API
+/// server concurrently.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
@@ -27,7 +29,7 @@ pub struct Objects<'a> {
 }
 
 impl<'a> Objects<'a> {
-    /// Returns a copy that uses JSON, like the dynamic client.
+    /// Returns a copy of this client that encodes requests and responses as JSON, like client-go's dynamic client.
     pub fn dynamic(&self) -> Objects<'a> {
         Objects {
             media_type: JSON,
@@ -35,7 +37,7 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// Returns a copy that spans all namespaces.
+    /// Returns a copy of this client whose requests apply to all namespaces.
     pub fn all_namespaces(&self) -> Objects<'a> {
         Objects {
             namespace: None,
@@ -53,8 +55,8 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// Returns the request path. `rest` is one of the following: an object name with an optional subresource and query,
-    /// a query alone, or an empty string.
+    /// Returns the URL path of this client's collection, with `rest` appended. `rest` can be empty, or a query string
+    /// such as `?limit=1`. It can also be an object name, optionally followed by a subresource and a query string.
     pub fn path(&self, rest: &str) -> String {
         let root = if self.api_version == "v1" {
             "api"
@@ -86,7 +88,8 @@ impl<'a> Objects<'a> {
         self.wire.request(&line, self.accept(), body)
     }
 
-    /// Sends an object, filling in `apiVersion` and `kind` if it has no kind.
+    /// Sends a request with `object` as its body. If the object has no `kind`, this client's `apiVersion` and `kind`
+    /// are filled in first.
     pub fn send(&self, method: &str, rest: &str, mut object: Value) -> Result<Value> {
         if object["kind"].is_null() {
             object["apiVersion"] = self.api_version.as_str().into();
@@ -154,7 +157,7 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// Sets `fields` by update and checks that the response contains them.
+    /// Merges `fields` into the named object with an update (PUT) request, and checks that the response contains them.
     pub fn set(&self, rest: &str, fields: &Value) -> Result<Value> {
         let after = self.update(rest, &|object| merge(object, fields))?;
         expect_fields(&after, fields)?;
@@ -185,7 +188,7 @@ impl<'a> Objects<'a> {
         })
     }
 
-    /// Waits until the object passes the check, and returns it.
+    /// Polls the named object until the function `passes` returns `Ok` for it, and returns the object.
     pub fn wait_for(&self, name: &str, passes: &dyn Fn(&Value) -> Result<()>) -> Result<Value> {
         wait_until(&format!("{} {name}", self.kind), &|| {
             let object = self.get(name)?;
@@ -198,7 +201,8 @@ impl<'a> Objects<'a> {
         self.wire.open_stream(&path, self.accept())
     }
 
-    /// Lists, and then watches from the list's revision.
+    /// Lists the objects that match the label selector, and returns a watch that starts at the list's
+    /// `resourceVersion`.
     pub fn watch_from_list(&self, selector: &str) -> Result<StreamingResponse> {
         let query = label_query(selector);
         let after = revision(&self.get(&query)?)?;
@@ -356,8 +360,8 @@ pub fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
 
-/// Returns an object's `resourceVersion`. Clients may compare revisions, so it must be a positive decimal without
-/// leading zeros.
+/// Returns an object's `resourceVersion` as a number. Fails unless it is a positive decimal number without leading
+/// zeros. That format is required because clients may compare resource versions.
 pub fn revision(object: &Value) -> Result<u128> {
     let written = text(&object["metadata"]["resourceVersion"]);
     let number = written

@@ -1,5 +1,5 @@
-//! Conformance cases that run every verb on the API Priority and Fairness kinds and on admission policies and their
-//! bindings.
+//! Conformance cases that run every API verb on two groups of kinds. The first group is FlowSchema and
+//! PriorityLevelConfiguration. The second is the validating and mutating admission policies and their bindings.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -78,8 +78,8 @@ fn no_status(_: &Objects, _: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Reads the status subresource. Then adds custom conditions that contain `fields`, once with a patch and once with an
-/// update.
+/// Tests the status subresource of the object `created`. Reads the status, and then adds a custom condition twice: once
+/// with a patch and once with an update. Each condition includes `fields`.
 fn status(objects: &Objects, created: &Value, fields: &Value) -> Result<()> {
     crate::discovery::expect_in_discovery(objects, &["/status"])?;
     let path = format!("{}/status", name(created));

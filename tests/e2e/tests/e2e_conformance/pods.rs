@@ -65,7 +65,8 @@ fn expect_generation(context: &CaseContext, generation: u32) -> Result<()> {
 fn generations(context: &CaseContext) -> Result<()> {
     let first = json!({"spec": {"initContainers": [{"name": "first", "image": context.image}]}});
     context.start(with(context.pod("counted", json!({})), first))?;
-    // These tolerations replace the default tolerations that admission added to the pod.
+    // Tolerations that the test sets in a pod update. They replace the default tolerations that an admission plugin
+    // added when the pod was created.
     let tolerations =
         json!([{"key": "paint", "operator": "Equal", "value": "wet", "effect": "NoSchedule"}]);
     let changes: [(u32, &dyn Fn(&mut Value)); 7] = [
@@ -188,8 +189,8 @@ fn preempted(context: &CaseContext) -> Result<()> {
     let mut watch = pods.watch("?fieldSelector=metadata.name%3Dlow")?;
     expect_event(&mut watch, "ADDED", &json!({}))?;
     pods.create(pod("high", 1000)?)?;
-    // The `DisruptionTarget` condition must be present from the start of the victim pod's deletion until the pod
-    // terminates.
+    // The pod that is being preempted must have the `DisruptionTarget` condition from the start of its deletion until
+    // it terminates.
     let disruption =
         json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
     loop {

@@ -45,7 +45,8 @@ pub fn set_replicas_mutation(count: u32) -> Value {
     mutation(&format!("Object{{spec: Object.spec{{replicas: {count}}}}}"))
 }
 
-/// Creates a policy and a binding for the Deployments in the case's namespace.
+/// Creates an admission policy of the given kind and a binding for it. Both apply only to Deployments in the test
+/// case's namespace.
 fn create_policy(context: &CaseContext, kind: &str, policy: Value, binding: Value) -> Result<()> {
     let (name, namespace_match) = (
         format!("{}.example.com", context.namespace),
@@ -80,7 +81,8 @@ fn try_create(context: &CaseContext, kind: &str, replicas: u32) -> Result<Value>
     Ok(created)
 }
 
-/// Checks that the policy rejects a Deployment with one replica, and accepts a Deployment with `accepted` replicas.
+/// Creates a ValidatingAdmissionPolicy with the spec `policy`. Checks that it rejects a Deployment with one replica,
+/// and allows a Deployment whose replica count is `accepted`.
 fn check_validation(context: &CaseContext, policy: Value, accepted: u32) -> Result<()> {
     create_policy(
         context,
@@ -120,8 +122,8 @@ fn mutated(context: &CaseContext, mutation: Value, expected: &Value) -> Result<(
         json!({"reinvocationPolicy": "Never", "mutations": [mutation]}),
         json!({}),
     )?;
-    // If the request is rejected, fail the case immediately. Retry only if the Deployment was created without the
-    // expected mutation, which means that the policy has not taken effect yet.
+    // Create Deployments until the admission policy mutates one. A Deployment that is created without the mutation
+    // means that the policy has not taken effect yet, so try again. A rejected request fails the test case immediately.
     wait_until(
         "the policy takes effect",
         &|| match try_create(context, "Deployment", 1) {

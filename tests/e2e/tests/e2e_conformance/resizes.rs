@@ -41,7 +41,7 @@ const POD: &str = "sized";
 const READ_CGROUPS: &str = "cd /sys/fs/cgroup; if busybox mount -t cgroup2 | busybox grep -q /sys/fs/cgroup; then echo 2; cat memory.max cpu.max cpu.weight; \
     else echo 1; cat memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us cpu/cpu.shares; fi";
 
-/// CPU in millicores and memory in MiB. Zero means unset.
+/// A pair of resource quantities: CPU in millicores, then memory in MiB. Zero means that the quantity is not set.
 type Amounts = (u64, u64);
 
 /// A container's requests and limits.
@@ -64,7 +64,8 @@ impl Size {
         resources
     }
 
-    /// Checks that the output of [`READ_CGROUPS`] matches this size.
+    /// Checks that the cgroup settings in `output` match these CPU and memory requests and limits. `output` is what the
+    /// [`READ_CGROUPS`] script printed in the container.
     fn expect_cgroup_values(self, output: &str) -> Result<()> {
         let lines: Vec<&str> = output.lines().collect();
         let [version, memory, quota, weight] = lines[..] else {
@@ -103,7 +104,8 @@ fn container_name(index: usize) -> String {
     format!("c{}", index + 1)
 }
 
-/// Starts the pod with a security context that meets the restricted Pod Security Standard.
+/// Starts the pod that the test resizes, with one container for each entry in `sizes`. The pod's security context meets
+/// the restricted Pod Security Standard.
 fn start(context: &CaseContext, sizes: &[Size]) -> Result<Value> {
     let container = |(index, size): (usize, &Size)| {
         let security =
@@ -127,7 +129,8 @@ fn start(context: &CaseContext, sizes: &[Size]) -> Result<Value> {
     Ok(pod)
 }
 
-/// Checks that the containers, or their statuses, have exactly these resources.
+/// Checks that each entry of `containers` has exactly the requests and limits of the corresponding entry in `sizes`.
+/// `containers` is a list of container specs or container statuses.
 fn expect_resources(containers: &Value, sizes: &[Size]) -> Result<()> {
     let found: Vec<Value> = items(containers)
         .iter()
@@ -152,7 +155,8 @@ fn check_cgroups(context: &CaseContext, sizes: &[Size]) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the container statuses report these sizes as both allocated and applied.
+/// Checks that the pod's container statuses report the requests and limits in `sizes` in `resources`, and the same
+/// requests in `allocatedResources`. Also checks that no container has restarted.
 fn check_statuses(pod: &Value, sizes: &[Size]) -> Result<()> {
     let statuses = &pod["status"]["containerStatuses"];
     expect_resources(statuses, sizes)?;
@@ -199,8 +203,8 @@ fn resize(context: &CaseContext, sizes: &[Size]) -> Result<()> {
     wait_for_resize(context, &patched, sizes)
 }
 
-/// Starts a pod with the container sizes of the first step, and then resizes the pod to the sizes of each following
-/// step.
+/// Tests a sequence of in-place pod resizes. Each entry of `steps` lists the requests and limits of all containers. The
+/// pod starts with the first entry, and is then resized to each later entry in turn.
 fn resize_through(context: &CaseContext, steps: &[&[Size]]) -> Result<()> {
     start(context, steps[0])?;
     for (number, sizes) in steps.iter().enumerate().skip(1) {
@@ -227,7 +231,8 @@ fn various(context: &CaseContext) -> Result<()> {
     resize_through(context, &[&first, &second])
 }
 
-/// Resizes a pod between sizes that map to the same cgroup values. The pod status must still report each new size.
+/// Resizes a pod between CPU values that are so small that they produce the same cgroup settings. The pod status must
+/// still report the new values after each resize.
 fn equivalents(context: &CaseContext) -> Result<()> {
     let first = [Size((2, 0), (10, 0))];
     resize_through(context, &[&first, &[Size((1, 0), (5, 0))], &first])

@@ -1,4 +1,4 @@
-//! Conformance cases for the storage kinds, with nonexistent CSI drivers.
+//! Conformance cases for the storage API kinds. The test objects refer to CSI drivers that are not installed.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -113,7 +113,8 @@ fn attachment_status(context: &CaseContext) -> Result<()> {
     remove(&attachments, name(&created), &selector)
 }
 
-/// Creates a matching claim and volume, and returns them in deletion order.
+/// Creates a PersistentVolumeClaim and a matching PersistentVolume. Returns each with its API client, in the order in
+/// which they must be deleted.
 fn pair<'a>(context: &'a CaseContext) -> Result<[(Objects<'a>, Value); 2]> {
     let (volumes, claims) = (
         context.cluster_scoped("v1", "PersistentVolume"),

@@ -1,4 +1,5 @@
-//! Conformance cases for TCP and UDP traffic from a pod through Services, and for the EndpointSlices that route it.
+//! Conformance cases for Service traffic. They send TCP and UDP traffic from a pod to Services, and check the
+//! EndpointSlices of those Services.
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
@@ -50,11 +51,12 @@ pub const CASES: &[Case] = &[
 /// Number of requests in a session affinity check. With three backend pods and no affinity, it is very unlikely that
 /// this many requests all reach the same pod by chance.
 const CONSECUTIVE_REQUESTS: usize = 16;
-/// Time after which a datagram counts as lost. If the datagram was only delayed, the check is repeated at the next poll
-/// and can then succeed.
+/// Time after which a UDP test datagram counts as lost. If the datagram was only delayed, the test does not fail,
+/// because the reachability check is retried.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns a pod that serves its name and the port number over HTTP on each port.
+/// Returns the manifest of a pod that runs an HTTP server on each of `ports`. Each server responds with the pod's name
+/// and its own port number.
 fn server(context: &CaseContext, name: &str, ports: &[u16]) -> Value {
     let serve = |port| {
         format!(
@@ -86,8 +88,8 @@ fn expect_response(
     })
 }
 
-/// Checks that Service ports 80 and 81 route to these pods and ports, each through its own manually created
-/// EndpointSlice.
+/// Tests a Service with two ports, 80 and 81, each of which has its own manually created EndpointSlice. `targets` gives
+/// the pod name and the target port that each Service port must route to.
 fn manual_slices(context: &CaseContext, targets: [(&str, u16); 2]) -> Result<()> {
     let ports = [("first", 80), ("second", 81)];
     let spec = json!({"ports": ports.map(|(name, port)| json!({"name": name, "port": port, "protocol": "TCP"}))});
@@ -115,7 +117,8 @@ fn manual_slices(context: &CaseContext, targets: [(&str, u16); 2]) -> Result<()>
     )
 }
 
-/// Opens a UDP socket in a pod's network namespace, because this busybox has no UDP client.
+/// Opens a UDP socket in a pod's network namespace from the test process. The test cannot send from the container
+/// itself, because the busybox in the test image has no UDP client.
 fn socket_in(pod: &Value, port: u16) -> Result<UdpSocket> {
     let id = text(&pod["status"]["containerStatuses"][0]["containerID"]);
     let id = id
@@ -156,7 +159,7 @@ fn both_protocols(context: &CaseContext) -> Result<()> {
     ))?;
     expect_endpoints(context, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
     let (listener, client) = (socket_in(&pod, 80)?, context.ready("client")?);
-    // Use a new source port each time, as a new client process would.
+    // Send each test datagram from a new UDP source port, as a new client process would.
     let datagram = || -> Result<bool> {
         let socket = socket_in(&client, 0)?;
         socket.send_to(b"there", (text(&service["spec"]["clusterIP"]), 80))?;
@@ -185,8 +188,8 @@ fn both_protocols(context: &CaseContext) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a Service's EndpointSlices contain exactly these entries. Each is the port name, the protocol and
-/// `pod:port`.
+/// Waits until a Service's EndpointSlices contain exactly the endpoints in `expected`. Each endpoint is written as
+/// `<port name> <protocol> <pod>:<port>`.
 fn expect_endpoints(context: &CaseContext, service: &str, expected: &[&str]) -> Result<()> {
     wait_until(&format!("{service} routes to {expected:?}"), &|| {
         let slices = slices(context).list(&service_selector(service))?;
@@ -216,8 +219,9 @@ fn expect_endpoints(context: &CaseContext, service: &str, expected: &[&str]) -> 
     })
 }
 
-/// Adds two pods one at a time and removes them in the same order. Each tuple in `pods` contains the pod name, the port
-/// name, the container port, the Service port, and the expected entry to pass to [`expect_endpoints`].
+/// Checks a Service's endpoints while two pods are added one at a time and then removed in the same order. Each tuple
+/// in `pods` contains the pod name, the port name, the container port, the Service port, and the pod's expected entry
+/// in the format of [`expect_endpoints`].
 fn add_and_remove_pods(
     context: &CaseContext,
     ports: Value,

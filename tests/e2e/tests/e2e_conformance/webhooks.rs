@@ -42,15 +42,16 @@ pub const CASES: &[Case] = &[
 const MUTATING: &str = "MutatingWebhookConfiguration";
 const VALIDATING: &str = "ValidatingWebhookConfiguration";
 
-/// A webhook server in the test process, behind the Service `hook`. It listens on the bridge address that all machines
-/// can reach.
+/// An admission or conversion webhook server that runs in the test process, behind the Service `hook`. It listens on
+/// the address of the cluster's network bridge, which all servers and nodes can reach.
 pub struct Webhook {
     /// The `clientConfig` for a webhook configuration.
     pub client: Value,
 }
 
 impl Webhook {
-    /// Starts a server that passes each review's request to `respond`. It runs until the test process exits.
+    /// Starts a webhook server that runs until the test process exits. For each review object that it receives, the
+    /// server passes the `request` field to `respond` to build the response.
     pub fn start(context: &CaseContext, respond: fn(&Value) -> Value) -> Result<Webhook> {
         let address = &context.cluster.state()?["gateway"];
         let listener = TcpListener::bind((text(address), 0))?;

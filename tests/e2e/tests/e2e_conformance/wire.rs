@@ -27,7 +27,7 @@ type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 pub struct ApiConnection {
     address: SocketAddr,
     config: Arc<ClientConfig>,
-    /// The idle connection and the time of its last request.
+    /// The keep-alive connection that is available for reuse, if any, and the time of its last request.
     idle: Mutex<Option<(Stream, Instant)>>,
 }
 
@@ -84,8 +84,9 @@ impl ApiConnection {
         Ok(BufReader::new(StreamOwned::new(connection, socket)))
     }
 
-    /// Sends a request and reads the response headers. `line` is the method and path, and `headers` are complete lines.
-    /// A status of 300 or above is an error.
+    /// Sends an HTTP request on `stream` and reads the response headers. `line` contains the method and the path.
+    /// `headers` contains additional header lines, each ending in CRLF. A response status of 300 or above is returned
+    /// as an error.
     fn send_request(
         &self,
         mut stream: Stream,
@@ -266,7 +267,8 @@ fn decode(media_type: &str, bytes: &[u8]) -> Result<Value> {
     }
 }
 
-/// Splits a protobuf message into the bytes of its first field and the remainder.
+/// Reads the length-delimited protobuf field with the given field number from the start of `message`. Returns the
+/// field's content and the rest of the message.
 fn field(number: u8, message: &[u8]) -> Result<(&[u8], &[u8])> {
     let rest = message.strip_prefix(&[number << 3 | 2]);
     let rest = rest.with_context(|| format!("watch event lacks field {number}"))?;

@@ -55,8 +55,8 @@ impl Fixture {
         self.check_data_source(node, "cloned", &claim, &original)
     }
 
-    /// Creates a claim with `dataSource`, checks that it also appears as `dataSourceRef`, and verifies the volume's
-    /// initial content.
+    /// Creates a PersistentVolumeClaim whose `dataSource` is `source`. Checks that the API server copies the source
+    /// into `dataSourceRef`, and that the new volume starts with the expected content.
     fn check_data_source(
         &self,
         node: &str,

@@ -1,8 +1,9 @@
-//! The upstream CSI hostpath driver with its sidecars, installed from its own manifests.
+//! Tests the upstream CSI hostpath driver and its sidecar containers, installed from the upstream manifests.
 //!
 //! The binaries and manifests are not in this repository. They are read from `shared/csi` next to the checkout, or from
-//! `TRIREME_CSI_SOURCES`. That directory contains the upstream repositories with the manifests, and a `bin` directory
-//! in which each binary is named after its container image. The test reports any missing file.
+//! the directory that `TRIREME_CSI_SOURCES` names. That directory must contain the upstream repositories, which provide
+//! the manifests. It must also contain a `bin` directory, in which each binary is named after its container image. The
+//! test reports any missing file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,7 +24,8 @@ const PROGRAMS: [&str; 8] = [
     "snapshot-controller",
     "livenessprobe",
 ];
-/// Manifests, in installation order.
+/// Paths of the upstream manifests for the snapshot controller and the CSI hostpath driver, in the order in which they
+/// are applied.
 const MANIFESTS: [&str; 12] = [
     "external-snapshotter/client/config/crd/snapshot.storage.k8s.io_volumesnapshotclasses.yaml",
     "external-snapshotter/client/config/crd/snapshot.storage.k8s.io_volumesnapshotcontents.yaml",
@@ -38,7 +40,8 @@ const MANIFESTS: [&str; 12] = [
     "csi-driver-host-path/deploy/kubernetes-latest/hostpath/csi-hostpath-plugin.yaml",
     "csi-driver-host-path/deploy/kubernetes-latest/hostpath/csi-hostpath-snapshotclass.yaml",
 ];
-/// A pod with a claim and an inline ephemeral volume.
+/// Manifests for a StorageClass, a PersistentVolumeClaim and a pod. The pod mounts that claim and an inline ephemeral
+/// volume.
 const USER: &str = r#"
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -76,7 +79,8 @@ spec:
   volumeSnapshotClassName: csi-hostpath-snapclass
   source: {persistentVolumeClaimName: csi-pvc}
 "#;
-/// A restored claim, a cloned claim, a raw block claim, and a pod that uses all three.
+/// Manifests for three PersistentVolumeClaims and a pod that uses them. The first claim is restored from a snapshot,
+/// the second is cloned from another claim, and the third is a raw block volume.
 const COPIES: &str = r#"
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -171,7 +175,8 @@ fn hostpath_driver_works_with_upstream_manifests() -> Result<()> {
 /// Parses the YAML documents in a file.
 fn documents(path: &Path) -> Result<Vec<Value>> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    // Keep the driver's volume data inside this cluster's directory.
+    // Redirect the CSI hostpath driver's data directory to below `/var/lib/kubelet`, so that the volume data stays
+    // inside the test cluster's directory.
     let text = text.replace(
         "/var/lib/csi-hostpath-data/",
         "/var/lib/kubelet/csi-hostpath-data/",
@@ -197,7 +202,8 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
             let Some(containers) = containers.and_then(Value::as_array_mut) else {
                 continue;
             };
-            // Drop the CSI sidecar container whose only job is to monitor the other containers.
+            // Keep only the containers whose binaries are listed in `PROGRAMS`. This drops one CSI sidecar, whose only
+            // job is to monitor the other containers.
             containers.retain(|it| PROGRAMS.contains(&image_name(it)));
             for container in containers.iter() {
                 let image = container["image"]
@@ -221,7 +227,8 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns an image for workload pods. Every driver image also contains busybox.
+/// Returns a container image that the test's own pods can run. It reuses an image of the CSI driver, because the test
+/// builds every driver image with busybox included.
 fn image(kubectl: &Kubectl) -> Result<String> {
     let set = kubectl.json(&["get", "statefulset", "csi-hostpathplugin"])?;
     let image = &set["spec"]["template"]["spec"]["containers"][0]["image"];
@@ -256,7 +263,8 @@ fn check_provisioning(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a restored volume has the snapshot's content, and a clone has the current content.
+/// Checks that a volume restored from a snapshot has the data from the time of the snapshot. Also checks that a cloned
+/// volume has the current data of its source.
 fn check_snapshot_and_clone(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(SNAPSHOT)?;
     eventually("the snapshot is ready", SIDECAR_TIMEOUT, || {

@@ -1,8 +1,9 @@
-//! CSI drivers, deployed with standard Kubernetes manifests and called over the CSI protocol.
+//! End-to-end tests of CSI drivers, which are deployed with standard Kubernetes manifests and called over the CSI
+//! protocol.
 //!
-//! The checks with the test driver always run. The test itself uses kubectl to play the role of that driver's
-//! controller sidecars. The `hostpath` module repeats the checks with the upstream hostpath driver and the real
-//! sidecars, if their binaries are available.
+//! The checks that use this repository's test driver always run. That driver has no controller sidecars, such as
+//! external-provisioner, so the test performs their API updates with kubectl. The `hostpath` module repeats the checks
+//! with the upstream hostpath driver and the real sidecars, if their binaries are available.
 
 mod data_sources;
 mod hostpath;
@@ -134,7 +135,7 @@ impl Fixture {
         events.unwrap_or_else(|error| error.to_string())
     }
 
-    /// Waits until each CSINode lists this number of drivers.
+    /// Waits until both CSINode objects list the `expected` number of CSI drivers.
     fn wait_for_drivers(&self, expected: &str) -> Result<()> {
         eventually("the CSINodes list the expected drivers", TIMEOUT, || {
             let nodes = self.kubectl.ok(&["get", "csinodes", "--no-headers"])?;
@@ -146,7 +147,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// Returns the driver's directory on a node.
+    /// Returns the plugin directory of the test CSI driver on `node`. It contains the driver's volumes and call log.
     fn driver_dir(&self, node: &str) -> Result<PathBuf> {
         let machine = self.cluster.machine(node)?;
         let data = machine["data"]
@@ -232,7 +233,8 @@ impl Fixture {
         Ok(name)
     }
 
-    /// Acts as external-attacher: marks the volume as attached. Returns the node.
+    /// Performs the work of the CSI external-attacher: waits for the volume's VolumeAttachment and marks it as
+    /// attached. Returns the name of the node to which the volume is attached.
     fn attach(&self, volume: &str) -> Result<String> {
         let ((name, node), _) = eventually("a VolumeAttachment is created", TIMEOUT, || {
             let all = self.kubectl.json(&["get", "volumeattachments"])?;
@@ -315,7 +317,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Acts as external-resizer, then checks that the node completes the expansion.
+    /// Expands a PersistentVolumeClaim, and performs the API updates of the CSI external-resizer. Then checks that the
+    /// node completes the expansion.
     fn check_expansion(&self, claim: &str, volume: &str) -> Result<()> {
         let patch = |target: &[&str], change: &Value| {
             let flags = ["--type=merge", "-p", &change.to_string()];
@@ -338,7 +341,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Checks that `kubectl describe` reports a driver that fails or hangs.
+    /// Checks that `kubectl describe pod` shows the cause when the CSI driver's `NodePublishVolume` call fails or
+    /// hangs.
     fn check_error_reporting(&self, node: &str) -> Result<()> {
         let fault_file = self.driver_dir(node)?.join("orders/NodePublishVolume");
         std::fs::write(&fault_file, "the disk is on fire")?;

@@ -22,7 +22,7 @@ fn aggregated_api_server_is_served() -> Result<()> {
     cluster.down()
 }
 
-/// The extension server process, killed when dropped.
+/// The process of the test's extension API server. It is killed when this value is dropped.
 struct Server(Child);
 
 impl Server {
@@ -37,7 +37,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // Ignore errors, because the extension API server process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -110,7 +110,8 @@ fn write_front_proxy_ca(kubectl: &Kubectl, scratch: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns the path of the server's certificate and key, and the certificate encoded as a `caBundle`.
+/// Generates a self-signed certificate for the extension API server. Returns two values: the path of a file with the
+/// certificate and its key, and the base64-encoded certificate for the APIService's `caBundle`.
 fn certificate(scratch: &Path) -> Result<(PathBuf, String)> {
     let key = KeyPair::generate()?;
     let parameters = CertificateParams::new(vec!["stars.default.svc".to_owned()])?;

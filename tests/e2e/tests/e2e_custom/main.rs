@@ -16,12 +16,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const UP: [&str; 5] = ["--servers", "3", "--nodes", "0", "--no-sample"];
-/// Number of CRDs in the memory test. Together they may increase a server's RSS by at most `MAX_MEMORY_MB`.
+/// The memory test creates `CRD_COUNT` CRDs. Together, they must not increase a server's RSS by more than
+/// `MAX_MEMORY_MB`.
 const CRD_COUNT: usize = 1000;
 const MAX_MEMORY_MB: u64 = 100;
 
-/// A CRD like cert-manager's: conditions in printer columns, validation rules on references, and server-side apply
-/// markers.
+/// A CRD modelled on cert-manager's Certificate. It has printer columns that show conditions, validation rules on its
+/// reference fields, and merge markers for server-side apply.
 const CERTIFICATES: &str = r#"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -260,7 +261,8 @@ fn check_validation(old: &Kubectl, new: &Kubectl) -> Result<()> {
         &with("web-tls", "other"),
         &["Forbidden: secretName is immutable"],
     )?;
-    // Both kubectl versions use merge patches, because strategic merge is not supported for custom resources.
+    // Patch the custom resource with the old and the new kubectl. Use JSON merge patches, because custom resources do
+    // not support strategic merge patches.
     for (kubectl, name) in [(old, "a.example.com"), (new, "b.example.com")] {
         let patch = format!("{{\"spec\": {{\"dnsNames\": [\"{name}\"]}}}}");
         kubectl.ok(&["patch", "cert", "web", "--type=merge", "-p", &patch])?;
@@ -286,8 +288,9 @@ fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
         "{found}"
     );
     ensure!(chosen("other")?.is_empty());
-    // Each field manager owns only the DNS names that it applied. `issuerRef` is an atomic field, so it must be applied
-    // in full, including the `kind` that was defaulted.
+    // Prepare a server-side apply from a second field manager. Each field manager owns only the DNS names that it
+    // applied. The field `issuerRef` is atomic, so the manifest must specify all of it, including the `kind` that the
+    // server had set by default.
     let applied = CERTIFICATE
         .replace("web.example.com", "c.example.com")
         .replace("{name: own}", "{name: own, kind: Issuer}");
@@ -403,8 +406,8 @@ fn check_crd_deletion(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Checks the example in the manual that assigns a dedicated priority level to an operator that sends too many
-/// requests.
+/// Applies the API Priority and Fairness example from the manual, and checks its effect. The example gives a dedicated
+/// priority level to a Kubernetes operator that sends too many requests.
 fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
     let manual = include_str!("../../../../docs/security/api-priority-and-fairness.md");
     let manifest = manual.split("<<'END'\n").nth(1);
@@ -427,8 +430,8 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
         "requests are classified into the priority level",
         TIMEOUT,
         || {
-            // The service account has no permissions, so the request fails. It still counts as dispatched, because
-            // authorization runs after API Priority and Fairness dispatches the request.
+            // This request is denied, because the service account has no permissions. API Priority and Fairness still
+            // counts it as dispatched, because authorization runs after dispatch.
             kubectl.fails(&["get", "nodes", "--as=system:serviceaccount:crawler:one"])?;
             let metrics = kubectl.ok(&["get", "--raw", "/metrics"])?;
             let count = metrics
@@ -438,7 +441,7 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
             Ok(())
         },
     )?;
-    // A default priority level is recreated after deletion.
+    // Delete one of the default PriorityLevelConfigurations, and check that the API server recreates it.
     let level = ["prioritylevelconfiguration", "workload-low"];
     kubectl.ok(&[&["delete", "--wait=false"][..], &level].concat())?;
     eventually("the priority level is recreated", TIMEOUT, || {

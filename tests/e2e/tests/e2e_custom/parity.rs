@@ -1,9 +1,13 @@
-//! Compares the API with independent implementations: kube-apiserver, a Kubernetes controller, a kube-rs controller,
-//! PyPI's `kubernetes-validate`, and the manifests of well-known operators. The scripts in `tests/apiserver-parity`
-//! define the comparisons.
+//! Checks Trireme's API against independent Kubernetes software:
 //!
-//! The Kubernetes binaries and operator repositories are not part of this repository. If the files that a test needs
-//! are missing, the test reports that it is skipped.
+//! - kube-apiserver
+//! - a controller from kube-controller-manager
+//! - a controller built with kube-rs
+//! - the Python package `kubernetes-validate`
+//! - the manifests of well-known operators
+//!
+//! The scripts in `tests/apiserver-parity` define the comparisons. The Kubernetes binaries and operator repositories
+//! are not part of this repository. If the files that a test needs are missing, the test reports that it is skipped.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -33,8 +37,8 @@ fn folder(variable: &str, peer: &str, required: &[&str]) -> Option<PathBuf> {
     found.then_some(folder)
 }
 
-/// Runs a script with one of the downloaded Python environments against a new cluster. The cluster has no nodes, so no
-/// image is pulled.
+/// Starts a new cluster and runs the script `program` from `tests/apiserver-parity` against it. `peer` names the
+/// downloaded Python environment to use. The cluster has no nodes, so no image is pulled.
 fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
     let cluster = Cluster::up(&UP)?;
     let python = peers().join(peer).join("bin/python");

@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 
 use crate::monitoring::file;
 
-/// 30 minutes of healthy metrics from three servers and a proxy, with one sample per minute, in promtool notation. A
-/// series that contains the placeholder `N` is repeated once for each server.
+/// The input series that describe a healthy cluster of three servers and one proxy. The values use promtool's notation
+/// and cover 30 minutes, with one sample per minute. A series that contains the placeholder `N` is repeated once for
+/// each server.
 const HEALTHY: [(&str, &str); 12] = [
     ("trireme_raft_term{instance='N'}", "3x30"),
     ("trireme_raft_has_leader{instance='N'}", "1x30"),
@@ -41,7 +42,8 @@ const HEALTHY: [(&str, &str); 12] = [
     ),
 ];
 
-/// Each alert, with the series and values that trigger it.
+/// The failure scenarios. Each entry has the name of the alert that must fire, a metric series, and the values of that
+/// series that trigger the alert.
 const SCENARIOS: [(&str, &str, &str); 10] = [
     ("TriremeNoServer", "trireme_raft_term{instance='N'}", "3x10"),
     (

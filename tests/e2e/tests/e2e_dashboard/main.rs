@@ -1,6 +1,9 @@
-//! Tests the dashboard, `trireme mesh top` and `tap`, and the Prometheus and Grafana files on three servers with a
-//! sample shop (`shop.yaml`). `tour.py` drives the UI in Chromium and saves the manual's screenshots to
-//! `TRIREME_PICTURES`.
+//! End-to-end tests of the observability features: the dashboard, `trireme mesh top`, `trireme mesh tap`, and the
+//! Prometheus and Grafana configuration files. The tests run a sample shop application (`shop.yaml`) on a cluster with
+//! three servers.
+//!
+//! The script `tour.py` drives the dashboard in Chromium. It saves the screenshots for the manual to the directory that
+//! `TRIREME_PICTURES` names.
 
 mod alerts;
 mod authorization;
@@ -59,8 +62,8 @@ impl Shop {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Deploys the sample shop and creates two users. Ann may view the shop's resources and exec into its pods. Bob may
-    /// only list pods.
+    /// Deploys the sample shop application and creates two test users, `ann` and `bob`. The user `ann` may view the
+    /// application's resources and exec into its pods. The user `bob` may only list pods.
     fn deploy(&self) -> Result<()> {
         let context = self.cluster.scratch().join("box");
         std::fs::create_dir(&context)?;
@@ -123,9 +126,10 @@ fn test_dir() -> &'static Path {
     Path::new("tests/e2e_dashboard")
 }
 
-/// Makes the low cluster IDs unavailable in this network namespace by occupying the IP addresses that belong to those
-/// IDs. A cluster takes the first ID whose addresses are free, and names its cgroups after that ID. Cgroups are shared
-/// across the host, so this cluster's ID must differ from the low IDs that the clusters of other tests use.
+/// Forces this test's cluster to use a high cluster ID. `trireme up` picks the first ID whose IP addresses are free,
+/// and names the cluster's cgroups after it. Cgroups are shared across the host, so this ID must differ from the low
+/// IDs that the clusters of other tests use. This function therefore occupies the IP addresses of the low IDs in the
+/// current network namespace.
 fn reserve_low_cluster_ids() -> Result<()> {
     let script = "seq -f 'address add 10.89.%g.1/32 dev lo' 199 | ip -batch -";
     let status = Command::new("sh").args(["-c", script]).status()?;
@@ -135,7 +139,8 @@ fn reserve_low_cluster_ids() -> Result<()> {
 
 #[test]
 fn dashboard_shows_cluster_and_traffic() -> Result<()> {
-    // A private network namespace also keeps the browser offline.
+    // Run the test in a private network namespace. Besides isolating the cluster, this prevents the browser from
+    // reaching the internet.
     isolation::in_private_network(|| {
         reserve_low_cluster_ids()?;
         let cluster = Cluster::up(&["--servers", "3", "--nodes", "2", "--no-sample"])?;

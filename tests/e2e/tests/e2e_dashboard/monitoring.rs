@@ -25,7 +25,8 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Returns the API proxy paths to the metrics of two sidecars and their nodes.
+/// Returns the API server proxy paths for the metrics of the `visitor` and `checkout` sidecars, and for the metrics of
+/// the nodes that run them.
 fn paths(shop: &Shop) -> Result<BTreeSet<String>> {
     let mut paths = BTreeSet::new();
     for app in ["app=visitor", "app=checkout"] {
@@ -100,7 +101,7 @@ impl Prometheus {
         Ok(serde_json::from_str::<Value>(&response.body)?["data"].take())
     }
 
-    /// Returns the labels of the series that currently have a finite value.
+    /// Runs a PromQL query, and returns the label sets of the resulting series that have a finite value.
     fn series(&self, query: &str) -> Result<Vec<Value>> {
         let encoded: String = query.bytes().map(|it| format!("%{it:02X}")).collect();
         let response = self.api_get(&format!("query?query={encoded}"))?;
@@ -126,8 +127,8 @@ impl Prometheus {
         .map(drop)
     }
 
-    /// Checks that every panel query returns data with the labels that its legend uses. Variables are substituted as in
-    /// Grafana.
+    /// Checks that the query of every Grafana panel returns data, and that the data has the labels that the panel's
+    /// legend uses. Dashboard variables in the queries are substituted as Grafana would substitute them.
     pub fn check_panels(&self) -> Result<()> {
         eventually("all targets are scraped", TIMEOUT, || {
             let read = self.series("max_over_time(up[1h]) == 1")?;
@@ -159,7 +160,8 @@ impl Prometheus {
         Ok(())
     }
 
-    /// Checks that the alerts report the failing `web` route and the ejected `payments` host, but no server problem.
+    /// Checks the active Prometheus alerts for the sample shop. One alert must report the failing `web` route, and
+    /// another the ejected `payments` host. No alert about the control plane servers may be active.
     pub fn check_alerts(&self) -> Result<()> {
         eventually("the expected alerts are active", TIMEOUT, || {
             let groups = self.api_get("rules")?;
@@ -203,8 +205,8 @@ fn expressions(value: &Value) -> Vec<&str> {
     }
 }
 
-/// Returns the series names and label names in `text` that contain an underscore. Every series name contains an
-/// underscore. Function names and Grafana variables are excluded.
+/// Extracts the metric names and label names from the PromQL in `text`. Only names that contain an underscore are
+/// returned, which includes every metric name. Function names and Grafana variables are excluded.
 fn names(text: &str) -> impl Iterator<Item = &str> {
     let is_separator = |letter: char| !letter.is_alphanumeric() && !"_$".contains(letter);
     let words = text.split_inclusive(is_separator);

@@ -1,4 +1,5 @@
-//! Dynamic Resource Allocation (DRA): from a ResourceSlice to a device in a container, and its release.
+//! End-to-end test of Dynamic Resource Allocation (DRA). It publishes devices in a ResourceSlice, checks that a
+//! container receives its allocated devices, and checks that the devices are released afterwards.
 
 use std::path::PathBuf;
 
@@ -37,8 +38,8 @@ spec: {spec: PAIR}
 ";
 const PAIR: &str = "{devices: {requests: [{name: left, exactly: {deviceClassName: card}}, {name: right, exactly: {deviceClassName: card}}]}}";
 
-/// Returns a pod manifest. `source` is the field that names the claim, and `more` is appended to the container's claim
-/// entry.
+/// Returns the manifest of a pod that uses a ResourceClaim. `source` is either `resourceClaimName` or
+/// `resourceClaimTemplateName`. `more` is additional YAML for the container's entry in `resources.claims`.
 fn pod(name: &str, image: &str, source: &str, more: &str) -> String {
     format!(
         "apiVersion: v1
@@ -79,7 +80,7 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
     let set_error = |error: &str| error.clone_into(&mut older.state.lock().unwrap().injected_error);
     let prepared = || older.state.lock().unwrap().prepared.len();
 
-    // A pod waits for its driver, and its events show the driver's error.
+    // While the DRA driver is not registered or returns errors, the pod must wait, and its events must show the reason.
     kubectl.apply(&MANIFEST.replace("PAIR", PAIR))?;
     kubectl.apply(&pod("both", image, "resourceClaimName", ""))?;
     wait_for_description(kubectl, "both", "cards.example.com is not registered")?;
@@ -125,7 +126,7 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
     ensure!(claim["status"]["allocation"].is_object(), "{claim}");
     set_error("");
 
-    // Allocate the same devices through a claim template.
+    // Check that a new pod can get the released devices, this time through a ResourceClaimTemplate.
     kubectl.apply(&pod("next", image, "resourceClaimTemplateName", ""))?;
     ensure!(allocated_devices(kubectl, "next")? == "v1");
     kubectl.ok(&["delete", "pod", "next"])?;

@@ -50,7 +50,8 @@ impl Driver {
         let listener = runtime.block_on(async { UnixListener::bind(socket) })?;
         let driver = self.clone();
         let response = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-            // The API versions differ only in their service names.
+            // The versions of the DRA plugin API differ only in their gRPC service names. Rewrite the request path to
+            // v1, so that one implementation serves all versions.
             let service = |version| format!("/k8s.io.kubelet.pkg.apis.dra.{version}.DRAPlugin/");
             let Some(call) = request.uri().path().strip_prefix(&service(driver.version)) else {
                 return RegistrationServer::new(driver.clone()).call(request);

@@ -51,7 +51,7 @@ fn pods_get_devices_from_plugins_and_dra() -> Result<()> {
     cluster.down()
 }
 
-/// The plugin's devices, one health file each.
+/// A directory with one file for each device of the test device plugin. Each file contains the health of its device.
 struct DeviceFiles(PathBuf);
 
 impl DeviceFiles {
@@ -65,7 +65,8 @@ impl DeviceFiles {
     }
 }
 
-/// Returns a DaemonSet for a plugin that provides `example.com/NAME`. It mounts the host's libraries.
+/// Returns the manifest of a DaemonSet that runs the test device plugin. The plugin provides the extended resource
+/// `example.com/<name>`. Its pods mount the host's shared libraries.
 fn plugin(name: &str, image: &str, devices: &Path, more: &str) -> String {
     let program = Path::new(PLUGIN);
     let programs = program.parent().unwrap_or(program).display();
@@ -103,7 +104,8 @@ spec:
     )
 }
 
-/// Returns a pod that requests devices. `more` is added to its spec.
+/// Returns the manifest of a pod that requests `count` devices of an extended resource. `more` is additional YAML for
+/// the pod's spec.
 fn pod(name: &str, image: &str, resource: &str, count: u32, more: &str) -> String {
     format!(
         "apiVersion: v1
@@ -147,7 +149,7 @@ fn allocated_devices(kubectl: &Kubectl, pod: &str) -> Result<String> {
     Ok(devices.trim().to_owned())
 }
 
-/// Returns the log of the plugin on the test node.
+/// Returns the container log of the device plugin pod on the node `NODE`.
 fn plugin_log(kubectl: &Kubectl) -> Result<String> {
     let on_node = format!("--field-selector=spec.nodeName={NODE}");
     let plugin = kubectl.ok(&[
@@ -169,8 +171,8 @@ fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
     ensure!(device == "a" || device == "b", "{device:?}");
     let script = format!("ls -l /dev/given-{device}; ls /given; echo x > /dev/given-{device}");
     let output = kubectl.ok(&["exec", "first", "--", "sh", "-c", &script])?;
-    // The output must show the device numbers of `/dev/null` (1, 3), and this node's plugin sockets in the directory
-    // that the plugin mounted into the container.
+    // Check that the container received the device and the mount from the device plugin. The device must have the
+    // numbers of `/dev/null` (1, 3). The mounted directory must contain the node's `kubelet.sock`.
     ensure!(
         output.starts_with("crw") && output.contains("1,   3"),
         "{output}"
@@ -182,7 +184,7 @@ fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
     let text = plugin_log(kubectl)?;
     ensure!(text.contains(&format!("ready: {device}")), "{text}");
 
-    // Only one device is left on this node.
+    // Request two devices on a node that has only one free device. The pod must stay unschedulable.
     kubectl.apply(&pod("too-much", image, "null", 2, &on_node))?;
     eventually("the pod is unschedulable", TIMEOUT, || {
         let events = kubectl.ok(&["describe", "pod", "too-much"])?;
@@ -197,7 +199,7 @@ fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
 fn check_agent_restart(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let first = allocated_devices(kubectl, "first")?;
     cluster.replace(NODE, &e2e::cluster::trireme()?, Signal::SIGTERM)?;
-    // The plugin notices that its socket was removed and registers again.
+    // The restarted node agent removes the device plugin's socket. The plugin must notice this and register again.
     eventually("the plugin registers again", TIMEOUT, || {
         let text = plugin_log(kubectl)?;
         let after_unregistration = text.split("the node has unregistered").nth(1);

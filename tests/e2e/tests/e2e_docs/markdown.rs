@@ -21,7 +21,7 @@ pub struct Document {
 }
 
 pub struct CodeBlock {
-    /// The anchor of the preceding heading.
+    /// The anchor of the Markdown heading under which this code block appears.
     pub section: String,
     pub language: String,
     pub text: String,

@@ -24,8 +24,8 @@ const PAGES: [&str; 6] = [
 /// Timeout for one example to show its effect, allowing for a heavily loaded host.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(60);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// Longest delay between attempts. The delay is long enough for the token buckets of the rate limiting example to
-/// refill after a failed attempt.
+/// Longest delay before a documentation example is run again after it printed unexpected output. The delay is long
+/// enough for the token buckets of the rate limiting example to refill.
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
 /// A shell like that of a user who follows the manual: it runs in the repository's root directory, with `kubectl` and
@@ -111,8 +111,8 @@ fn read_page(name: &str) -> Result<Document> {
     Document::read(&repository()?.join("docs/mesh").join(name))
 }
 
-/// Runs the setup commands of the overview page. The commands set the shell variable `CLIENT`, whose value is saved for
-/// later scripts.
+/// Deploys the demo application by running the setup commands from `docs/mesh/overview.md`. These commands set the
+/// shell variable `CLIENT`, and its value is added to the environment of later scripts.
 fn deploy_demo(shell: &mut Shell) -> Result<()> {
     let blocks = read_page("overview.md")?.blocks;
     let setup = blocks
@@ -138,7 +138,8 @@ fn run_page(shell: &Shell, name: &str) -> Result<()> {
                 }
                 None => drop(shell.run(&block.text)?),
             },
-            // These manifests depend on services that the demo does not have, so they are only validated.
+            // Validate `yaml` code blocks with a server-side dry run instead of applying them. Their manifests depend
+            // on services that the demo application does not have.
             "yaml" => drop(shell.run(&format!(
                 "kubectl apply --dry-run=server -f - <<'END'\n{}\nEND",
                 block.text

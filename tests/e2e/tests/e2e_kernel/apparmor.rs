@@ -1,4 +1,5 @@
-//! AppArmor profiles: the runtime default, an administrator's `Localhost` profile, and unconfined.
+//! Tests three AppArmor settings for containers: the runtime's default profile, a `Localhost` profile that an
+//! administrator has loaded, and `Unconfined`.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -11,8 +12,8 @@ const DEFAULT: &str = "trireme-default (enforce)";
 pub fn check_all(fixture: &Fixture) -> Result<()> {
     default_profile(fixture)?;
     localhost_profile(fixture)?;
-    // Unload the default profile from the kernel. On a real host, reloading all AppArmor profiles can have the same
-    // effect.
+    // Unload the runtime's default AppArmor profile from the kernel, and check that a new pod is still confined by it.
+    // On a real host, reloading all AppArmor profiles can unload the profile in the same way.
     fixture.delete(&["--all"])?;
     fixture
         .machine
@@ -68,7 +69,8 @@ fn localhost_profile(fixture: &Fixture) -> Result<()> {
     fixture.wait_until_ready("named")?;
     fixture.expect_confinement("named", "no-closed (enforce)")?;
     fixture.expect_failure("named", "echo x > /tmp/closed", DENIED)?;
-    // AppArmor also denied access to the container's main process, not only to `exec` processes.
+    // Check that the AppArmor profile applies to the container's main process too, and not only to `exec` processes.
+    // The container's log must show that access was denied.
     fixture.expect_output("named", "echo x > /tmp/open; ls /tmp", "open")?;
     let log = fixture.kubectl.ok(&["logs", "named"])?;
     ensure!(log.contains(DENIED), "{log}");

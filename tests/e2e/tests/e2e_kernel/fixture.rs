@@ -1,4 +1,5 @@
-//! Test fixture with a server, a registry and the emulated machine as the only node, and kubectl helpers for its pods.
+//! The fixture for tests that need a distribution kernel. It runs a Trireme server, an image registry, and a QEMU
+//! virtual machine that is the cluster's only node. It also provides kubectl helpers for pods on that node.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,8 +23,8 @@ pub struct Fixture {
     image: String,
     _server: Process,
     _registry: Registry,
-    // This field is declared last, so that the directory is removed only after the fields that store files in it are
-    // dropped.
+    // The fixture's temporary directory. This field is declared last, so that the directory is removed only after the
+    // server and the virtual machine that store files in it are dropped.
     _scratch: TempDir,
 }
 
@@ -33,7 +34,8 @@ impl Fixture {
             .prefix("trireme-e2e-")
             .tempdir_in("/var/tmp")?;
         let machine = Machine::boot(downloads, scratch.path(), kernel_args)?;
-        // Enable forwarding between the guest and the registry. This affects only the test's network namespace.
+        // Enable IP forwarding, so that the QEMU guest can reach the image registry. The setting affects only the
+        // test's private network namespace.
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
         let registry = Registry::start(1, None)?;
         let image = registry.push_busybox("busybox", "v1", None)?;
@@ -81,7 +83,8 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// Runs `kubectl wait`, which uses a watch. Polling would take CPU from the emulator.
+    /// Runs `kubectl wait` with the given arguments. That command uses a watch, whereas polling would take CPU time
+    /// away from the QEMU virtual machine.
     pub fn wait(&self, expected: &[&str]) -> Result<()> {
         let limit = format!("--timeout={}s", TIMEOUT.as_secs());
         self.kubectl
@@ -89,8 +92,8 @@ impl Fixture {
             .map(drop)
     }
 
-    /// Creates a pod from `spec`. If `spec` lists no containers, one container is added. A container without a command
-    /// just sleeps.
+    /// Creates a pod with the given pod spec, after filling in defaults. If the spec has no containers, one is added. A
+    /// container without a command gets a command that only sleeps.
     pub fn create(&self, name: &str, mut spec: Value) -> Result<()> {
         if spec["containers"].is_null() {
             spec["containers"] = json!([{}]);
@@ -158,7 +161,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Runs a script in `POD` or `POD/CONTAINER` with `kubectl exec` and returns its output.
+    /// Runs a shell script in a container with `kubectl exec`, and returns its output. `target` is `POD/CONTAINER`, or
+    /// just `POD` for the container `main`.
     pub fn exec(&self, target: &str, script: &str) -> Result<String> {
         let (pod, container) = target.split_once('/').unwrap_or((target, "main"));
         let output_text = self

@@ -11,12 +11,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
 
-/// Addresses of the test's end of the link and of the guest's end.
+/// The two ends of the network link between the test and the QEMU guest. `GATEWAY` is the test's address, and `ADDRESS`
+/// is the guest's address.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
-/// Port on which `guest/init` accepts shell scripts.
+/// TCP port on which the QEMU guest's init script (`guest/init`) accepts shell scripts to run.
 const SHELL_PORT: u16 = 23;
-/// Timeout for any step on an emulated CPU of a loaded host.
+/// Timeout for any single test step. It is long because the guest runs on an emulated CPU, and the host may be under
+/// load.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A child process that is killed when dropped.
@@ -37,7 +39,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // Ignore errors, because the child process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -118,7 +120,8 @@ impl Machine {
     pub fn run(&self, script: &str) -> Result<String> {
         let mut shell = TcpStream::connect((ADDRESS, SHELL_PORT))?;
         shell.set_read_timeout(Some(TIMEOUT))?;
-        // Redirect output to a file, so that background processes do not keep the connection open.
+        // Redirect the script's output to a file in the guest, and print that file afterwards. Otherwise, a background
+        // process that the script starts would keep the TCP connection open.
         let request = format!(
             "(set -e\n{script}\n) </dev/null >/run/output.$$ 2>&1; echo $?; cat /run/output.$$; rm /run/output.$$; exit\n"
         );

@@ -1,5 +1,6 @@
-//! Features that need a distribution kernel: AppArmor, SELinux, NFS and pure cgroup v2. Debian's kernel runs in an
-//! emulated machine, which is the cluster's only node. The cluster's server runs outside the emulator.
+//! Tests of features that need a Linux distribution's kernel: AppArmor, SELinux, NFS, and cgroup v2 without any v1
+//! hierarchy. Debian's kernel runs in a QEMU virtual machine, which is the cluster's only node. The cluster's server
+//! runs outside the virtual machine.
 
 mod apparmor;
 mod cgroups;

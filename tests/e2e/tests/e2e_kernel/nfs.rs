@@ -1,4 +1,4 @@
-//! NFS volumes, served by the guest's own kernel.
+//! Tests of NFS volumes. The NFS server runs in the kernel of the same QEMU virtual machine that acts as the node.
 
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
@@ -75,7 +75,8 @@ fn shared(fixture: &Fixture) -> Result<()> {
 fn wait_for_mount_failure(fixture: &Fixture, pod: &str, expected: &str) -> Result<()> {
     let selector = format!("--field-selector=reason=FailedMount,involvedObject.name={pod}");
     let (events, _) = eventually(&format!("{pod} reports why it is waiting"), TIMEOUT, || {
-        // `kubectl get --watch` runs until its request timeout expires. Unlike polling, it uses no CPU while it waits.
+        // Wait for the pod's events with `kubectl get --watch`, which runs until its request timeout expires. Unlike
+        // polling, a watch uses no CPU while it waits.
         let watch = [
             "get",
             "events",
@@ -92,7 +93,8 @@ fn wait_for_mount_failure(fixture: &Fixture, pod: &str, expected: &str) -> Resul
     Ok(())
 }
 
-/// Tests an unexported directory, a host that refuses connections, and a host that drops packets.
+/// Checks that pods report why an NFS mount fails. There are three cases: the directory is not exported, the NFS host
+/// refuses connections, and the NFS host drops packets.
 fn unreachable(fixture: &Fixture) -> Result<()> {
     fixture.create("unknown", mounting(export(ADDRESS, "/srv/other")))?;
     fixture.create("refused", mounting(export(GATEWAY, "/srv")))?;

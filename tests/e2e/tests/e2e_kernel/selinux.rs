@@ -1,4 +1,4 @@
-//! SELinux labels, with `guest/policy.cil` in enforcing mode.
+//! Tests the SELinux labels of containers and volumes. The node enforces the test policy in `guest/policy.cil`.
 
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
@@ -14,7 +14,8 @@ echo SELINUXTYPE=test > /etc/selinux/config";
 const DENIED: &str = "Permission denied";
 const HOST: &str = "system_u:system_r:host_t:s0";
 const CONTAINER: &str = "system_u:system_r:container_t";
-/// Script that writes to every location that a container owns and reads the files that the node provides.
+/// A script that checks a container's file access under SELinux. It writes to every location that belongs to the
+/// container. It also reads the files that the node provides to the container.
 const USE_ALL: &str = "for it in /x /dev/x /dev/shm/x /dev/termination-log /disk/x /memory/x /part/x /dev/null /dev/ptmx /dev/stderr
     do echo x > $it; done; : > /dev/mqueue/x
     cat /etc/hosts /etc/resolv.conf /var/run/secrets/kubernetes.io/serviceaccount/token >/dev/null
@@ -75,8 +76,9 @@ fn set_word(fixture: &Fixture, word: &str) -> Result<()> {
     fixture.apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"word": word}}))
 }
 
-/// Checks that each pod without SELinux options gets its own SELinux level. The first pod owns a `/disk` volume, and
-/// the other pods mount that volume at `/theirs`. Returns the level of the first pod.
+/// Checks that each pod without `seLinuxOptions` gets a different SELinux level. The pod `owner` has a volume at
+/// `/disk`. The other pods mount the same directory at `/theirs` and must be denied access. Returns the SELinux level
+/// of `owner`.
 fn distinct_levels(fixture: &Fixture) -> Result<String> {
     set_word(fixture, "first")?;
     fixture.machine.run("mkdir /host; echo host > /host/file")?;
@@ -113,7 +115,8 @@ fn distinct_levels(fixture: &Fixture) -> Result<String> {
     Ok(level.to_owned())
 }
 
-/// Returns a pod spec that mounts the `/disk` of the pod `owner` at `/theirs`.
+/// Returns the spec of a pod that tries to access the files of the pod `owner`. It mounts that pod's `disk` emptyDir
+/// volume at `/theirs` through a `hostPath`. `options` is the new pod's `seLinuxOptions`.
 fn mounting_owner_disk(fixture: &Fixture, options: Value) -> Result<Value> {
     let uid = fixture.field("owner", ".metadata.uid")?;
     let path = format!("{DATA}/pods/{uid}/volumes/kubernetes.io~empty-dir/disk");
@@ -155,7 +158,8 @@ fn explicit_labels(fixture: &Fixture, level_of_owner: &str) -> Result<()> {
     )
 }
 
-/// Checks that a volume's content is relabelled for the pod that uses it, but symlink targets are not.
+/// Checks that the files in a volume get the SELinux label of the pod that mounts the volume. Files outside the volume
+/// that its symlinks point to must keep their labels.
 fn volume_relabelling(fixture: &Fixture) -> Result<()> {
     fixture.machine.run(
         "mkdir -p /volume/below; echo old > /volume/below/file; ln -s /host/file /volume/link",

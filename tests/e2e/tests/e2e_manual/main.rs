@@ -1,5 +1,6 @@
-//! Tests the Debian package and the manual. Machines with systemd install the output of `make package` and run the
-//! manual's commands in order. The clock is then advanced by years to test certificate renewal.
+//! Tests the Debian package and the commands in the manual. The test installs the package from `make package` on
+//! machines that run systemd, and executes the manual's commands in order. It then advances the machines' clocks by
+//! years to test certificate renewal.
 
 mod page;
 
@@ -22,23 +23,25 @@ const MACHINES: [(&str, &str); 4] = [
 
 struct ManualRunner {
     rack: Rack,
-    /// The most recently printed join token.
+    /// The most recent join token that a command from the manual has printed. It replaces the placeholder `TOKEN` in
+    /// later commands.
     token: String,
-    /// Number of days by which the clock is advanced.
+    /// Number of days by which libfaketime currently advances the clock of the Trireme processes.
     day: u32,
 }
 
 impl ManualRunner {
-    /// Runs a command block on each of its machines, substituting that machine's address.
+    /// Runs a block of shell commands from the manual on each machine that the block names. The `--address` flag in the
+    /// commands is changed to the address of the respective machine.
     fn run_block(&mut self, block: &Block) -> Result<String> {
         let mut output = String::new();
         let first = self.rack.address(&block.machines[0])?;
         for machine in &block.machines {
             let address = self.rack.address(machine)?;
             let mut script = block.script.replace("TOKEN", &self.token);
-            // Replace the first machine's address only in the `--address` flag. Other occurrences of that address in
-            // the command must stay unchanged, because the other machines join the cluster at the first server's
-            // address.
+            // The commands in the manual are written for the first machine. Substitute this machine's address only in
+            // the `--address` flag. Other occurrences of the first machine's address must stay unchanged, because they
+            // name the server to join.
             if address != first {
                 script = script.replace(
                     &format!("--address {first}"),
@@ -60,7 +63,7 @@ impl ManualRunner {
             .try_for_each(|block| self.run_block(block).map(drop))
     }
 
-    /// Waits until this number of servers is healthy and the node is ready.
+    /// Waits until `trireme status` reports `servers` healthy servers and a ready node.
     fn wait_until_healthy(&mut self, description: &str, servers: usize) -> Result<()> {
         eventually(description, TIMEOUT, || {
             let clock = clock(self.day);
@@ -101,7 +104,7 @@ fn clock(days: u32) -> String {
     )
 }
 
-/// Returns the token and the CA certificate in the service account's Secret.
+/// Returns the token and the CA certificate from the service account token Secret `robot`.
 fn secret(kubectl: &Kubectl) -> Result<(Value, Value)> {
     let mut object = kubectl.json(&["get", "secret", "robot"])?;
     let mut entry = |name: &str| object["data"][name].take();
@@ -177,7 +180,8 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
                 Ok(())
             })?;
         }
-        // The old kubeconfig stays valid until the last step.
+        // The kubeconfig from before the CA rotation must keep working until the last step of the rotation, and must be
+        // rejected after that step.
         ensure!(
             old(runner).is_ok() == (step < 2),
             "step {step}: {:?}",
@@ -204,7 +208,7 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
         }
     }
 
-    // The services start automatically after both a clean reboot and a power failure.
+    // Check that Trireme's systemd services start automatically after a clean reboot and after a power failure.
     runner.rack.reboot("s1")?;
     runner.rack.cut_power("s2")?;
     runner.rack.cut_power("n1")?;
@@ -230,7 +234,8 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
     runner.run_blocks(&recovery.section("Restore a backup")?)?;
     runner.wait_until_healthy("the cluster is restored from the backup", 1)?;
 
-    // Add the other servers again, then advance the clock past the one-year certificate lifetime.
+    // Only one server was restored from the backup, so join the other two servers again. Then advance the clock past
+    // the one-year certificate lifetime to test renewal.
     let machines = read("getting-started/installation.md")?.section("Create the cluster")?;
     for name in ["s2", "s3"] {
         runner.rack.replace_disk(name)?;

@@ -12,7 +12,8 @@ pub struct Page {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
-    /// The machine names in the block's first comment.
+    /// The machines on which these commands must run. They are listed in the shell comment on the first line of the
+    /// code block.
     pub machines: Vec<String>,
     pub script: String,
 }

@@ -1,4 +1,5 @@
-//! Node endpoints for external clients: load balancer health checks, the kubelet API and `kubectl attach`.
+//! Tests the interfaces that a node offers to clients outside the cluster: health checks for external load balancers,
+//! the kubelet API and `kubectl attach`.
 
 use std::net::SocketAddr;
 

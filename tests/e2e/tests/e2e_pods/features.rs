@@ -17,8 +17,9 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
     secret_token(kubectl)
 }
 
-/// Checks that `kubectl run --rm -i` prints the command's complete output exactly once. If a command exits before
-/// kubectl attaches, kubectl itself prints the log twice, as it does with Kubernetes.
+/// Checks that `kubectl run --rm -i` prints the command's complete output exactly once. The test uses commands that are
+/// still running when kubectl attaches. Otherwise, kubectl itself would print the log twice, as it does with
+/// Kubernetes.
 fn run_and_remove(kubectl: &Kubectl, image: &str) -> Result<()> {
     let runs = [
         ("sleep 1; echo one; echo two", "one\ntwo\n"),
@@ -64,7 +65,8 @@ fn wait_for_termination(kubectl: &Kubectl, name: &str) -> Result<String> {
     Ok(last)
 }
 
-/// Tests `recursiveReadOnly` with `/dev`, which has a submount.
+/// Tests `recursiveReadOnly` by mounting the host's `/dev` read-only. Its submount `/dev/shm` must be writable if the
+/// option is `Disabled`, and read-only if it is `Enabled`.
 fn recursive_read_only(kubectl: &Kubectl, image: &str) -> Result<()> {
     for (name, mode, outcome) in [
         ("flat", "Disabled", "Completed"),

@@ -1,4 +1,4 @@
-//! A container's view of its volumes, environment variables and user identity.
+//! Checks the mounted volumes, environment variables, and user and group IDs that a process sees inside a container.
 
 use anyhow::{Result, ensure};
 use e2e::{Kubectl, eventually};

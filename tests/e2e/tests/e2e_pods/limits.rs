@@ -1,4 +1,5 @@
-//! Limits that a node enforces on pods: ephemeral storage, host port conflicts and unknown runtime handlers.
+//! Tests three restrictions that a node enforces on pods. A pod must stay within its ephemeral storage limits, must not
+//! use a host port that is already taken, and must not request an unknown runtime handler.
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Kubectl, eventually};
@@ -56,8 +57,8 @@ spec:
   containers: [{name: c, image: IMAGE, command: [sleep, '1000'], ports: [{containerPort: 81, hostPort: 8099}]}]
 ";
 
-/// Creates the pods for the limit checks. Call this function early, because the node takes up to ten seconds to measure
-/// the pods' disk usage.
+/// Creates the pods that `check_enforced` inspects later. Call this function early in the test, because the node takes
+/// up to ten seconds to measure the pods' disk usage.
 pub fn create_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&PODS.replace("IMAGE", image))?;
     Ok(())

@@ -1,4 +1,5 @@
-//! Pods from a real registry: image pulls, Secrets, volumes, probes, restarts, limits, exec and DNS.
+//! End-to-end tests of pods whose images come from a real registry. They cover image pulls, Secrets, volumes, probes,
+//! restarts, resource limits, exec and DNS.
 
 mod external_clients;
 mod features;
@@ -71,7 +72,8 @@ fn pods_run_as_specified() -> Result<()> {
     cluster.down()
 }
 
-/// Sets the `FORWARD` policy to drop on every node, as Docker does on a host.
+/// Sets the default policy of the firewall's `FORWARD` chain to drop on every node. Docker does the same on hosts where
+/// it is installed.
 fn drop_forwarded_traffic(cluster: &Cluster) -> Result<()> {
     let rules = "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }";
     for node in ["node-1", "node-2"] {
@@ -133,7 +135,8 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
     ))?;
     wait_until_ready(kubectl, "mirrored")?;
 
-    // Without the image pull Secret, the pod reports the registry's error. With the Secret, the pod runs.
+    // Pull an image from the private registry. A pod without an image pull Secret must report the registry's
+    // authentication error. A pod with the Secret must run.
     kubectl.apply(&pod("denied", private, "sleep 1000", ""))?;
     eventually("the unauthorized pull is reported", TIMEOUT, || {
         let status = status_column(kubectl, "denied")?;
@@ -188,7 +191,8 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
     Ok(())
 }
 
-/// Checks that two containers share the network, IPC, hostname and a volume, and that an init container runs first.
+/// Checks that two containers in one pod share the network namespace, the IPC namespace, the hostname and a volume.
+/// Also checks that the pod's init container runs before them.
 fn shared_namespaces(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -494,7 +498,8 @@ fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
     );
     let echoed = kubectl.with_input(&["exec", "-i", "shell", "--", "cat"], "through and back")?;
     ensure!(echoed.stdout == b"through and back", "{echoed:?}");
-    // Test with a TTY, which script(1) provides to kubectl.
+    // Test `kubectl exec -it`. The test process has no terminal, so run kubectl under script(1), which provides a
+    // pseudo-terminal.
     let program = kubectl.command(&[
         "exec",
         "-it",
@@ -523,8 +528,8 @@ fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a slow client receives all exec output even after the command has exited, over SPDY (the oldest kubectl)
-/// and WebSocket.
+/// Checks that a slow client receives all output of `kubectl exec`, even if the command has exited in the meantime. The
+/// check covers both SPDY, which the oldest tested kubectl uses, and WebSocket.
 fn slow_readers(cluster: &Cluster, image: &str) -> Result<()> {
     const BYTES: usize = 3_000_000;
     const PAUSE: Duration = Duration::from_secs(12);
@@ -551,7 +556,8 @@ fn slow_readers(cluster: &Cluster, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks ClusterIP, headless and ExternalName Services and DNS search paths, between pods on both nodes.
+/// Checks that pods on both nodes can be reached through ClusterIP, headless and ExternalName Services. Also checks
+/// that short names resolve through the pod's DNS search path.
 fn names_and_services(kubectl: &Kubectl, image: &str) -> Result<()> {
     let mut manifest = String::new();
     for node in ["node-1", "node-2"] {
@@ -594,8 +600,8 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
     for name in ["web-node-1", "web-node-2", "asks"] {
         wait_until_ready(kubectl, name)?;
     }
-    // Resolve with `getent`, which uses the pod's `resolv.conf` and search path. A static wget would crash in glibc's
-    // resolver.
+    // Resolve the name with `getent`, which uses the pod's `resolv.conf` and its search path. The statically linked
+    // `wget` in the test image would crash if it called glibc's DNS resolver.
     let fetch = |name: &str| {
         let script = format!(
             "a=$(getent ahostsv4 {name} | head -n 1 | cut -d ' ' -f 1); [ -n \"$a\" ] && printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 $a 80"
@@ -702,7 +708,8 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the Python client can create, watch and delete a pod, and reach its port and log over WebSocket.
+/// Checks that the official Kubernetes Python client can create, watch and delete a pod. The client must also be able
+/// to connect to the pod's port and read its log over WebSocket.
 fn python(kubectl: &Kubectl) -> Result<()> {
     let output = std::process::Command::new(e2e::kubectl::peers().join("python/bin/python"))
         .args(["-c", include_str!("pods.py")])
@@ -731,7 +738,8 @@ fn python(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Returns a pod with one container that runs a shell command. `more` is added to its spec.
+/// Returns the manifest of a pod with one container that runs the shell command `command`. `more` is additional YAML
+/// for the pod's spec.
 fn pod(name: &str, image: &str, command: &str, more: &str) -> String {
     format!(
         "apiVersion: v1

@@ -75,7 +75,8 @@ fn status(kubectl: &Kubectl, container: &str) -> Result<Value> {
         .with_context(|| format!("no {container} in {pod}"))
 }
 
-/// Returns the reason and message of the named pod condition.
+/// Returns the reason and message of the condition of type `name` on the pod `grows`, or `None` if the pod has no such
+/// condition.
 fn condition(kubectl: &Kubectl, name: &str) -> Result<Option<(String, String)>> {
     let pod = kubectl.json(&["get", "pod", "grows"])?;
     let all = pod["status"]["conditions"].as_array();
@@ -151,7 +152,8 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let after = status(kubectl, "main")?;
     ensure!(after["containerID"] == before["containerID"], "{after}");
     ensure!(after["allocatedResources"]["cpu"] == "150m", "{after}");
-    // Resources cannot be changed without the `resize` subresource.
+    // A patch that changes container resources directly on the pod, instead of through the `resize` subresource, must
+    // be rejected.
     let patch = r#"{"spec":{"containers":[{"name":"main","resources":{"limits":{"cpu":"1"}}}]}}"#;
     let text = kubectl.fails(&["patch", "pod", "grows", "-p", patch])?;
     ensure!(text.contains("pod updates may not change fields"), "{text}");

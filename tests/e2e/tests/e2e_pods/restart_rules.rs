@@ -1,4 +1,4 @@
-//! Container restart rules, and validation of pod specs and their updates.
+//! Tests container restart rules. Also tests the API server's validation of pod specs, both on creation and on update.
 
 use anyhow::{Result, ensure};
 use e2e::{Kubectl, eventually};
@@ -37,11 +37,12 @@ pub fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
             &json!({"spec": spec}).to_string(),
         ])
     };
-    // While the pod has a scheduling gate, its node selection may be narrowed but not widened.
+    // While a pod has a scheduling gate, an update may add to its `nodeSelector` but must not remove entries from it.
     change(json!({"nodeSelector": {"kubernetes.io/os": "linux"}}))?;
     ensure!(change(json!({"nodeSelector": null})).is_err());
     change(json!({"schedulingGates": null}))?;
-    // The default tolerations that admission added are preserved.
+    // Patch the pod with a toleration list that omits the default tolerations, which an admission plugin added at
+    // creation. The patch must be accepted, and the default tolerations must be preserved.
     change(json!({"tolerations": [{"key": "mine", "operator": "Exists"}]}))?;
     eventually("all containers of the pod have restarted", TIMEOUT, || {
         let status = &kubectl.json(&["get", "pod", "ruled"])?["status"];

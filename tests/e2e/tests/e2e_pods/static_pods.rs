@@ -12,7 +12,8 @@ use super::{TIMEOUT, pod, wait_until_ready};
 
 const NAME: &str = "static-node-1";
 
-/// Returns the static manifest directory and the pod directory of node-1.
+/// Returns two directories of `node-1`: the one from which it reads static pod manifests, and the one in which it
+/// stores the files of its pods.
 fn directories(cluster: &Cluster) -> Result<(PathBuf, PathBuf)> {
     let data = cluster.machine("node-1")?["data"].clone();
     let data = Path::new(data.as_str().context("machine has no data directory")?).to_path_buf();
@@ -55,7 +56,8 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
         ensure!(output.contains("Started container main"), "{output}");
     }
 
-    // Deleting through the API removes only the mirror pod.
+    // Deleting a static pod through the API removes only its mirror pod. The container must keep running, and the node
+    // must recreate the mirror pod.
     kubectl.ok(&["delete", "pod", NAME])?;
     let container = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
     eventually("the mirror pod is recreated", TIMEOUT, || {
@@ -68,7 +70,8 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
         Ok(())
     })?;
 
-    // Save as UTF-16 with CRLF line endings, as a Windows editor would.
+    // Update the static pod manifest, and save it as UTF-16 with CRLF line endings, as a Windows editor might. The node
+    // must still be able to read it.
     let text = format!("\u{feff}{}", manifest("static", image, "second")).replace('\n', "\r\n");
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&file, utf16)?;
@@ -100,7 +103,8 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
     Ok(())
 }
 
-/// Checks that a pod on the node has logged `line`.
+/// Checks that some container log below the node's pod directory `pods` has a line that ends with `line`. The log files
+/// are read directly, without the API.
 fn expect_logged(pods: &Path, line: &str) -> Result<()> {
     for pod in std::fs::read_dir(pods)? {
         let log = pod?.path().join("logs/main/0.log");

@@ -1,5 +1,5 @@
-//! Upgrade and rollback between released binaries and the current one: opening recorded stores, and rolling replacement
-//! in a cluster under load.
+//! Tests upgrades and rollbacks between released binaries and the current binary. Some tests open archived data stores
+//! that a release wrote. Others replace the servers one at a time in a cluster under load.
 
 mod recorded;
 mod rolling;
@@ -23,7 +23,7 @@ fn scratch() -> Result<tempfile::TempDir> {
     Ok(builder.prefix("trireme-e2e-").tempdir_in("/var/tmp")?)
 }
 
-/// Takes a store that was recorded by a release, and opens it three times: with the current binary, with the released
+/// Opens an archived data store that an earlier release wrote three times: with the current binary, with the released
 /// binary, and with the current binary again. Each binary must find all objects, including the objects that were
 /// written in the earlier steps.
 #[test]
@@ -41,8 +41,8 @@ fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
         if let Some(released) = release::program(commit, scratch.path(), check_name)? {
             binaries.extend([(commit, released), ("current", trireme()?)]);
         }
-        // Use a private network. The recorded store contains fixed IP addresses for its machines, and other clusters on
-        // this host may be using those addresses.
+        // Run in a private network namespace. The archived cluster data from the earlier release has the IP addresses
+        // of its servers hard-coded, and other test clusters on this host may be using those addresses.
         isolation::in_private_network(move || {
             recorded::open(commit, Cluster::unstarted(scratch), stored, &binaries)
         })?;
@@ -61,9 +61,9 @@ fn recorded_backup_restores_completely() -> Result<()> {
     isolation::in_private_network(|| recorded::restore(&backup, stored, scratch.path()))
 }
 
-/// Servers of the released version and the current version form one cluster. The servers are upgraded one at a time in
-/// every possible order, and rolled back, while clients write and watch. A node agent of either version works with
-/// servers of the other version, and the node's pods are never restarted.
+/// Checks that servers of the first release and of the current version can run in one cluster. The test upgrades the
+/// servers one at a time and rolls them back, in every possible order, while clients write and watch. A node agent of
+/// either version must work with servers of the other version, and the node's pods must never restart.
 #[test]
 fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
     let check_name =
@@ -76,7 +76,8 @@ fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
     )
 }
 
-/// Runs the rolling upgrade and rollback from the latest release.
+/// Upgrades a cluster from the latest release to the current build and rolls it back, one server at a time, in every
+/// possible order.
 #[test]
 #[ignore = "repeats 36 restarts with another release; scripts/test.sh long runs it"]
 fn rolling_upgrade_and_rollback_from_latest_release() -> Result<()> {
@@ -85,8 +86,8 @@ fn rolling_upgrade_and_rollback_from_latest_release() -> Result<()> {
     MixedCluster::run(LATEST, check_name, &size, rolling::in_every_order)
 }
 
-/// If a server needs log entries that have already been compacted, it receives a snapshot instead. The snapshot can be
-/// installed even though the sender runs the other version.
+/// Checks that a server can install a Raft snapshot from a server that runs a different Trireme version. The test
+/// forces a snapshot by letting the server fall behind until the log entries that it needs are compacted.
 #[test]
 #[ignore = "writes half a gigabyte; scripts/test.sh long runs it"]
 fn snapshots_install_across_versions() -> Result<()> {
@@ -99,7 +100,8 @@ fn snapshots_install_across_versions() -> Result<()> {
     )
 }
 
-/// A cluster bootstrapped by the released binary, and the paths of both binaries.
+/// A test cluster whose servers can be switched between a released binary and the current binary. The released binary
+/// bootstraps the cluster.
 struct MixedCluster<'a> {
     cluster: &'a Cluster,
     kubectl: Kubectl,
@@ -109,8 +111,8 @@ struct MixedCluster<'a> {
 }
 
 impl MixedCluster<'_> {
-    /// Starts the cluster, runs `test` and stops the cluster. If the released binary is missing, reports that the check
-    /// described by `check_name` is skipped.
+    /// Starts a cluster with the binary of the release at `commit`, runs `test` on it and stops the cluster. If that
+    /// binary is unavailable, reports that the check described by `check_name` is skipped.
     fn run(
         commit: &str,
         check_name: &str,

@@ -1,4 +1,5 @@
-//! Opens a recorded store of an earlier release with several binaries in turn, and restores a recorded backup.
+//! Compatibility checks that use data archived from an earlier release. One check starts a cluster on the archived
+//! store with several binaries in turn. The other restores an archived backup.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,8 +12,8 @@ use e2e::{Cluster, Kubectl, eventually};
 
 use crate::{KUBECTL, TIMEOUT};
 
-/// Opens the store with each binary in turn. With each binary, verifies all objects, and then creates, updates and
-/// deletes some objects.
+/// Starts the cluster on the archived store of an earlier release, once with each of `binaries`. Each time, verifies
+/// that all expected objects exist, and then creates, updates and deletes some objects.
 pub fn open(
     commit: &str,
     mut cluster: Cluster,
@@ -79,7 +80,8 @@ fn expect_objects(kubectl: &Kubectl, expected: &BTreeSet<StoredObject>) -> Resul
     Ok(())
 }
 
-/// Creates two objects, updates three and deletes one.
+/// Modifies the cluster: creates two ConfigMaps, updates three existing objects and deletes one ConfigMap. Updates
+/// `expected` to match.
 fn change(kubectl: &Kubectl, round: usize, expected: &mut BTreeSet<StoredObject>) -> Result<()> {
     for number in 0..2 {
         let fresh = format!("fresh-{round}-{number}");
@@ -98,8 +100,8 @@ fn change(kubectl: &Kubectl, round: usize, expected: &mut BTreeSet<StoredObject>
             "{annotated}"
         );
     }
-    // Delete a ConfigMap from the recorded store if it has a spare ConfigMap. Otherwise, delete the oldest ConfigMap
-    // that this test created.
+    // Choose a ConfigMap to delete. Prefer one with the prefix `kept-1` from the earlier release's archived store. If
+    // none is left, choose the oldest ConfigMap that this test created.
     let with_prefix = |prefix| expected.iter().find(|it| it.name.starts_with(prefix));
     let oldest = with_prefix("kept-1").or_else(|| with_prefix("fresh-"));
     let oldest = oldest.context("no ConfigMap to delete")?.clone();

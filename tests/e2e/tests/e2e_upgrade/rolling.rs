@@ -13,7 +13,8 @@ use trireme_check::{durability, watch};
 
 use crate::{MixedCluster, TIMEOUT};
 
-/// All orders in which the three servers can be replaced. 0 is the leader, and 1 and 2 are the followers.
+/// All six orders in which the three servers can be restarted with another binary. In each order, 0 stands for the Raft
+/// leader, and 1 and 2 for the followers.
 const ORDERS: [[usize; 3]; 6] = [
     [0, 1, 2],
     [1, 0, 2],
@@ -23,20 +24,23 @@ const ORDERS: [[usize; 3]; 6] = [
     [2, 1, 0],
 ];
 const NAMESPACE: &str = "stream";
-/// Two writers, so that writes are concurrent.
+/// Names of the clients that write during the upgrade. There are two, so that writes run concurrently.
 const WRITERS: [&str; 2] = ["a", "b"];
 /// Pause between each writer's writes, which leaves CPU for the servers on a small host.
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
-/// Limit for the median write stall during a leader change, the same as in `e2e_failures`.
+/// Limit for the median time that a write is blocked by a Raft leader change. The tests in `e2e_failures` use the same
+/// limit.
 const MAX_MEDIAN_STALL: Duration = Duration::from_secs(1);
-/// Limit for the longest write stall: a few elections on a loaded host.
+/// Limit for the longest time that any write is blocked during the upgrade. It allows for a few Raft elections on a
+/// loaded host.
 const MAX_STALL: Duration = Duration::from_secs(5);
-/// Additional write stall that is allowed when a server of the released version is stopped. On SIGTERM, such a server
-/// immediately stops receiving messages from its peers. The server's in-flight writes then cannot complete, so their
-/// clients wait until the server's whole drain period is over.
+/// Extra time for which writes may be blocked when a server that runs the released binary is stopped. On SIGTERM, such
+/// a server immediately stops receiving messages from its Raft peers. Its in-flight writes then cannot complete, so
+/// their clients wait until its graceful shutdown period has ended.
 const RELEASED_DRAIN: Duration = Duration::from_secs(3);
 
-/// One server replacement: how the process was stopped, and the effect on clients.
+/// The result of restarting one server with a different binary. It records how the old process was stopped, how long
+/// the restart took, and the longest time that a client's write had to wait.
 struct Replacement {
     stop_mode: StopMode,
     duration: Duration,
@@ -71,7 +75,8 @@ impl MixedCluster<'_> {
         let mut watches = Vec::new();
         let mut writers = Vec::new();
         for writer in WRITERS {
-            // Start one watch through the load balancer, and one pinned to each server.
+            // For this writer's objects, start one watch through the cluster's load balancer, and one watch directly on
+            // each server.
             watches.push(Watch::start("cluster", &rest, NAMESPACE, writer, after));
             for server in ["server-1", "server-2", "server-3"] {
                 let own = stream::at(&rest, &self.address(server)?);
@@ -90,8 +95,9 @@ impl MixedCluster<'_> {
 
         let mut replaced = Vec::new();
         for (number, order) in ORDERS.iter().enumerate() {
-            // Stop the released servers with SIGTERM for the first replacement order, and with SIGKILL for the
-            // remaining orders. SIGKILL is faster, and also tests upgrading after a crash.
+            // The test upgrades the servers once for each entry of `ORDERS`. In the first upgrade, stop the released
+            // binary with SIGTERM. In all later upgrades, use SIGKILL, which is faster and also tests upgrading after a
+            // crash.
             let stop_mode = match number {
                 0 => StopMode::ReleasedTerminated,
                 _ => StopMode::ReleasedKilled,
@@ -120,8 +126,9 @@ impl MixedCluster<'_> {
         check_write_stalls(&replaced)
     }
 
-    /// Restarts each server with the other binary. `order` gives the sequence of the servers, where 0 is the current
-    /// leader and 1 and 2 are the followers.
+    /// Restarts the three servers one at a time, switching each from the released binary to the current one or back.
+    /// `stop_mode` determines the direction and the signal. In `order`, 0 stands for the Raft leader, and 1 and 2 for
+    /// the followers.
     fn replace_all(
         &self,
         stop_mode: StopMode,
@@ -154,8 +161,9 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// Wipes a server's data and rejoins the server to the cluster with the binary `program`, while all other servers
-    /// run the binary `others`. Then restarts the rejoined server with the binary `others` too.
+    /// Checks that a new server can join a cluster that runs a different version. Wipes one server's data, and joins it
+    /// again with the binary `program` while the other servers run the binary `others`. Afterwards, restarts that
+    /// server with `others` too.
     fn rejoin_wiped_server(&self, description: &str, program: &Path, others: &Path) -> Result<()> {
         let begin = Instant::now();
         // Pick a server that is neither the leader nor the bootstrap server.
@@ -192,7 +200,8 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// Runs a pod until it is ready, and reads its logs through a server and the agent.
+    /// Creates a pod, waits until it is ready, and reads its logs. Reading logs exercises the connection from an API
+    /// server to the node agent.
     fn pod(&self, name: &str) -> Result<()> {
         let image = "--image=trireme.local/hello";
         self.kubectl
@@ -243,7 +252,8 @@ impl MixedCluster<'_> {
         let mut sessions = 0;
         let count = watches.len();
         for (number, watch) in watches.into_iter().enumerate() {
-            // Each watch covers one writer, so wait only for that writer's last revision.
+            // Each watch receives only the objects of one writer client. Wait until the watch has reached that writer's
+            // last revision, not the last revision of all writers.
             let own = &acknowledged[number / (count / acknowledged.len())];
             let end = own.last().context("a writer wrote nothing")?.write.revision;
             let record = watch.finish(end)?;

@@ -11,7 +11,8 @@ use serde_json::json;
 
 use crate::{MixedCluster, TIMEOUT};
 
-/// Objects written while a server is down. Together they exceed the retained Raft log (`log_bytes` in `server/raft`).
+/// The test writes `BULK_OBJECTS` objects of `BULK_OBJECT_BYTES` each while one server is down. Their total size
+/// exceeds the retained Raft log (`log_bytes` in `server/raft`), so that server needs a snapshot to catch up.
 const BULK_OBJECTS: usize = 800;
 const BULK_OBJECT_BYTES: usize = 256 << 10;
 const WRITERS: usize = 4;
@@ -31,7 +32,9 @@ pub fn in_both_directions(mixed: &MixedCluster) -> Result<()> {
     mixed.check_snapshot_install(&names[2], mixed.released, "again")
 }
 
-/// Writes one writer's share of the objects. It retries, because overloaded servers may return an unknown outcome.
+/// Creates every `WRITERS`-th large ConfigMap, starting with number `first`, so that several threads can share the
+/// work. Each write is retried, because an overloaded server may fail the request without knowing whether it was
+/// applied.
 fn write_bulk(rest: &Rest, prefix: &str, first: usize) -> Result<()> {
     for number in (first..BULK_OBJECTS).step_by(WRITERS) {
         let value = format!("{}{number}", "0".repeat(BULK_OBJECT_BYTES));
@@ -72,7 +75,8 @@ impl MixedCluster<'_> {
         let direct = stream::at(rest, &self.address(name)?);
         for number in [0, BULK_OBJECTS / 2, BULK_OBJECTS - 1] {
             let path = format!("{OBJECTS}/{prefix}-{number}?resourceVersion=0");
-            // The server may still be applying the last entries.
+            // Retry the read, because the restarted server may still be applying the log entries that follow the
+            // snapshot.
             eventually(
                 "the server has the objects written while it was down",
                 TIMEOUT,

@@ -1,4 +1,5 @@
-//! Egress to services outside the mesh, and Sidecar scoping.
+//! Tests traffic from the mesh to external services. Also tests that a Sidecar resource limits which Services a proxy
+//! is configured with.
 
 use anyhow::{Result, ensure};
 use e2e::{ExternalHost, eventually};

@@ -31,7 +31,7 @@ impl Issuer {
             current: AtomicUsize::new(0),
         });
         let (listener, serving) = (external_host.listen(PORT)?, issuer.clone());
-        // The thread runs until the test process exits.
+        // The thread that serves the issuer's HTTP requests is never joined. It runs until the test process exits.
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 let serving = serving.clone();

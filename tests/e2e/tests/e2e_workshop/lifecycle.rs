@@ -1,4 +1,5 @@
-//! Sidecar lifecycle: injection, Jobs, crashes, rollouts and control plane loss.
+//! Tests of the sidecar's lifecycle. They cover sidecar injection, pods that run to completion, sidecar crashes,
+//! Deployment rollouts and the loss of the control plane.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,8 @@ fn status<'a>(pod: &'a Value, list: &str, container: &str) -> Option<&'a Value> 
     statuses.find(|status| status["name"] == container)
 }
 
-/// Checks that pods in a labelled namespace get a sidecar that starts before the application, unless they opt out.
+/// Checks that a pod in a namespace labelled for injection gets a sidecar, and that the sidecar starts before the
+/// application container. A pod that opts out of injection must get no sidecar.
 pub fn injection(workshop: &Workshop) -> Result<()> {
     let pod = workshop.pod("app=service-a")?;
     let line = workshop
@@ -177,8 +179,8 @@ fn under_load(
     })
 }
 
-/// Changes routes and subsets twenty times under load, and checks that no request fails. No change removes a subset
-/// that a route still uses, which would be a configuration error.
+/// Changes the VirtualService routes and DestinationRule subsets twenty times under load, and checks that no request
+/// fails. The test never removes a subset that a route still uses, because that would be a configuration error.
 pub fn swap_under_load(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let change = || -> Result<()> {
@@ -200,8 +202,8 @@ pub fn swap_under_load(workshop: &Workshop) -> Result<()> {
     )
 }
 
-/// Restarts the Deployments of all three versions under load, and checks that no request fails. Requests must be routed
-/// away from a terminating pod to another pod.
+/// Restarts the Deployments of the three versions of `service-b` under load, and checks that no request fails. The
+/// proxies must send requests to another pod when a pod is terminating.
 pub fn rollout_under_load(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let versions = ["deployment-v1", "deployment-v2", "deployment-v3"];
@@ -223,7 +225,8 @@ pub fn rollout_under_load(workshop: &Workshop) -> Result<()> {
     )
 }
 
-/// Checks that traffic keeps its routing while all servers are down, and that updates resume after they return.
+/// Checks that proxies keep routing traffic with their last configuration while all control plane servers are down.
+/// After the servers restart, configuration changes must reach the proxies again.
 pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result<()> {
     workshop.reset()?;
     workshop.apply("split-30-70")?;
@@ -248,7 +251,7 @@ pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result
     let statuses = workshop.repeat(100, || Ok(workshop.via_gateway(HOST, "/", &[])?.status))?;
     ensure!(statuses.iter().all(|status| *status == 200), "{statuses:?}");
     workshop.cluster.start(arguments)?;
-    // New changes are applied again after the restart.
+    // Check that a routing change made after the control plane restart reaches the proxies.
     workshop.apply("subsets")?;
     eventually("a change after the restart is applied", TIMEOUT, || {
         let version = workshop.version(&[("end-user", "peterj")])?;

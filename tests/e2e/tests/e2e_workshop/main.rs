@@ -1,7 +1,9 @@
-//! The Istio workshop's exercises on traffic management, resiliency and security, run with kubectl on a `trireme up`
-//! cluster. The exercises use two services, service-a and service-b, which run the built-in image. service-b has three
-//! versions. The manifests are in `tests/manifests/`. Set `WORKSHOP_PARTS`, for example to `gateway,split`, to run only
-//! the listed parts.
+//! Runs the exercises of an Istio training workshop with kubectl on a `trireme up` cluster. The exercises cover traffic
+//! management, resiliency and security. They use two services, service-a and service-b, which both run Trireme's
+//! built-in sample image. service-b has three versions.
+//!
+//! The manifests are in `tests/manifests/`. To run only some exercises, list them in `WORKSHOP_PARTS`, for example
+//! `gateway,split`.
 
 mod egress;
 mod issuer;
@@ -19,7 +21,7 @@ use anyhow::{Result, ensure};
 use e2e::{Cluster, ExternalHost, Registry};
 use workshop::Workshop;
 
-/// DNS zone in which every name resolves to the external host.
+/// DNS zone of the simulated host outside the cluster. Every name in this zone resolves to that host.
 const ZONE: &str = "example";
 
 #[test]

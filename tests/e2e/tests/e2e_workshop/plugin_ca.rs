@@ -35,9 +35,9 @@ fn shell(folder: &Path, script: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that workloads migrate to the root in the `cacerts` Secret, and keep working after the built-in CA is
-/// deleted. Expects the state left by `security::rotation`: STRICT mTLS, short-lived certificates and a handshake per
-/// request.
+/// Checks that workloads switch to certificates from the external CA in the `cacerts` Secret, and that they keep
+/// working after the built-in CA is deleted. This check must run after `security::rotation`. It relies on that
+/// function's settings: STRICT mTLS, short-lived certificates and a new TLS handshake for each request.
 pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let folder = scratch.path();
@@ -84,7 +84,8 @@ pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
     in_mesh(&create)?;
     let mut failures = Vec::new();
     for pod in &pods {
-        // The new CA starts signing after a minute.
+        // Use a long timeout, because the servers start to sign workload certificates with the new CA only a minute
+        // after it is added.
         eventually(
             &format!("{pod} has a certificate from the external CA"),
             5 * TIMEOUT,

@@ -14,7 +14,7 @@ fn timed(workshop: &Workshop, path: &str) -> Result<(Response, Duration)> {
     Ok((response, begin.elapsed()))
 }
 
-/// Checks that a request times out with 504 after five seconds.
+/// Checks a five-second route timeout: a request to a slower backend must fail with status 504.
 pub fn timeout(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("timeout")?;
@@ -63,7 +63,7 @@ pub fn retries(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks that half of the requests are delayed by two seconds.
+/// Checks delay fault injection: about half of the requests must be delayed by two seconds.
 pub fn delay(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let output = workshop.apply("delay")?;
@@ -87,7 +87,8 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
     let results = workshop.concurrently(10, 5, delayed)?;
     let count = results.iter().filter(|delayed| **delayed).count();
     println!("workshop: delay: {count} of {}", results.len());
-    // The expected count is 25, with a standard deviation of 3.5. Allow five standard deviations in each direction.
+    // The number of delayed requests is random, with a mean of 25 and a standard deviation of 3.5. Allow five standard
+    // deviations in each direction.
     ensure!(
         (8..=42).contains(&count),
         "{count} of {} requests were delayed",
@@ -97,7 +98,8 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks that half of the requests are aborted with 404 without reaching the service.
+/// Checks abort fault injection: the proxy must answer about half of the requests with status 404, without forwarding
+/// them to the service.
 pub fn abort(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("abort")?;
@@ -110,7 +112,8 @@ pub fn abort(workshop: &Workshop) -> Result<()> {
     let count = results.iter().filter(|status| **status == 404).count();
     println!("workshop: abort: {count} of {}", results.len());
     ensure!(results.iter().all(|status| matches!(status, 200 | 404)));
-    // The expected count is 100, with a standard deviation of 7.1. Allow five standard deviations in each direction.
+    // The number of aborted requests is random, with a mean of 100 and a standard deviation of 7.1. Allow five standard
+    // deviations in each direction.
     ensure!(
         (64..=136).contains(&count),
         "{count} of {} requests were aborted",
@@ -169,7 +172,8 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
     workshop.scale("deployment-v2", 1)?;
     workshop.scale("deployment-v3", 1)?;
     result?;
-    // Deleting the DestinationRule ends the ejection of the host.
+    // The DestinationRule with the outlier detection settings has been deleted, so the ejected host must receive
+    // requests again.
     eventually("all versions respond again", TIMEOUT, || {
         let counts = workshop.versions(40)?;
         ensure!(counts.len() == 3, "{counts:?}");

@@ -74,7 +74,8 @@ fn expect_response(
     .map(drop)
 }
 
-/// The workshop's exercise with the Istio 1.4 kinds: require a JWT, enable RBAC, and bind a role to a claim.
+/// Runs the Istio workshop's security exercise, which uses the authentication and RBAC kinds of Istio 1.4. The exercise
+/// requires a JWT, enables RBAC, and grants a role to requests whose JWT has a specific claim.
 pub fn exercise(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     let subject = "testing@secure.istio.io";
     let token = |value: &str| issuer.bearer(json!({"iss": subject, "sub": subject, "foo": value}));
@@ -110,8 +111,8 @@ pub fn exercise(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     expect_response(workshop, "/", &[], 200, "hello from")
 }
 
-/// Runs the last step of the workshop's exercise. Opens a shell in the sidecar, and checks that the sidecar's
-/// certificate names the pod's service account.
+/// Runs the last step of the Istio workshop's security exercise. Opens a shell in a pod's sidecar container, and checks
+/// that the sidecar's certificate names the pod's service account.
 pub fn certificates(workshop: &Workshop) -> Result<()> {
     let kubectl = |line: &str| workshop.kubectl.ok(&line.split(' ').collect::<Vec<_>>());
     kubectl("create serviceaccount custom")?;

@@ -67,7 +67,8 @@ pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `trireme mesh status` lists the proxies and that `trireme explain route` names the objects involved.
+/// Checks that `trireme mesh status` lists the connected proxies. Also checks that `trireme explain route` names the
+/// API objects that determine a request's route.
 pub fn explain(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("subsets")?;

@@ -23,14 +23,15 @@ pub fn gateway(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks 98:2 and 30:70 splits between two subsets. The third version must get no traffic.
+/// Checks weighted routing between the subsets v1 and v2 of `service-b`, with weights 98:2 and then 30:70. Version v3
+/// must receive no traffic.
 pub fn split(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     for (name, first, requests) in [("split-98-2", 0.98, 1000), ("split-30-70", 0.30, 500)] {
         workshop.apply(name)?;
-        // Treat the new split as applied once a batch of responses roughly matches its shares. A rough match is enough,
-        // because the earlier configurations give very different results. Without a split, v3 serves a third of the
-        // requests. With the previous split, the shares are far from the new shares.
+        // Wait until the proxy has applied the new route weights, which is when a batch of 40 responses roughly matches
+        // them. A rough match is enough, because the earlier configurations give very different results. Without
+        // weights, v3 serves a third of the requests. The previous weights are also far from the new ones.
         eventually(&format!("{name} is applied"), TIMEOUT, || {
             let counts = workshop.versions(40)?;
             let count_of = |version: &str| counts.get(version).copied().unwrap_or(0);
@@ -54,7 +55,8 @@ pub fn split(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Checks subsets by the `env` and `owner` labels, and routing by header and path.
+/// Checks DestinationRule subsets that select pods by their `env` and `owner` labels. Also checks the routes that
+/// choose a subset by request header or path.
 pub fn subsets(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("subsets")?;
@@ -148,8 +150,9 @@ pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
     .map(drop)
 }
 
-/// Checks that an HTTPRoute is served in two ways: by the shared ingress gateway, alongside the routes from Istio
-/// resources, and by a proxy that is dedicated to one Gateway. The dedicated proxy must be deleted with its Gateway.
+/// Checks that a Gateway API HTTPRoute works with two kinds of Gateway. The first uses the shared ingress gateway,
+/// which also serves the routes from Istio resources. The second gets a dedicated proxy, which must be deleted when
+/// that Gateway is deleted.
 pub fn gateway_api(workshop: &Workshop) -> Result<()> {
     workshop.with_cleanup(&["gateway-api"], || {
         workshop.apply("gateway-api")?;

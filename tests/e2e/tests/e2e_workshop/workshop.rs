@@ -1,4 +1,5 @@
-//! Test fixture for the workshop: a cluster with the two services, and helpers to call them.
+//! The fixture for the Istio workshop exercises. It provides a cluster that runs the sample services `service-a` and
+//! `service-b`, and helpers that send requests to them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +20,7 @@ const POD_TIMEOUT: Duration = Duration::from_secs(90);
 /// Number of threads that send requests when a test depends only on the total number of requests, not on their
 /// concurrency.
 const WORKERS: usize = 4;
-/// The gateway's virtual host.
+/// The host name that the ingress gateway routes to the sample service `service-a`.
 pub const HOST: &str = "hello.example.com";
 const KUBECTL: &str = "1.37";
 
@@ -72,7 +73,7 @@ impl Workshop {
         })
     }
 
-    /// Enables sidecar injection and access logs, and starts the services.
+    /// Enables sidecar injection and access logs, and starts the sample services `service-a` and `service-b`.
     pub fn prepare(&mut self) -> Result<()> {
         let label = ["label", "namespace", "default", "istio-injection=enabled"];
         self.kubectl.ok(&label)?;
@@ -109,7 +110,8 @@ impl Workshop {
         Ok(text)
     }
 
-    /// Runs `part`, then deletes the objects of these manifests regardless of the result.
+    /// Runs the test step `part`. Afterwards, deletes the objects that the manifests in `names` define, even if the
+    /// step failed.
     pub fn with_cleanup(&self, names: &[&str], part: impl FnOnce() -> Result<()>) -> Result<()> {
         let outcome = part();
         for name in names {
@@ -137,8 +139,8 @@ impl Workshop {
             .map(drop)
     }
 
-    /// Resets the routing of service-b: traffic is spread evenly across its three versions, and the DestinationRule
-    /// defines the workshop's subsets.
+    /// Resets the routing of the sample service `service-b`. Deletes its VirtualService, so that traffic is spread
+    /// evenly across its three versions. Also restores the DestinationRule that defines its subsets.
     pub fn reset(&self) -> Result<()> {
         let delete = [
             "delete",
@@ -247,14 +249,15 @@ impl Workshop {
         self.direct(address, path, headers)
     }
 
-    /// Returns the version of service-b that responds to service-a.
+    /// Makes `service-a` call `service-b`, and returns the version of the `service-b` pod that responded.
     pub fn version(&self, headers: &[(&str, &str)]) -> Result<String> {
         let response = self.call_service_a("/", headers)?;
         ensure!(response.status == 200, "{response:?}");
         version_in(&response.body)
     }
 
-    /// Sends `requests` requests and counts the responses per version.
+    /// Sends `requests` requests through `service-a` to `service-b`, and returns how many responses came from each
+    /// version of `service-b`.
     pub fn versions(&self, requests: usize) -> Result<BTreeMap<String, usize>> {
         let mut counts = BTreeMap::new();
         for version in self.repeat(requests, || self.version(&[]))? {
@@ -348,7 +351,7 @@ fn manifest(name: &str) -> PathBuf {
         .join(format!("{name}.yaml"))
 }
 
-/// Returns the version in the last greeting of a response body.
+/// Extracts the version that follows the last occurrence of `version ` in a response body from the sample application.
 pub fn version_in(body: &str) -> Result<String> {
     let (_, version) = body
         .trim()

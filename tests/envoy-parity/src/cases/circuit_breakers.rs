@@ -9,7 +9,8 @@ use crate::client::Request;
 use crate::config::{cluster, merged, one_route};
 
 const GROUP: &str = "breaker";
-/// Delay between requests, which makes their arrival order deterministic.
+/// Delay between the requests of a circuit breaker test. It makes the order in which they arrive at the proxy
+/// deterministic.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
 const COUNTERS: &[&str] = &[
@@ -25,7 +26,8 @@ const GAUGES: &[&str] = &[
     "circuit_breakers.default.rq_pending_open",
 ];
 
-/// Creates a case that sends `count` slow requests in quick succession and compares their results and the counters.
+/// Creates a circuit breaker test case that sends `count` slow requests in quick succession. The results of the
+/// requests and the cluster's counters must be the same for Envoy and the Trireme proxy.
 fn case(name: &str, thresholds: Value, extra: Value, count: usize, priority: &'static str) -> Case {
     Case::new(
         GROUP,

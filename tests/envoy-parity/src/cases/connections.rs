@@ -26,9 +26,9 @@ const GROUP: &str = "connections";
 /// Timeout of every wait, long enough for a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long an HTTP/2 stream must have been open so that cancelling it does not count as a rapid reset. The threshold
-/// is one second in Trireme. In Envoy the threshold is effectively two seconds, because Envoy rounds the stream's age
-/// down to whole seconds.
+/// An HTTP/2 stream that has been open for this long can be cancelled without counting towards the proxy's rapid reset
+/// protection. Trireme requires an age of one second. Envoy effectively requires two seconds, because it rounds the
+/// stream's age down to whole seconds.
 const OLD_STREAM_AGE: Duration = Duration::from_millis(2_200);
 /// A `max_connection_duration` that expires during the test.
 const SHORT_DURATION: Duration = Duration::from_millis(300);
@@ -40,7 +40,8 @@ pub fn cases() -> Vec<Case> {
         expect_continue("100-continue", "/"),
         expect_continue("100-continue without a route", "/elsewhere"),
         cancelled(101),
-        // If this many streams were cancelled right after being opened, they would exceed the rapid reset limit.
+        // Cancel 300 long-running HTTP/2 streams. That many cancellations would exceed the rapid reset limit if the
+        // streams were new.
         cancelled(300),
         cancelled_in_the_log(),
         certificate_rotation(),
@@ -175,7 +176,8 @@ fn expect_continue(name: &str, target: &'static str) -> Case {
     })
 }
 
-/// Cancelling many long-running streams at once is not a rapid reset attack, so the connection stays open.
+/// Creates a test case that cancels `count` long-running HTTP/2 streams at once. The proxy must not treat this as a
+/// rapid reset attack, and must keep the connection open.
 fn cancelled(count: usize) -> Case {
     let name = format!("{count} old streams cancelled at once");
     let configuration = |scope: &CaseScope| http_without_timeout(scope, at_most_streams(100));
@@ -323,7 +325,8 @@ fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
     })
 }
 
-/// Returns a separate upstream for each proxy, so that their connections can be distinguished in `/proc/net/tcp`.
+/// Returns the upstream address for the proxy under test. Envoy and the Trireme proxy get different upstreams, so that
+/// their connections can be told apart in `/proc/net/tcp`.
 fn dedicated_upstream(scope: &CaseScope) -> SocketAddr {
     scope.hosts[usize::from(scope.side != "envoy")]
 }
@@ -378,8 +381,8 @@ fn tcp_keepalive(name: &str, enabled: bool) -> Case {
     })
 }
 
-/// Creates a case with six concurrent streams and at most `limit` streams per upstream connection. Streams beyond a
-/// connection's limit make the proxy open another connection.
+/// Creates a test case that opens six concurrent HTTP/2 streams, with at most `limit` streams allowed per upstream
+/// connection. The proxy must open exactly `connections` upstream connections for them.
 fn streams(limit: u32, connections: u64) -> Case {
     let name = format!("six streams, at most {limit} per connection");
     let configuration =
@@ -393,7 +396,8 @@ fn streams(limit: u32, connections: u64) -> Case {
     })
 }
 
-/// Creates a case with two requests that are more than `SHORT_DURATION` apart.
+/// Creates a test case that sets the upstream `max_connection_duration` to `max`, and sends two requests more than
+/// `SHORT_DURATION` apart. The proxy must open `connections` upstream connections for them.
 fn max_duration(name: &str, max: Duration, connections: u64) -> Case {
     let configuration = move |scope: &CaseScope| {
         let options = json!({

@@ -1,4 +1,4 @@
-//! DNS clusters, resolved through a DNS server that the case runs.
+//! Parity tests for Envoy clusters that discover their hosts through DNS. The test runs its own DNS server.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +31,7 @@ async fn serve(socket: &UdpSocket, address: IpAddr, deleted: &AtomicBool) -> Res
     loop {
         let (length, client) = socket.recv_from(&mut query).await?;
         let name = query[..length].iter().skip(HEADER_BYTES);
-        // In the DNS question, the query type and class follow the zero-terminated name.
+        // Compute the offset of the query type. In a DNS question, the type and class follow the zero-terminated name.
         let kind = HEADER_BYTES + name.take_while(|byte| **byte != 0).count() + 1;
         let is_deleted = deleted.load(Ordering::Relaxed);
         let found = !is_deleted && query[kind..].starts_with(&TYPE_A);

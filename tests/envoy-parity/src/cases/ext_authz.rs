@@ -1,5 +1,6 @@
-//! External authorization over gRPC and HTTP: the check request, and the effect of an allow, a deny, a failure or an
-//! unreachable service.
+//! Parity tests for external authorization (ext_authz) over gRPC and HTTP. They compare the check request that the
+//! proxy sends. They also compare what the proxy does when the authorization service allows a request, denies it, fails
+//! or is unreachable.
 
 use std::net::SocketAddr;
 
@@ -13,7 +14,8 @@ use crate::config::{
 use crate::loopback::CaseScope;
 
 const GROUP: &str = "authorizers";
-/// Headers that Envoy's own HTTP client adds to a check request. They are not compared.
+/// Headers that Envoy's internal HTTP client adds to a request to the external authorization service. The comparison
+/// with the Trireme proxy ignores them.
 const ENVOY_CHECK_HEADERS: [&str; 3] = [
     "x-envoy-internal",
     "x-forwarded-for",
@@ -130,7 +132,8 @@ fn sample_request(path: &str) -> Request {
         .header("x-secret", "1")
 }
 
-/// Returns the cases that apply to both gRPC and HTTP services.
+/// Returns the ext_authz test cases that apply to both kinds of authorization service. The cases use a gRPC service if
+/// `grpc` is true, and an HTTP service otherwise.
 fn common_cases(grpc: bool) -> Vec<Case> {
     let with_verdict = |path, verdict: &str, plan: &str| {
         sample_request(path)

@@ -54,11 +54,12 @@ fn timed(name: &str, fault: Value, request: Request) -> Case {
     })
 }
 
-/// Creates a case that samples the share of aborted and delayed requests from the response flags in the access log.
+/// Creates a fault injection test case that sends many requests. It counts the aborted and delayed requests from the
+/// response flags in the access log. Their proportions must match `shares`.
 fn sampled(name: &str, fault: Value, shares: &[(&'static str, f64)]) -> Case {
     Case::new(GROUP, name, 1, at_route(fault), |fixture| async move {
         const COUNT: usize = 800;
-        /// Number of concurrent requests, which keeps the total delay short.
+        /// Number of requests that are sent at a time, so that the injected delays overlap and the test stays short.
         const CONCURRENCY: usize = 20;
         let mut sample = BTreeMap::new();
         for first in (0..COUNT).step_by(CONCURRENCY) {

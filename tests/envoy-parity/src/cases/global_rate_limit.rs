@@ -1,5 +1,5 @@
-//! Global rate limiting: the descriptors sent to the service, and the effect of its response, a failure or an
-//! unreachable service.
+//! Parity tests for global rate limiting. They compare the descriptors that the proxy sends to the rate limit service.
+//! They also compare what the proxy does when that service responds, fails or is unreachable.
 
 use serde_json::{Value, json};
 

@@ -15,7 +15,8 @@ fn add(name: &str, value: &str, action: &str) -> Value {
     json!({ "header": { "key": name, "value": value }, "append_action": action })
 }
 
-/// Configures one upstream. `route` and `host` are merged into the route and its virtual host.
+/// Builds a configuration with one route to one upstream cluster. The fields in `route` are merged into the route, and
+/// the fields in `host` into its virtual host.
 fn configured(scope: &CaseScope, route: &Value, host: &Value, configuration: &Value) -> Resources {
     let base = json!({ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") } });
     let mut hosts = any_host(json!([merged(base, route.clone())]));
@@ -208,7 +209,8 @@ fn cors() -> Vec<Case> {
     .collect()
 }
 
-/// Returns the mirroring cases. Copies go to the second host, and the client does not wait for their responses.
+/// Returns the test cases for request mirroring. The proxy sends the mirrored requests to the second upstream host. The
+/// client's response must not wait for the response to the mirrored request.
 fn mirrors() -> Vec<Case> {
     let mirrored = |percent: u32| {
         move |scope: &CaseScope| {
@@ -266,7 +268,8 @@ fn mirrors() -> Vec<Case> {
     vec![all, half]
 }
 
-/// Waits for `count` upstream requests and returns them sorted by host.
+/// Waits until the client request with the given number has caused `count` upstream requests, including mirrored ones.
+/// Returns them sorted by upstream host.
 async fn wait_for(fixture: &Fixture, number: usize, count: usize) -> Value {
     for _ in 0..100 {
         if fixture.attempts(number).len() >= count {

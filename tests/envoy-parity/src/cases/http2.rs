@@ -120,7 +120,8 @@ fn concurrent(sides: Sides, limit: u32) -> Case {
         },
         move |fixture| async move {
             let connection = connection(&fixture, sides).await?;
-            // Establish the upstream connection before the concurrent requests start.
+            // Send one request first, so that the proxy already has an upstream connection when the concurrent requests
+            // start.
             send(&fixture, connection.as_ref(), 0, &Request::get("/")).await?;
             let slow = Request::get("/").plan("*=200+after:800");
             let all = (1..=count).map(|number| send(&fixture, connection.as_ref(), number, &slow));

@@ -1,5 +1,9 @@
-//! JWT authentication: every algorithm with every form of key selection, every requirement with every kind of caller,
-//! invalid tokens, and policies and routes that match on claims.
+//! Parity tests for JWT authentication. They cover:
+//!
+//! - every signing algorithm, combined with every way of selecting a key
+//! - every kind of JWT requirement, combined with every kind of caller
+//! - invalid tokens
+//! - authorization policies and routes that match on claims
 
 use std::time::UNIX_EPOCH;
 
@@ -68,7 +72,8 @@ fn bearer(token: impl AsRef<str>) -> Request {
     Request::get("/a?x=1").header("authorization", &format!("Bearer {}", token.as_ref()))
 }
 
-/// Builds the configuration. Requests that match `special` get status 218.
+/// Builds a listener with the given HTTP filters and a route to one upstream. If `special` is set, it is the match
+/// condition of an earlier route that responds directly with status 218.
 fn configuration(
     filters: Vec<Value>,
     special: Option<Value>,
@@ -99,8 +104,8 @@ fn case(name: String, filters: Vec<Value>, special: Option<Value>, requests: Vec
     )
 }
 
-/// Creates a case in which the two proxies must behave identically. In addition, each proxy must accept the first
-/// `accepted` requests and reject the others.
+/// Creates a JWT test case in which Envoy and the Trireme proxy must respond identically to `requests`. In addition,
+/// each proxy must forward the first `accepted` requests and reject the rest.
 fn verdict_case(name: &str, filter: Value, accepted: usize, requests: Vec<Request>) -> Case {
     Case::new(
         GROUP,

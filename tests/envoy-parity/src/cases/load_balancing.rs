@@ -14,7 +14,8 @@ use crate::loopback::CaseScope;
 const GROUP: &str = "balance";
 const SAMPLE_SIZE: usize = 600;
 
-/// Creates a case that samples which hosts respond.
+/// Creates a load balancing test case that sends many requests and counts the responses from each upstream host. The
+/// proportions must match `shares`.
 fn sampled(
     name: &str,
     hosts: usize,
@@ -41,8 +42,8 @@ fn sampled(
     .expecting("hosts", shares)
 }
 
-/// Creates a case that sends requests sequentially, and compares the order in which the hosts receive the last `round`
-/// requests, which make up one full load balancing round.
+/// Creates a load balancing test case that sends requests one after the other. One full cycle through the hosts takes
+/// `round` requests. The order of the hosts in the last cycle must be the same for Envoy and the Trireme proxy.
 fn in_order(
     name: &str,
     hosts: usize,
@@ -72,8 +73,8 @@ fn in_order(
             let rotations = (0..round).map(|by| [&last[by..], &last[..by]].concat());
             let mut smallest = rotations.min().unwrap_or_default();
             if hosts > 2 {
-                // When the weighted round-robin schedule makes three hosts due at the same time, their order depends on
-                // floating-point rounding. Sort the hosts to ignore the order.
+                // With more than two hosts, compare only how often each host was selected, not the order. When weighted
+                // round-robin makes three hosts due at the same time, their order depends on floating-point rounding.
                 smallest.sort_unstable();
             }
             Ok(Observation {
@@ -292,7 +293,8 @@ fn splits() -> Vec<Case> {
         .collect()
 }
 
-/// Returns the consistent hashing cases. For the same set of addresses, each key must map to the host that Envoy picks.
+/// Returns the test cases for consistent hashing (ring hash and Maglev). Given the same upstream addresses, the Trireme
+/// proxy must map each hash key to the same host as Envoy.
 fn hashes() -> Vec<Case> {
     let by_header = || json!({ "hash_policy": [{ "header": { "header_name": "x-user" } }] });
     let kinds = [

@@ -100,7 +100,8 @@ pub fn cases() -> Vec<Case> {
                         number += 1;
                     }
                     passed.push(count);
-                    // Wait for one more token, with a margin after the refill time.
+                    // Wait until the token bucket has been refilled with one token. The sleep is slightly longer than
+                    // the refill time, as a safety margin.
                     tokio::time::sleep(Duration::from_millis(620)).await;
                 }
                 Ok(Observation {

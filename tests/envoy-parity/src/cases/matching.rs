@@ -1,4 +1,5 @@
-//! Route matching: every kind of matcher, with requests on both sides of its boundaries.
+//! Parity tests for route matching. Each kind of matcher is tested with requests that just match and requests that just
+//! fail to match.
 
 use serde_json::{Value, json};
 
@@ -9,7 +10,8 @@ use crate::loopback::CaseScope;
 
 const GROUP: &str = "match";
 
-/// Configures a route with `route_match` and a direct response. All other requests go to the upstream.
+/// Builds a configuration with two routes. A request that matches `route_match` gets a direct response with status 210.
+/// All other requests go to the upstream.
 fn with_matcher(scope: &CaseScope, route_match: &Value) -> Resources {
     let routes = json!([
         { "name": "matched", "match": route_match,

@@ -1,4 +1,5 @@
-//! Mesh mTLS, with `openssl s_client` as the client: which certificates are accepted and which identity they get.
+//! Parity tests for mTLS listeners, with `openssl s_client` as the client. They check which client certificates the
+//! proxy accepts, and which identity it derives from each.
 
 use std::process::Stdio;
 use std::time::{Duration, UNIX_EPOCH};
@@ -111,7 +112,7 @@ async fn s_client(
         "GET / HTTP/1.1\r\nhost: a\r\nx-key: {}\r\nconnection: close\r\n\r\n",
         fixture.key(number)
     );
-    // Ignore errors, because the handshake may already have been rejected.
+    // Ignore write errors, because openssl may already have exited if the proxy rejected the TLS handshake.
     let _ = client
         .stdin
         .take()
@@ -122,7 +123,8 @@ async fn s_client(
     Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-/// Creates a case for one credential. `status` is `None` if the TLS handshake must fail.
+/// Creates a test case that connects with the client certificate and key in `credential`, once with TLS 1.2 and once
+/// with TLS 1.3. `status` is the expected HTTP status, or `None` if the handshake must fail.
 fn case(name: &str, credential: Result<String>, status: Option<&'static str>) -> Case {
     let credential = credential.map_err(|error| error.to_string());
     Case::new(GROUP, name, 1, strict, move |fixture| {

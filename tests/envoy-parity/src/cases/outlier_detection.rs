@@ -13,15 +13,16 @@ use crate::config::{cluster, merged, one_route};
 const GROUP: &str = "outlier";
 const INTERVAL_MS: f64 = 500.0;
 const BASE_MS: f64 = 1500.0;
-/// Tolerance for ejection times: 5% of the ejection time plus one sweep interval and scheduling slack.
+/// Allowed difference between Envoy and the Trireme proxy in how long a host stays ejected. It is the sum of 5% of the
+/// base ejection time, one outlier detection interval, and 60 ms for scheduling delays.
 const TOLERANCE_MS: f64 = BASE_MS * 0.05 + INTERVAL_MS + 60.0;
 
 /// Delay between requests. Envoy's main thread decides to eject a host and then notifies the worker threads. The next
 /// request must not arrive before the workers have been notified.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
-/// Tolerance for request counts. Envoy applies an ejection slightly late, so on a busy machine one or two more requests
-/// may reach the host.
+/// Allowed difference between Envoy and the Trireme proxy in the number of requests that a host receives. Envoy applies
+/// an ejection slightly late, so on a busy machine one or two more requests may reach the ejected host.
 const COUNT_TOLERANCE: f64 = 2.0;
 
 const ENFORCED: &[&str] = &[
@@ -49,7 +50,8 @@ fn detection(settings: Value) -> Value {
     })
 }
 
-/// Sends requests sequentially with one plan and returns the hosts that responded.
+/// Sends `count` requests one after the other, and returns the upstream host that answered each. `plan` is the `x-plan`
+/// header, which tells each test upstream how to respond. If no host answered, the entry is the response status.
 async fn hosts(
     fixture: &Fixture,
     first: usize,
@@ -70,7 +72,9 @@ fn count(hosts: &[String], host: &str) -> usize {
     hosts.iter().filter(|one| *one == host).count()
 }
 
-/// Creates a case in which hosts fail according to `plan`, and compares the requests per host and the counters.
+/// Creates an outlier detection test case. `plan` is the `x-plan` header, which tells the test upstreams which of them
+/// must fail. The case compares the number of requests per host and the outlier detection counters between Envoy and
+/// the Trireme proxy.
 fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Value) -> Case {
     Case::new(
         GROUP,
@@ -212,8 +216,8 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-/// Creates a case that ejects a host `ejection` times, and measures the time from the last ejection until the host
-/// receives a request again.
+/// Creates a test case that measures how long outlier detection keeps a host ejected. The case causes the same host to
+/// be ejected `ejection` times in a row, and measures the duration of the last ejection.
 fn ejection_time(name: &'static str, ejection: usize) -> Case {
     Case::new(
         GROUP,
@@ -244,7 +248,7 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
                         .await?;
                     number += 1;
                 }
-                // Wait until the host is ejected.
+                // Send requests until host 0 no longer receives any, which shows that it has been ejected.
                 loop {
                     let responders = hosts(&fixture, number, 2, "0=500").await?;
                     number += 2;
@@ -253,7 +257,7 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
                     }
                 }
                 let ejected_at = Instant::now();
-                // Wait until the host returns.
+                // Send requests until host 0 receives one again, which shows that its ejection has ended.
                 loop {
                     let responders = hosts(&fixture, number, 2, "0=200").await?;
                     number += 2;
@@ -292,7 +296,8 @@ fn sweeps(name: &'static str, settings: Value) -> Case {
         |fixture| async move {
             let begin = Instant::now();
             let mut number = 0;
-            // Send traffic evenly for two full intervals.
+            // Send a steady stream of requests for more than two outlier detection intervals, so that a sweep has
+            // statistics for every host.
             while begin.elapsed() < Duration::from_millis(2600) {
                 hosts(&fixture, number, 4, "0=500").await?;
                 number += 4;

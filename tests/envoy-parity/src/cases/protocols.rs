@@ -29,12 +29,14 @@ fn plain(name: &str, manager: Value, requests: Vec<Request>) -> Case {
     )
 }
 
-/// Creates a case that sends raw bytes and compares the status and whether the request was forwarded.
+/// Creates a test case that sends `text` to the proxy as raw bytes. Envoy and the Trireme proxy must return the same
+/// status, and must agree on whether to forward the request.
 fn bytes(name: &str, text: String) -> Case {
     managed_bytes(name, json!({}), text)
 }
 
-/// Like [`bytes`], with additional connection manager settings.
+/// Creates a test case that sends `text` to the proxy as raw bytes, like [`bytes`]. The settings in `manager` are
+/// merged into the HTTP connection manager.
 fn managed_bytes(name: &str, manager: Value, text: String) -> Case {
     Case::new(
         GROUP,
@@ -282,7 +284,8 @@ fn malformed() -> Vec<Case> {
     .collect()
 }
 
-/// Upgrades the connection and then relays bytes in both directions.
+/// Returns the WebSocket test case. The proxy must complete the protocol upgrade and then relay bytes in both
+/// directions.
 fn web_socket() -> Case {
     Case::new(
         GROUP,
@@ -327,7 +330,7 @@ fn web_socket() -> Case {
     )
 }
 
-/// Returns the case for an upstream port with no listener.
+/// Returns a test case in which nothing listens on the upstream's port, so the proxy's connection attempt is refused.
 fn unreachable_upstream() -> Case {
     Case::new(
         GROUP,
@@ -352,7 +355,8 @@ fn unreachable_upstream() -> Case {
     )
 }
 
-/// Returns the case for downstream HTTP/2, with several streams on one connection, and upstream HTTP/1.1.
+/// Returns a test case in which the client uses HTTP/2 and the upstream uses HTTP/1.1. The client opens several streams
+/// on one connection.
 fn http2() -> Case {
     Case::new(
         GROUP,

@@ -15,7 +15,7 @@ fn configuration(rules: Value) -> impl Fn(&CaseScope) -> Resources + Send + Sync
     move |scope| {
         let routes =
             json!([{ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") } }]);
-        // Substitute the listener's port, which differs between the proxies.
+        // Replace the placeholder `"PORT"` in the RBAC rules with the port of the listener under test.
         let port = scope.listener.port().to_string();
         let rules = rules.to_string().replace("\"PORT\"", &port);
         let rules: Value = serde_json::from_str(&rules).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Retries: every retry condition against every kind of failure, plus retry limits, host selection, budgets and
-//! backoff.
+//! Parity tests for retries. Every `retry_on` condition is tested against every kind of upstream failure. Further cases
+//! cover retry limits, host selection, retry budgets and backoff.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use crate::config::{Resources, cluster, cluster_with_localities, endpoint, merge
 use crate::loopback::CaseScope;
 
 const GROUP: &str = "retry";
-/// Scheduling slack allowed in addition to the backoff between attempts.
+/// Extra time by which the delay between two attempts may exceed the maximum retry backoff, to allow for CPU scheduling
+/// delays.
 const SLACK_MS: f64 = 60.0;
 
 const COUNTERS: &[&str] = &[
@@ -23,7 +24,8 @@ const COUNTERS: &[&str] = &[
     "upstream_rq_total",
 ];
 
-/// Returns the named upstream behaviours, each as the request that triggers it.
+/// Returns the upstream behaviours against which each retry condition is tested. Each entry has a name and a request
+/// whose `x-plan` header makes the test upstream behave that way.
 fn behaviours() -> Vec<(&'static str, Request)> {
     let plan = |plan: &str| Request::get("/r").plan(plan);
     let grpc = |status: &str| {
@@ -95,7 +97,8 @@ fn retried(scope: &CaseScope, policy: &Value, extra: &Value) -> Resources {
     )
 }
 
-/// Creates a case with one request, and compares its response, access log, number of attempts and the counters.
+/// Creates a retry test case that sends one request with the retry policy `policy`. Envoy and the Trireme proxy must
+/// produce the same response, access log entry, number of attempts and retry counters.
 fn case(name: String, hosts: usize, policy: Value, extra: Value, request: Request) -> Case {
     Case::new(
         GROUP,
@@ -177,7 +180,8 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// Returns the case for an upstream port with no listener.
+/// Returns a test case for the retry condition `connect-failure`. Nothing listens on the upstream's port, so every
+/// connection attempt is refused.
 fn unreachable_upstream() -> Case {
     Case::new(
         GROUP,
@@ -316,9 +320,9 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
                 late <= 15,
                 "{late} of 100 backoff delays exceeded their limit"
             );
-            // Compare the mean backoff of each retry. The tolerance is a third of that retry's maximum backoff, plus
-            // scheduling slack. The mean of 25 samples deviates by more than a third of the maximum backoff in only one
-            // of 10,000 runs.
+            // Compare the mean backoff before each of the four retries between Envoy and the Trireme proxy. The
+            // tolerance is a third of that retry's maximum backoff, plus an allowance for scheduling delays. A mean of
+            // 25 random backoffs deviates by more than that third in only one of 10,000 runs.
             let mut times = BTreeMap::new();
             let mut limit = base_ms;
             for (index, mean) in means.iter().enumerate() {
@@ -350,7 +354,8 @@ fn budget(name: &str, thresholds: Value) -> Case {
             retried(scope, &policy, &extra)
         },
         |fixture| async move {
-            // All first attempts fail together, and the retries are slow enough to overlap.
+            // The upstream fails each first attempt after 400 ms and each retry after 800 ms. All 20 requests therefore
+            // try to retry at the same time, and compete for the retry budget.
             let request = Request::get("/").plan("*=503+after:400,503+after:800");
             let responses = fixture.send_concurrently(0, 20, &request).await?;
             let attempts: usize = (0..20).map(|number| fixture.attempts(number).len()).sum();
@@ -359,7 +364,8 @@ fn budget(name: &str, thresholds: Value) -> Case {
             let attempts = attempts as f64;
             Ok(Observation {
                 exact: json!({ "failed": failed }),
-                // The count can vary by one, depending on the order in which simultaneous failures are handled.
+                // Allow the total number of upstream attempts to differ by one between the proxies. It depends on the
+                // order in which a proxy handles simultaneous failures.
                 times: BTreeMap::from([("tried".to_owned(), (attempts, 1.0))]),
                 ..Observation::default()
             })

@@ -8,7 +8,8 @@ use crate::config::{Resources, any_host, cluster, http, merged};
 
 const GROUP: &str = "rewrite";
 
-/// Creates a case with a route that forwards to one upstream, using this match and action.
+/// Creates a test case with one route that forwards to one upstream. `route_match` is the route's match condition, and
+/// the rewrite settings in `action` are merged into the route action.
 fn routed(name: &str, route_match: Value, action: Value, requests: Vec<Request>) -> Case {
     Case::exchanges(
         GROUP,

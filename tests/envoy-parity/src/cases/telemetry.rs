@@ -1,8 +1,9 @@
-//! Trace spans as a collector receives them, and access log filters.
+//! Parity tests for telemetry. They compare the trace spans that each proxy sends to a collector, and the effect of
+//! access log filters.
 //!
 //! Every request in these cases is sampled for tracing, because the proxies deliberately differ in their sampling
-//! decisions. Trireme follows the caller's sampling decision so that traces are complete, whereas Envoy without a
-//! configured sampler makes its own decision.
+//! decisions. Trireme follows the caller's sampling decision, so that traces are complete. Envoy makes its own decision
+//! unless a sampler is configured.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::loopback::CaseScope;
 
 const GROUP: &str = "telemetry";
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
-/// Number of buffered spans at which Envoy flushes immediately.
+/// Number of trace spans that makes Envoy send its buffered spans to the collector immediately.
 const SPANS: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Span attributes that both proxies set.
@@ -134,8 +135,8 @@ fn logged(name: &str, log_filter: Value, expected: [bool; 3]) -> Case {
             fixture
                 .responses(&["*=200", "*=404", "*=reset"].map(|it| Request::get("/").plan(it)))
                 .await?;
-            // Lines are written in order, so once this last request is logged, the earlier ones have been logged or
-            // filtered out.
+            // Send a final request that the access log filter always accepts, and wait for its log line. Lines are
+            // written in order, so the earlier requests have then been either logged or filtered out.
             fixture
                 .send(3, &Request::get("/").header("x-last", "1"))
                 .await?;

@@ -10,7 +10,8 @@ use crate::config::{cluster, one_route};
 
 const GROUP: &str = "timeout";
 
-/// Creates a case with one request, and also compares its duration.
+/// Creates a timeout test case that sends one request. Envoy and the Trireme proxy must produce the same response and
+/// access log entry, and must take about the same time.
 fn timed(name: &str, action: Value, request: Request) -> Case {
     Case::new(
         GROUP,

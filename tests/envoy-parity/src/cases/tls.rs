@@ -34,7 +34,8 @@ fn origination(name: &str, ca: fn() -> String, settings: Value, extra: Value) ->
     managed(name, ca, settings, extra, json!({}))
 }
 
-/// Like [`origination`], with additional connection manager settings.
+/// Creates a test case in which the proxy connects to the upstream with TLS, like [`origination`]. The settings in
+/// `manager` are merged into the HTTP connection manager.
 fn managed(name: &str, ca: fn() -> String, settings: Value, extra: Value, manager: Value) -> Case {
     Case::exchanges(
         GROUP,
@@ -62,7 +63,8 @@ fn managed(name: &str, ca: fn() -> String, settings: Value, extra: Value, manage
     )
 }
 
-/// Builds a filter chain that forwards these server names to one of the case's clusters.
+/// Builds a filter chain that proxies TCP connections to the Envoy cluster `to` if their SNI is one of `names`. If
+/// `names` is empty, the chain matches all connections.
 fn chain(scope: &CaseScope, names: &[&str], to: &str) -> Value {
     let listener = tcp(scope, json!({ "cluster": scope.cluster(to) }));
     let mut chain = listener["filter_chains"][0].clone();
@@ -186,8 +188,8 @@ fn termination() -> Case {
     )
 }
 
-/// Creates a case in which the proxy requests client certificates. One client presents none, and another presents the
-/// test certificate.
+/// Creates a test case in which the proxy terminates TLS and asks for a client certificate. The case connects once
+/// without a certificate, and once with a certificate from the test CA.
 fn client_certificates(name: &str, required: bool, validation: Value, manager: Value) -> Case {
     Case::new(
         GROUP,

@@ -16,12 +16,13 @@ const GROUP: &str = "update";
 const REQUESTS_PER_PHASE: usize = 24;
 /// Sample size for checking weights.
 const SAMPLE_SIZE: usize = 400;
-/// First request numbers of the phases during and after a change.
+/// The first request number to use while a configuration change is being applied (`FIRST_DURING`), and after it has
+/// been applied (`FIRST_AFTER`). Separate ranges keep the request keys unique.
 const FIRST_DURING: usize = 1000;
 const FIRST_AFTER: usize = 50_000;
 
-/// Returns the distinct kinds of responses. Unlike the number of responses of each kind, this set does not depend on
-/// when the change took effect.
+/// Returns the sorted set of response kinds. A kind is the status code, plus the body if the proxy generated the
+/// response itself. Counts are omitted, because they depend on exactly when a configuration change took effect.
 fn classes(responses: &[Response]) -> Vec<String> {
     let class_of = |response: &Response| match response.get("x-host") {
         Some(_) => response.status.to_string(),
@@ -58,8 +59,8 @@ struct Change {
 }
 
 impl Change {
-    /// Applies `resources` and waits until `is_applied` confirms the change. Sends `count` requests before and after
-    /// it.
+    /// Sends `count` requests, pushes the new xDS `resources` to the proxy, and waits until `is_applied` detects the
+    /// change in the responses. Then sends another `count` requests. Returns the responses from all three phases.
     async fn apply(
         fixture: &Fixture,
         resources: &Resources,
@@ -99,7 +100,8 @@ fn by_host(responses: &[Response]) -> BTreeMap<String, u64> {
     hosts
 }
 
-/// Builds one EDS cluster behind RDS routes.
+/// Builds the initial configuration for an update test. It has a listener that gets its routes through RDS, and one
+/// cluster that gets its endpoints through EDS. `hosts` lists the index and weight of each endpoint.
 fn start(scope: &CaseScope, hosts: &[(usize, u32)]) -> Resources {
     Resources {
         listeners: vec![rds_listener(scope)],
@@ -121,7 +123,9 @@ fn endpoints_of(scope: &CaseScope, hosts: &[(usize, u32)]) -> Value {
     endpoints(scope, "a", &hosts)
 }
 
-/// Creates a case in which the endpoints change from `before` to `after`. `is_applied` detects the change.
+/// Creates a test case that changes a cluster's endpoints from `before` to `after` while requests are being sent. Each
+/// endpoint is a host index and a weight. `is_applied` returns true for a response that shows the new endpoints are in
+/// use.
 fn endpoint_change(
     name: &'static str,
     before: &'static [(usize, u32)],
@@ -151,7 +155,8 @@ fn endpoint_change(
     )
 }
 
-/// Creates a case in which the routes change to `after`, marked with `x-generation: 2`.
+/// Creates a test case that replaces the proxy's routes with those from `after` while requests are being sent. The new
+/// routes add the response header `x-generation: 2`, which shows when they are in effect.
 fn route_change(
     name: &'static str,
     hosts: usize,
@@ -205,7 +210,8 @@ fn route_change(
     )
 }
 
-/// Returns the case in which the weights of a traffic split change. Samples show the weights before and after.
+/// Returns a test case that changes the weights of a traffic split from 90:10 to 20:80. The distribution of requests is
+/// measured before and after the change.
 fn weights() -> Case {
     let split = |scope: &CaseScope, first: u32, number: u32| {
         let destinations = json!([

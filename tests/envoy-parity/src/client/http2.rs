@@ -1,4 +1,5 @@
-//! Client for HTTP/2 and for HTTP/1.1 over TLS. It uses hyper, because these cases do not depend on exact bytes.
+//! An HTTP client for the parity tests that use HTTP/2, or HTTP/1.1 over TLS. It is built on hyper, because these tests
+//! do not need control over the exact bytes that are sent.
 
 use std::net::SocketAddr;
 use std::time::Duration;

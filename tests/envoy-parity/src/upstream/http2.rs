@@ -1,8 +1,11 @@
-//! Scripted upstreams for HTTP/2 and TLS, including a mock global rate limit service.
+//! Test upstream servers for HTTP/2 and TLS, including a mock global rate limit service.
 //!
-//! They support the parent module's actions, except those that need byte-level control. `reset` resets the stream, and
-//! `trailer:NAME=VALUE` adds a trailer. A request is over the rate limit if a descriptor has the entry `limit` with the
-//! value `over`.
+//! The servers support the same `x-plan` actions as the plaintext HTTP/1.1 upstreams in the parent module, except for
+//! actions that need control over individual bytes. Here, `reset` resets the stream, and `trailer:NAME=VALUE` adds a
+//! trailer.
+//!
+//! The mock rate limit service reports a request as over the limit if one of its descriptors has the entry `limit` with
+//! the value `over`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -169,8 +172,9 @@ async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedRes
     Ok(response.status(status).body(body)?)
 }
 
-/// Mock rate limit service. It decides from the request's descriptors whether the request is over the limit. It also
-/// records the descriptors, using the value of the descriptor entry named `key` as the request key.
+/// Handles a `ShouldRateLimit` call as a mock rate limit service. The descriptors in the call determine whether the
+/// response is over the limit. The descriptors are also recorded for the test, under the value of their entry named
+/// `key`.
 fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<BoxedResponse> {
     let query = RateLimitRequest::decode(message)?;
     let entries = || query.descriptors.iter().flat_map(|one| &one.entries);

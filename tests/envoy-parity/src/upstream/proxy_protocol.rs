@@ -12,7 +12,8 @@ const MAX_LINE_BYTES: usize = 107;
 /// Start of a version 2 header: the signature, the PROXY command, TCP over IPv4, and the length of the addresses.
 const V2_PREFIX: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
 
-/// Reads exactly one version 1 header.
+/// Reads a PROXY protocol version 1 header from `stream`, and no bytes beyond it. Returns the source and destination
+/// addresses as JSON.
 pub async fn read_v1(stream: &mut TcpStream) -> Result<Value> {
     let mut line = String::new();
     while !line.ends_with("\r\n") {
@@ -27,7 +28,8 @@ pub async fn read_v1(stream: &mut TcpStream) -> Result<Value> {
     Ok(json!({ "version": 1, "from": from, "to": to }))
 }
 
-/// Reads exactly one version 2 header.
+/// Reads a PROXY protocol version 2 header from `stream`, and no bytes beyond it. Returns the source and destination
+/// addresses as JSON.
 pub async fn read_v2(stream: &mut TcpStream) -> Result<Value> {
     let mut begin = [0; V2_PREFIX.len()];
     stream.read_exact(&mut begin).await?;

@@ -1,5 +1,6 @@
-//! A mock ext_authz service that follows the request's `x-verdict` header, and a mock span collector. Both record what
-//! they receive.
+//! Two mock services for the Envoy parity tests. The ext_authz service returns the decision that the client put in the
+//! request's `x-verdict` header. The OpenTelemetry collector accepts trace spans. Both services record what they
+//! receive.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +18,14 @@ use crate::transcode;
 pub const CHECK_PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
 pub const GRPC_EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 pub const HTTP_EXPORT_PATH: &str = "/v1/traces";
-/// Index of the only upstream host that allows connection-level authorization checks. All other hosts deny these
-/// checks. The verdict depends on the host because a connection-level check has no `x-verdict` header.
+/// Index of the test upstream whose mock ext_authz service allows connections. On all other upstreams, the service
+/// denies them. The host must determine the decision, because a check from the network-level ext_authz filter has no
+/// `x-verdict` header through which a test could choose it.
 const ALLOWS_CONNECTIONS: usize = 1;
 
-/// Handles a check request. The verdict is a `CheckResponse` in JSON, `hang`, or `broken` (an allow followed by a gRPC
-/// error status).
+/// Handles a gRPC ext_authz `Check` call as the client's `x-verdict` header instructs. The header can contain the
+/// `CheckResponse` to return, in JSON. The value `hang` means that no response is sent. The value `broken` means an
+/// allow response followed by a gRPC error status.
 pub async fn authorize(
     upstreams: &Upstreams,
     message: &[u8],
@@ -76,7 +79,8 @@ fn string_attributes(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
     pairs.collect()
 }
 
-/// Records each span under its `key` attribute.
+/// Handles an OpenTelemetry trace export request. Records each span for the test, under the request key that the span's
+/// `key` attribute contains.
 pub fn collect(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<BoxedResponse> {
     let hex = |bytes: &[u8]| format!("{:x}", bytes::Bytes::copy_from_slice(bytes));
     for group in ExportTraceServiceRequest::decode(message)?.resource_spans {

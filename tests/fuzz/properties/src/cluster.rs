@@ -6,7 +6,8 @@ use trireme_model::schema::{self, FieldValidation};
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::{defaults, meta, patch, protobuf, strategy, validate};
 
-/// A Kubernetes protobuf body is either rejected or survives a round trip unchanged.
+/// Fuzzes the Kubernetes protobuf codec. If `bytes` decodes to an object that can be encoded, then decoding and
+/// encoding that result again must produce the same bytes.
 pub fn protobuf(bytes: &[u8]) {
     let Ok(object) = protobuf::decode(bytes) else {
         return;
@@ -45,8 +46,9 @@ pub fn objects(bytes: &[u8]) {
     }
 }
 
-/// Applies each patch type to an object; the input is the object followed by the patch. A merge patch must be
-/// idempotent.
+/// Fuzzes JSON Patch, strategic merge patch and JSON merge patch. The input consists of two JSON documents: an object
+/// and a patch. No patch type may panic, and applying a merge patch twice must give the same result as applying it
+/// once.
 pub fn patches(bytes: &[u8]) {
     let mut both = serde_json::Deserializer::from_slice(bytes).into_iter::<Value>();
     let (Some(Ok(object)), Some(Ok(change))) = (both.next(), both.next()) else {
@@ -61,7 +63,8 @@ pub fn patches(bytes: &[u8]) {
     }
 }
 
-/// A label or field selector is either rejected or can be evaluated.
+/// Fuzzes the label selector and field selector parsers. If the input parses as a selector, evaluating it against a pod
+/// must not panic. An empty selector must match the pod.
 pub fn selectors(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let pod = json!({"metadata": {"name": "a", "labels": {"app": "web", "n": "3"}}});

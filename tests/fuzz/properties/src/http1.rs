@@ -33,8 +33,9 @@ pub fn chunks(bytes: &[u8]) {
     }
 }
 
-/// An accepted request must have unambiguous framing and exactly one host. The parser must find the same end of the
-/// request head regardless of how the input is split into reads.
+/// Fuzzes the HTTP/1.1 request parser. A request that the parser accepts must have unambiguous body framing and exactly
+/// one host. The parser must also find the end of the headers at the same offset, no matter how the input is split into
+/// reads.
 pub fn request_head(bytes: &[u8]) {
     let mut end = HeadEnd::new(MAX_HEAD_BYTES);
     let Ok(Some(length)) = end.scan(bytes) else {
@@ -58,7 +59,7 @@ pub fn request_head(bytes: &[u8]) {
     }
 }
 
-/// Parsing any upstream response head returns without panicking.
+/// Fuzzes the HTTP/1.1 response parser, which must not panic on any status line and headers from an upstream.
 pub fn response_head(bytes: &[u8]) {
     for method in [http::Method::GET, http::Method::HEAD, http::Method::CONNECT] {
         let _ = response(&Bytes::copy_from_slice(bytes), &method);

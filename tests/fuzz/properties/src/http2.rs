@@ -8,7 +8,7 @@ use trireme_proxy::h2::hpack::{
 use trireme_proxy::h2::test_decoder::{Decoded, decode_as_client, decode_as_server};
 use trireme_proxy::h2::{ConnectionError, Limits, Options};
 
-/// Limits that are small enough for short inputs to reach them.
+/// HTTP/2 settings for the fuzz tests. The limits are small, so that even short inputs can reach them.
 const OPTIONS: Options = Options {
     max_streams: 4,
     stream_window: 100,
@@ -63,7 +63,8 @@ fn frames(bytes: &[u8]) -> (Vec<Frame<'_>>, &[u8]) {
     (all, rest)
 }
 
-/// Runs `work` with the clock paused, so that rate limits behave the same for every input.
+/// Runs `work` with Tokio's clock paused, so that the HTTP/2 connection's time-based rate limits behave
+/// deterministically.
 fn with_paused_clock<T>(work: impl FnOnce() -> T) -> T {
     thread_local! {
         static RUNTIME: Runtime = Builder::new_current_thread()
@@ -91,8 +92,8 @@ fn decode_with_splits<'a>(
     Some(decoded)
 }
 
-/// Checks that the proxy's output consists of valid frames, and ends with a GOAWAY if and only if there was a protocol
-/// error. Returns the frames.
+/// Checks the bytes that the proxy wrote on an HTTP/2 connection, and returns them as frames. All frames must be valid.
+/// The last frame must be a GOAWAY if and only if a protocol error occurred.
 fn check_output<'a>(decoded: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
     let output = decoded
         .output
@@ -121,8 +122,9 @@ fn check_output<'a>(decoded: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
     ours
 }
 
-/// Checks that every complete frame was processed: PING and SETTINGS are acknowledged in order, and no more
-/// flow-control window is returned than was used.
+/// Checks the proxy's HTTP/2 frames (`ours`) against the frames that its peer sent (`theirs`). The proxy must have
+/// processed every complete frame, and must acknowledge PING and SETTINGS frames in order. Its window updates must not
+/// return more flow-control credit than the peer used.
 fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool) {
     let pings = |all: &[Frame<'_>], ack: u8| -> Vec<Vec<u8>> {
         all.iter()
@@ -188,7 +190,8 @@ pub fn h2_server(bytes: &[u8]) {
         assert!(lengths.len() <= 1);
         assert_eq!(lengths.len(), usize::from(request.length.is_some()));
     }
-    // Locally generated responses must have a decodable header block.
+    // The proxy may have sent responses of its own. The HPACK header block of each such response must decode, and must
+    // contain only a status.
     let mut decoder = Decoder::new(TABLE_BYTES);
     for frame in ours.iter().filter(|frame| frame.kind == HEADERS) {
         let mut fields = Vec::new();
@@ -199,7 +202,8 @@ pub fn h2_server(bytes: &[u8]) {
     assert!(ours.iter().all(|frame| frame.kind != CONTINUATION));
 }
 
-/// Feeds server frames to a client that has sent requests with different methods.
+/// Fuzzes the proxy's HTTP/2 client. The client first sends GET, HEAD, POST and CONNECT requests, and then receives
+/// `bytes` as the server's frames.
 pub fn h2_client(bytes: &[u8]) {
     let sent = [Method::GET, Method::HEAD, Method::POST, Method::CONNECT];
     let read = |chunks: &[&[u8]]| decode_as_client(&sent, chunks.iter().copied(), OPTIONS);
@@ -232,8 +236,8 @@ fn table(decoder: &mut Decoder) -> Vec<(Field, usize)> {
     for index in STATIC + 1.. {
         let block = match u8::try_from(index) {
             Ok(index @ ..127) => vec![0x80 | index],
-            // Each entry takes at least 32 bytes, so the dynamic table holds at most 128 entries. Two bytes are
-            // therefore enough to encode any index.
+            // Encode a larger HPACK table index in two bytes. That is always enough: each entry takes at least 32
+            // bytes, so the dynamic table holds at most 128 entries.
             _ => vec![
                 0xff,
                 u8::try_from(index - 127).expect("the table has at most 128 entries"),
@@ -247,8 +251,8 @@ fn table(decoder: &mut Decoder) -> Vec<(Field, usize)> {
     all
 }
 
-/// Encodes fields with the proxy's encoder, skipping those that it cannot represent. Returns the block and the encoded
-/// fields.
+/// Encodes `fields` with the proxy's HPACK encoder, and skips any field that the encoder cannot represent. Returns the
+/// header block and the list of fields that it contains.
 fn encode(encoder: &mut Encoder, fields: &[Field]) -> (Vec<u8>, Vec<Field>) {
     let (mut block, mut written) = (Vec::new(), Vec::new());
     encoder.begin(&mut block);
@@ -297,7 +301,8 @@ pub fn hpack(bytes: &[u8]) {
             table_bytes <= TABLE_BYTES,
             "the table holds {table_bytes} bytes"
         );
-        // Encode twice, so that the second pass uses the dynamic table.
+        // Encode the same fields twice, so that the second header block refers to entries that the first added to the
+        // HPACK dynamic table.
         for _ in 0..2 {
             let (block, written) = encode(&mut encoder, &fields);
             let mut back = Vec::new();
@@ -321,8 +326,8 @@ pub fn hpack(bytes: &[u8]) {
     }
 }
 
-/// Huffman coding is canonical, with less than one byte of padding (RFC 7541 §5.2), and every string survives a round
-/// trip.
+/// Fuzzes the HPACK Huffman codec. If the input decodes, encoding the result must reproduce the input. The decoder must
+/// reject a full byte of padding (RFC 7541 §5.2). Any input that is encoded must also decode back to itself.
 pub fn huffman(bytes: &[u8]) {
     let (mut text, mut code) = (Vec::new(), Vec::new());
     if huffman_decode(bytes, &mut text).is_some() {

@@ -1,8 +1,10 @@
-//! Fuzz properties for parsers of network input: no panic, no hang, and each parser's own invariants.
+//! Fuzz tests for the parsers of network input. Each parser must not panic or hang, and must satisfy its own
+//! invariants.
 //!
-//! A property takes arbitrary bytes and panics if an invariant is violated. `cargo fuzz` searches for inputs that cause
-//! such a panic (`scripts/fuzz.sh`). In addition, `tests/mutations.rs` tries mutations from a fixed seed in every test
-//! run. Both start from the inputs in `tests/fuzz/corpus`, which also contains regression inputs.
+//! Each test is a function, called a property, that takes arbitrary bytes and panics if an invariant is violated.
+//! `scripts/fuzz.sh` runs `cargo fuzz` to search for inputs that cause such a panic. In addition, every regular test
+//! run includes `tests/mutations.rs`, which tries mutated inputs from a fixed random seed. Both start from the inputs
+//! in `tests/fuzz/corpus`, which also contains regression inputs.
 //!
 //! Parsing done by serde_json, prost, hyper, rustls and hickory is out of scope.
 
@@ -14,10 +16,11 @@ mod http2;
 mod node;
 mod proxy;
 
-/// A function that panics if its invariant is violated.
+/// A fuzz test function. It passes arbitrary bytes to a parser, and panics if the parser violates an invariant.
 pub type Property = fn(&[u8]);
 
-/// All properties by name. The name is also the property's corpus directory.
+/// All fuzz test functions (properties) with their names. Each name is also the name of the function's input directory
+/// in `tests/fuzz/corpus`.
 pub const PROPERTIES: &[(&str, Property)] = &[
     ("chunks", http1::chunks),
     ("client_hello", proxy::client_hello),

@@ -17,10 +17,12 @@ use trireme_stream::{BackendError, ExecBackend, Process, StreamOptions, wire};
 const DATAGRAM_BYTES: usize = 1232;
 /// Buffer size of the in-memory connections, small enough to cause backpressure.
 const PIPE_BYTES: usize = 1024;
-/// A session that has not finished after this much virtual time counts as hung.
+/// A fuzzed exec or port-forward session counts as hung if it has not finished after this much time on Tokio's paused
+/// clock.
 const HANG_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// A DNS response, if there is one, has the query's ID and fits in a datagram.
+/// Fuzzes the node agent's DNS server with `bytes` as the query. If the server responds, the response must have the
+/// query's ID and must fit in one UDP datagram.
 pub fn dns(bytes: &[u8]) {
     let service = |name: &str, address| ServiceRecord {
         namespace: "shop".into(),
@@ -59,14 +61,15 @@ fn finish(session: impl Future<Output = ()>) {
         .expect("the session must not hang");
 }
 
-/// An SPDY session terminates for any client input.
+/// Fuzzes the SPDY server with `bytes` as the client's input. The session must end without a panic or a hang.
 pub fn spdy(bytes: &[u8]) {
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
     let (mut responses, mut requests) = tokio::io::split(client);
     let bytes = bytes.to_vec();
     finish(async move {
         let client = async {
-            // The server may close before it has read everything.
+            // Ignore write errors, because the SPDY server may close the connection before it has read all of the
+            // input.
             let _ = requests.write_all(&bytes).await;
             let _ = requests.shutdown().await;
         };

@@ -21,7 +21,8 @@ pub fn client_hello(bytes: &[u8]) {
     }
 }
 
-/// A protocol detection result does not change with more input.
+/// Fuzzes the proxy's detection of HTTP and TLS from the first bytes of a connection. Once a prefix of the input gives
+/// a definite result, the whole input must give the same result.
 pub fn detect(bytes: &[u8]) {
     for detector in [http, is_tls] {
         let whole = detector(bytes);
@@ -32,7 +33,8 @@ pub fn detect(bytes: &[u8]) {
     }
 }
 
-/// An xDS resource is either rejected or can be applied. The first byte selects its type.
+/// Fuzzes the proxy's xDS parser. If the input parses as a resource, applying it to the proxy's configuration must not
+/// panic. The first byte of the input selects the resource type.
 pub fn xds(bytes: &[u8]) {
     const KINDS: [Kind; 5] = [
         Kind::Cluster,

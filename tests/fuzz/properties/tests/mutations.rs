@@ -1,5 +1,5 @@
-//! Runs every property on its corpus and on mutations from a fixed seed, so that the inputs are the same on every
-//! machine.
+//! Runs every fuzz test function (property) on the inputs in its corpus and on random mutations of those inputs. The
+//! random seed is fixed, so the inputs are the same on every machine.
 
 use std::panic::catch_unwind;
 use std::path::Path;
@@ -10,8 +10,8 @@ use rand_chacha::ChaCha8Rng;
 use trireme_fuzz::PROPERTIES;
 
 const SEED: u64 = 0x7472_6972_656d_6500;
-/// Mutations per property. All properties together take about five seconds; `make test-long` runs `cargo fuzz` for
-/// longer.
+/// Number of mutated inputs that are tried for each fuzz test function. With this value, all functions together take
+/// about five seconds. `make test-long` runs `cargo fuzz` for a longer search.
 const MUTATIONS: usize = 20_000;
 /// Maximum number of changes to one input.
 const MAX_CHANGES: usize = 8;
@@ -43,7 +43,7 @@ fn mutate(corpus: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
         match rng.random_range(0..8) {
             0 if at < bytes.len() => bytes[at] ^= 1 << rng.random_range(0..8),
             1 if at < bytes.len() => bytes[at] = rng.random(),
-            // Boundary values at which lengths and integers overflow.
+            // Overwrite one byte with a boundary value that is likely to make a length or an integer overflow.
             2 if at < bytes.len() => {
                 bytes[at] = *[0, 1, 0x7f, 0x80, 0xff]
                     .choose(rng)

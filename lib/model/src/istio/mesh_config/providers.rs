@@ -10,14 +10,15 @@ use serde_json::Value;
 use super::MeshConfig;
 use crate::istio::Duration;
 
-/// Names of the built-in providers. The tracing provider sends spans to the servers' trace store, the access log
-/// provider writes to the proxy's standard output, and the metrics provider is the proxy's own Prometheus metrics.
+/// Names of the built-in telemetry providers. `trireme` sends trace spans to the Trireme servers, which store them.
+/// `envoy` writes access logs to the proxy's standard output. `prometheus` exposes the proxy's own metrics.
 pub const BUILT_IN_TRACING: &str = "trireme";
 pub const BUILT_IN_ACCESS_LOG: &str = "envoy";
 pub const BUILT_IN_METRICS: &str = "prometheus";
 
 message! {
-    /// An extension provider: a name and exactly one provider type.
+    /// An entry of MeshConfig's `extensionProviders`. Besides `name`, exactly one field is set, which determines the
+    /// type of the provider.
     pub struct Provider {
         pub name: String,
         pub envoy_ext_authz_http: Option<Authorizer>,
@@ -135,7 +136,7 @@ pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
         let problem = if provider.name.is_empty() || !names.insert(provider.name.as_str()) {
             "must have a unique, non-empty name"
         } else if provider.service().is_some_and(is_invalid_address) {
-            "must have a service and a port from 1 to 65535"
+            "must specify a service name and a port number from 1 to 65535"
         } else if status != 0 && !(200..=511).contains(&status) {
             "statusOnError must be from 200 to 511"
         } else if body.is_some_and(|it| it.max_request_bytes == 0) {

@@ -48,7 +48,8 @@ fn default_webhook(webhook: &mut Value) {
     }
 }
 
-/// Applies the defaults to the `MatchResources` in `field` of a policy or binding.
+/// Applies the defaults to the `MatchResources` structure in `spec[field]`. That is the `matchConstraints` of an
+/// admission policy, or the `matchResources` of its binding.
 fn default_match_resources(spec: &mut Map<String, Value>, field: &str) {
     if let Some(resources) = spec.get_mut(field)
         && resources.is_object()
@@ -94,7 +95,8 @@ fn webhook_cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
     vec![meta::name(object).into(), webhooks.into(), age(object, now)]
 }
 
-/// Returns the table columns of a policy. `expressions` is the column that counts its validations or mutations.
+/// Returns the `kubectl get` columns of an admission policy. `expressions` is the column that shows the number of the
+/// policy's validations or mutations.
 fn policy_columns(expressions: Column<'static>) -> Vec<Column<'static>> {
     vec![
         Column::NAME,

@@ -126,7 +126,8 @@ impl Rules for CustomResourceDefinition {
         record_stored_version(new);
     }
 
-    /// Adds the cleanup finalizer, so that the custom resources are deleted before the CRD.
+    /// Runs when a CRD is deleted. Adds the cleanup finalizer, which keeps the CRD until all of its custom resources
+    /// have been deleted.
     fn prepare_delete(&self, object: &mut Value, now: jiff::Timestamp) {
         let mut finalizers = meta::finalizers(object);
         if !finalizers.iter().any(|one| one == CLEANUP_FINALIZER) {

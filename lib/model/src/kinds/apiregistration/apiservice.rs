@@ -50,7 +50,8 @@ impl Rules for ApiService {
         true
     }
 
-    /// A local APIService is available at once, without an availability check.
+    /// Returns the status of a new APIService. If this server serves the API itself, the APIService is marked
+    /// `Available` immediately, without an availability check.
     fn initial_status(&self, object: &Value) -> Option<Value> {
         if !is_local(object) {
             return Some(json!({}));

@@ -56,7 +56,8 @@ impl Rules for Deployment {
         true
     }
 
-    /// Status updates cannot change the labels, which the Deployment controller depends on.
+    /// Discards any label changes in an update of the status subresource, because the Deployment controller depends on
+    /// the Deployment's labels.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
         let labels = old["metadata"].get("labels").cloned();
         let metadata = meta::metadata_mut(new);

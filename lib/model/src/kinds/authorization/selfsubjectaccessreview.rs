@@ -47,8 +47,8 @@ pub(super) fn check_attributes(spec: &Value, errors: &mut Errors) {
     check_selectors(spec, errors);
 }
 
-/// Validates the field and label selectors of a review. Each selector must have either `rawSelector` or `requirements`.
-/// The error messages are copied from Kubernetes, including their grammatical mistakes.
+/// Validates the `fieldSelector` and `labelSelector` of an access review. Each must have either `rawSelector` or
+/// `requirements`. The error messages are copied from Kubernetes, including their grammatical mistakes.
 pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
     for field in ["fieldSelector", "labelSelector"] {
         let selector = &spec["resourceAttributes"][field];
@@ -76,8 +76,8 @@ pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
                 &path,
                 &mut selector_errors,
             );
-            // Tolerate unknown operators, which later releases may add. Authorization ignores a selector requirement
-            // with an unknown operator, so the request is authorized as if it did not have that requirement.
+            // Drop the validation errors about unknown selector operators, because later Kubernetes releases may add
+            // operators. Authorization ignores a requirement that has an unknown operator.
             selector_errors.retain(|error| !error.field.ends_with(".operator"));
             errors.extend(selector_errors.into_iter().map(|error| FieldError {
                 field: error.field.replace("matchExpressions", "requirements"),

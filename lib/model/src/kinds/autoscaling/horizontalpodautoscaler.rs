@@ -32,11 +32,13 @@ pub static ROW: Row = Row {
 const DEFAULT_CPU_UTILIZATION: i64 = 80;
 const MAX_PERIOD_SECONDS: i64 = 1800;
 const MAX_WINDOW_SECONDS: i64 = 3600;
-/// The number of metrics shown in the table. Further metrics are only counted.
+/// Maximum number of metrics that the Targets column of `kubectl get hpa` shows. Further metrics are summarized as "+ N
+/// more...".
 const MAX_DISPLAYED_METRICS: usize = 2;
 const UNKNOWN: &str = "<unknown>";
 
-/// The metric source types, each with the field that configures it.
+/// The values of a HorizontalPodAutoscaler metric's `type`, each paired with the name of the field that holds the
+/// settings for that type.
 pub(super) const SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
     ("External", "external"),
@@ -230,7 +232,8 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
     check_target(type_, &source["target"], &format!("{path}.target"), errors);
 }
 
-/// Validates a metric target, which must use a value type that the metric source supports.
+/// Validates the `target` of a HorizontalPodAutoscaler metric. The target's type, such as `Utilization`, must be
+/// supported by the metric's source type `type_`.
 fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
     let type_path = format!("{path}.type");
     match text(target, "type") {

@@ -1,6 +1,6 @@
-//! HorizontalPodAutoscaler in `autoscaling/v1`. This version is a view of the stored v2 objects. Its only metric fields
-//! are for CPU utilization. As in Kubernetes, the v2 fields that v1 lacks are kept in annotations, so that they survive
-//! a round trip through v1.
+//! HorizontalPodAutoscaler in `autoscaling/v1`. Objects are stored as v2 and converted on each request. The v1 schema
+//! has fields for only one metric, CPU utilization. As in Kubernetes, the v2 fields that v1 lacks are kept in
+//! annotations, so that they survive a round trip through v1.
 
 use serde_json::{Map, Value, json};
 
@@ -36,7 +36,8 @@ const CPU_CURRENT: &str = "currentCPUUtilizationPercentage";
 
 struct HorizontalPodAutoscaler;
 
-/// Only conversion is needed here: objects are defaulted, validated and stored as v2.
+/// The v1 HorizontalPodAutoscaler needs only conversion to and from v2, because objects are defaulted, validated and
+/// stored as v2.
 impl Rules for HorizontalPodAutoscaler {
     fn to_stored(&self, object: &mut Value) {
         let metrics = take_annotation(object, METRICS);
@@ -91,7 +92,8 @@ impl Rules for HorizontalPodAutoscaler {
             }
         }
         if let Some(status) = object.get_mut("status").map(map_mut) {
-            // `currentReplicas` is required only in v1.
+            // `status.currentReplicas` is optional in `autoscaling/v2` but required in v1, so set it to 0 if it is
+            // missing.
             status.entry("currentReplicas").or_insert(json!(0));
             let current = status.remove("currentMetrics").unwrap_or_default();
             let utilization = items(&current).iter().find_map(|it| {
@@ -150,8 +152,8 @@ fn is_cpu_utilization(metric: &Value) -> bool {
     text(resource, "name") == "cpu" && !resource["target"]["averageUtilization"].is_null()
 }
 
-/// Maps the v1 field names of a metric source to v2 field paths. `side` is `target` for the spec and `current` for the
-/// status.
+/// Returns the fields of one HorizontalPodAutoscaler metric source, each as its `autoscaling/v1` name and its v2 path.
+/// `side` is `target` for a metric in the spec and `current` for a metric in the status.
 fn field_mapping(source: &str, side: &'static str) -> Vec<(String, Vec<&'static str>)> {
     let flat = |old: &str, new: &'static str| (old.to_owned(), vec![new]);
     let metric = |old: &str, new: &'static str| (old.to_owned(), vec!["metric", new]);

@@ -67,7 +67,8 @@ impl Rules for CronJob {
             errors,
         );
         let template = &spec["jobTemplate"];
-        // Validate the template with the defaults of the Job that it will become.
+        // Apply the Job defaults to a copy of the CronJob's Job template, and validate that copy. The Jobs that are
+        // created from the template get the same defaults.
         let mut job_spec = template["spec"].clone();
         job::default_spec(map_mut(&mut job_spec));
         job::check_spec(&job_spec, "spec.jobTemplate.spec", errors);
@@ -152,7 +153,8 @@ impl Rules for CronJob {
     }
 }
 
-/// Applies the defaults to the pod template only. Job defaults are applied when each Job is created.
+/// Applies the pod defaults inside a CronJob's Job template. The Job's own defaults are not stored in the template;
+/// they are applied when each Job is created.
 fn default_pod_template(spec: &mut serde_json::Map<String, Value>) {
     crate::defaults::template(spec);
 }

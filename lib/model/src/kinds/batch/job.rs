@@ -30,7 +30,8 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Labels that identify a Job's pods. In each array, the second entry is the legacy label key, which has no prefix.
+/// Keys of the pod labels that hold the UID and the name of the pod's Job. Each array has the current key first, and
+/// then the legacy key without the `batch.kubernetes.io/` prefix.
 const OWNER_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 const NAME_LABELS: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 
@@ -269,7 +270,8 @@ pub(super) fn default_spec(spec: &mut serde_json::Map<String, Value>) {
         .and_then(Value::as_object_mut);
     for rule in each(policy, "rules") {
         for pattern in each(Some(map_mut(rule)), "onPodConditions") {
-            // Go clients serialize an unset status as the empty string.
+            // Default the pattern's `status` to `True` if it is missing or empty. Go clients serialize an unset
+            // `status` as the empty string.
             if text(pattern, "status").is_empty() {
                 map_mut(pattern).insert("status".to_owned(), "True".into());
             }
@@ -282,8 +284,8 @@ pub(super) fn is_indexed(spec: &Value) -> bool {
     text(spec, "completionMode") == "Indexed"
 }
 
-/// Validates that the user has not overridden the generated labels and selector. The check is skipped if
-/// `manualSelector` is set.
+/// Validates that a Job's selector and pod template labels match those that the server generates from the Job's UID and
+/// name. The check is skipped if `manualSelector` is set.
 fn check_generated_labels(object: &Value, errors: &mut Errors) {
     if object["spec"]["manualSelector"] == true {
         return;
@@ -560,9 +562,9 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Copies the scheduling directives, such as the node selector and tolerations, from the old pod template into
-/// `template`, so that the immutability check ignores changes to them. These fields are mutable as long as the Job is
-/// suspended and has never started.
+/// Copies the scheduling fields, such as the node selector and tolerations, from a Job's old pod template into
+/// `template`. The check that the template is immutable then ignores changes to those fields. They may change while the
+/// Job is suspended and has never started.
 fn copy_scheduling_directives(template: &mut Value, old: &Value) {
     let copy_fields = |new: &mut Value, old: &Value, fields: &[&str]| {
         let new = map_mut(new);

@@ -11,7 +11,8 @@ use crate::status::FieldError;
 use crate::table::cells::number;
 use crate::validate::{items, not_negative, text};
 
-/// Each terminal condition, the interim condition that must precede it, and the adjective used in messages.
+/// The conditions that end a Job. Each tuple has the condition's type, the condition that the Job must have before it,
+/// and the word that error messages use for it.
 const TERMINAL_CONDITIONS: [(&str, &str, &str); 2] = [
     ("Complete", "SuccessCriteriaMet", "complete"),
     ("Failed", "FailureTarget", "failed"),
@@ -36,8 +37,8 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, "", "must not be empty"));
         }
     }
-    // Skip index lists that have not changed. `completions` may have been lowered since a list was written, and its
-    // indexes would then be rejected as out of range.
+    // Validate `completedIndexes` and `failedIndexes` only if this update changes them. An unchanged list may contain
+    // indexes that are now out of range, because `spec.completions` can be lowered.
     for field in ["completedIndexes", "failedIndexes"] {
         let indexes = text(status, field);
         if indexes.is_empty() || status[field] == old["status"][field] {

@@ -41,12 +41,13 @@ const MAX_SIGNER_BYTES: usize = name::SUBDOMAIN_MAX_BYTES * 2 + name::LABEL_MAX_
 struct CertificateSigningRequest;
 
 impl Rules for CertificateSigningRequest {
-    /// The spec is immutable. Changes to it are discarded.
+    /// Discards any change to the spec of a CertificateSigningRequest, which is immutable.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         new["spec"] = old["spec"].clone();
     }
 
-    /// A status update cannot modify an existing `Approved` or `Denied` condition.
+    /// Restores the stored `Approved` and `Denied` conditions of a CertificateSigningRequest, because an update of the
+    /// status subresource must not modify them.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
         let is_decision =
             |condition: &Value| APPROVAL_CONDITIONS.contains(&text(condition, "type"));
@@ -168,7 +169,8 @@ fn state(request: &Value) -> String {
     state
 }
 
-/// Validates the dot-separated segments of `text` and reports the errors of the first invalid segment.
+/// Validates each dot-separated segment of `text`, a part of a signer name, with the function `problems`. Only the
+/// errors of the first invalid segment are reported.
 fn check_segments(text: &str, problems: fn(&str) -> Vec<String>, errors: &mut Errors) {
     let mut found = text.split('.').map(|part| (part, problems(part)));
     let Some((part, problems)) = found.find(|(_, problems)| !problems.is_empty()) else {

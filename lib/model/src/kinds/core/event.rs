@@ -83,7 +83,8 @@ fn check_namespace(object: &Value, errors: &mut Errors) {
     let event_namespace = meta::namespace(object);
     let is_allowed = match namespace {
         "" => event_namespace == "default" || event_namespace == "kube-system",
-        // A new-style event, which has `eventTime`, may be in any namespace.
+        // An Event must be in the namespace of the object that it is about. The exception is an Event with `eventTime`
+        // (the `events.k8s.io` style), which may be in any namespace.
         namespace => namespace == event_namespace || !object["eventTime"].is_null(),
     };
     if !is_allowed {
@@ -146,7 +147,8 @@ pub(in crate::kinds) fn columns() -> Vec<Column<'static>> {
     ]
 }
 
-/// Returns an event field by its core/v1 name or, failing that, by its `events.k8s.io` name.
+/// Returns a field that has different names in the two Event APIs. Tries the core/v1 name `core` first, and then the
+/// `events.k8s.io` name `events`.
 fn field_in_either_group<'a>(object: &'a Value, core: &str, events: &str) -> &'a Value {
     match &object[core] {
         Value::Null => &object[events],
@@ -202,7 +204,8 @@ pub(in crate::kinds) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value
     ]
 }
 
-/// Returns the value of a selectable field of an event in either API group.
+/// Returns the value of an Event's field for matching a field selector. The Event can be in the core/v1 or the
+/// `events.k8s.io` format.
 pub(in crate::kinds) fn field(object: &Value, field: &str) -> Option<String> {
     let text = |path: &[&str]| {
         let value = path.iter().fold(object, |value, part| &value[*part]);

@@ -35,8 +35,9 @@ const LIMIT_FIELDS: [&str; 5] = [
 struct LimitRange;
 
 impl Rules for LimitRange {
-    /// Derives the missing default limits and requests for containers from `max` and `min`, so that a container that
-    /// specifies no resources satisfies the range.
+    /// Fills in a LimitRange's missing container defaults. The default limit is taken from `max`. The default request
+    /// is taken from the default limit, or else from `min`. A container that specifies no resources then satisfies the
+    /// range.
     fn default(&self, object: &mut Value) {
         for item in each(Some(child(object, "spec")), "limits") {
             if text(item, "type") == "Container" {
@@ -72,7 +73,8 @@ impl Rules for LimitRange {
     }
 }
 
-/// For each resource that is in the map `source` but not in the map `field`, copies the entry from `source` to `field`.
+/// Fills the gaps in one resource map of a LimitRange item from another map. Each resource that is in `item[source]`
+/// but not in `item[field]` is copied.
 fn fill(item: &mut Value, field: &str, source: &str) {
     let Some(source) = item[source].as_object().cloned() else {
         return;
@@ -139,7 +141,8 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
         errors.push(FieldError::invalid(path, value.to_string(), detail));
     };
     let [max, min, default, request, ratio] = LIMIT_FIELDS.map(quantity);
-    // Each row: the lower value, the upper value, their names in the message, and the field and value to report.
+    // Each tuple describes one requirement that `low <= high`. It also has the names of both values for the error
+    // message, and the field and value that the error refers to.
     for (low, high, names, field, reported) in [
         (min, max, ("min", "max"), "min", min),
         (

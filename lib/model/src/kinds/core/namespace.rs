@@ -56,7 +56,8 @@ impl Rules for Namespace {
     }
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {
-        // Only the `finalize` subresource can remove `spec.finalizers`.
+        // Discard changes to the Namespace's `spec`. Its only field is `finalizers`, which can be changed only through
+        // the `finalize` subresource.
         crate::strategy::restore_field(new, old, "spec");
         let name = meta::name(old).to_owned();
         meta::set_label(new, NAME_LABEL, &name);

@@ -27,7 +27,8 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The spec fields other than the volume source, which is keyed by its type.
+/// The fields of a PersistentVolume's spec that are not a volume source. Any other field, such as `nfs` or `csi`, is a
+/// volume source.
 const NON_SOURCE_FIELDS: [&str; 9] = [
     "accessModes",
     "capacity",

@@ -43,9 +43,8 @@ impl Rules for PersistentVolumeClaim {
         sync_data_sources(child(object, "spec"), false);
     }
 
-    /// If an update has only one of `dataSource` and `dataSourceRef`, restores the missing field from the field that is
-    /// present. This is needed because a client that knows only one of the two fields drops the unknown field when it
-    /// writes the claim back.
+    /// If an update of a PersistentVolumeClaim sets only one of `dataSource` and `dataSourceRef`, copies it to the
+    /// other field. A client that knows only one of the two fields drops the other when it writes the claim back.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         let had_source = ["dataSource", "dataSourceRef"]
             .iter()
@@ -151,8 +150,9 @@ impl Rules for PersistentVolumeClaim {
     }
 }
 
-/// Keeps `dataSource` and `dataSourceRef` in sync. As in Kubernetes, a `dataSource` other than a claim or a
-/// VolumeSnapshot is dropped, unless the stored claim already had a source (`had_source`).
+/// Keeps a PersistentVolumeClaim's `dataSource` and `dataSourceRef` in sync. As in Kubernetes, a `dataSource` is
+/// dropped if it refers to neither a PersistentVolumeClaim nor a VolumeSnapshot. It is kept if the stored claim already
+/// had a data source (`had_source`).
 fn sync_data_sources(spec: &mut Map<String, Value>, had_source: bool) {
     let is_empty = |field: &str| spec.get(field).is_none_or(Value::is_null);
     let is_known = |source: &Value| {
@@ -213,8 +213,9 @@ fn size(amounts: &Value) -> Option<Quantity> {
     Quantity::parse(amounts["storage"].as_str()?).ok()
 }
 
-/// Returns the part of the spec that is immutable, given the stored claim. The volume name and the storage class can
-/// each be set once. The size and the volume attributes class can change once the claim is bound.
+/// Returns a PersistentVolumeClaim's spec without the fields that an update may change, for comparison with the stored
+/// claim `old`. The volume name and the storage class can each be set once. The size and the volume attributes class
+/// can change once the claim is bound.
 fn immutable_spec(object: &Value, old: &Value) -> Value {
     let mut spec = object["spec"].clone();
     let before = &old["spec"];
@@ -234,7 +235,7 @@ fn immutable_spec(object: &Value, old: &Value) -> Value {
     if before["storageClassName"].is_null() && is_allowed_class(&spec["storageClassName"]) {
         spec["storageClassName"] = Value::Null;
     }
-    // Treat null as missing.
+    // Remove the null fields, including those that were cleared above, so that null and absent fields compare as equal.
     if let Some(spec) = spec.as_object_mut() {
         spec.retain(|_, value| !value.is_null());
     }
@@ -314,7 +315,8 @@ mod tests {
             foreign
         );
         assert!(created(json!({"dataSource": foreign}))["spec"]["dataSourceRef"].is_null());
-        // A client that knows only `dataSource` writes the claim back.
+        // Simulate an older client that knows only `dataSource`, and therefore drops `dataSourceRef` when it updates
+        // the claim. The update must be accepted.
         let old = created(json!({"dataSourceRef": foreign}));
         let mut new = claim(&json!({"dataSource": foreign}), "Pending");
         PersistentVolumeClaim.prepare_update(&mut new, &old);

@@ -25,8 +25,8 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The standard resources that a quota with pod scopes can limit. A quota with the `BestEffort` scope can limit only
-/// the first entry, `pods`.
+/// The standard resource names that a ResourceQuota may limit if it has a scope that selects pods. With the
+/// `BestEffort` scope, it may limit only `pods`, which must stay the first entry.
 const POD_RESOURCES: [&str; 7] = [
     "pods",
     "cpu",
@@ -128,15 +128,16 @@ fn check_scopes(
     reported_value: &Value,
     errors: &mut Errors,
 ) {
-    // Report each message once, because every error contains a copy of the whole scope list.
+    // Report each distinct error message only once. Every error includes a copy of the quota's whole scope list, so one
+    // error per scope could make the response very large.
     let mut reported = BTreeSet::new();
     let mut reject = |detail: &'static str| {
         if reported.insert(detail) {
             errors.push(FieldError::invalid(path, reported_value.clone(), detail));
         }
     };
-    // The allowed resources depend only on whether a scope is `BestEffort`, so check the resources at most twice: once
-    // for `BestEffort` and once for all other scopes.
+    // Check that the quota's scopes allow the resources in `spec.hard`. All scopes other than `BestEffort` allow the
+    // same resources, so run the check at most twice: once for `BestEffort` and once for the rest.
     let mut checked = BTreeSet::new();
     for scope in scopes {
         if !SCOPES.contains(scope) {

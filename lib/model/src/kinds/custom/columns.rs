@@ -66,7 +66,8 @@ impl PrinterColumn {
         }
     }
 
-    /// Returns the object's value at the column's path, or null if it does not fit the column's type.
+    /// Returns the table cell of this printer column for a custom resource: the value at the column's JSONPath. Returns
+    /// null if the value is missing or cannot be shown as the column's type.
     pub fn cell(&self, object: &Value, now: jiff::Timestamp) -> Value {
         let Some(found) = self.path.find(object) else {
             return Value::Null;
@@ -76,7 +77,7 @@ impl PrinterColumn {
             ("string", Value::Null) => "<no value>".into(),
             ("string", _) => found.to_string().into(),
             ("integer", Value::Number(number)) if number.is_f64() => {
-                // Truncate the fraction.
+                // A floating-point value in an `integer` column is truncated to a whole number.
                 Value::from(number.as_f64().unwrap_or(0.0) as i64)
             }
             ("integer" | "number", Value::Number(_)) | ("boolean", Value::Bool(_)) => found.clone(),

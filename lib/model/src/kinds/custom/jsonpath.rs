@@ -21,7 +21,8 @@ const MAX_VISITS: usize = 200_000;
 struct Visits(Cell<usize>);
 
 impl Visits {
-    /// Adds `count` visits. Returns `None` once [`MAX_VISITS`] is exceeded, in which case the table cell stays empty.
+    /// Counts `count` more JSON values as visited by the JSONPath evaluation. Returns `None` once the total exceeds
+    /// [`MAX_VISITS`], which aborts the evaluation and leaves the printer column's cell empty.
     fn add(&self, count: usize) -> Option<()> {
         self.0.set(self.0.get() + count);
         (self.0.get() <= MAX_VISITS).then_some(())
@@ -43,7 +44,8 @@ enum Step {
         from: Option<i64>,
         to: Option<i64>,
         step: usize,
-        /// True for a single index, which must exist.
+        /// True for a single index such as `[1]`, and false for a slice such as `[1:3]`. A single index that is out of
+        /// range makes the evaluation fail.
         is_index: bool,
     },
     /// A filter on list items, such as `[?(@.type=="Ready")]`.
@@ -80,7 +82,7 @@ impl Path {
                 || format!("{path:?} is not a valid JSONPath: failed to parse {rest:?}");
             if let Some(after) = rest.strip_prefix("..") {
                 steps.push(Step::Descendants);
-                // A field name follows `..` without another dot.
+                // Recursive descent is written as `..name`, so the field name follows directly, without a third dot.
                 let (field, after) = field(after);
                 if !field.is_empty() {
                     steps.push(field_step(field));
@@ -116,7 +118,8 @@ impl Path {
         Ok(Path(steps))
     }
 
-    /// Returns the first value that the path matches. Returns `None` if nothing matches or if a step cannot be applied.
+    /// Returns the first value in `object` that this JSONPath matches. Returns `None` if nothing matches or the
+    /// evaluation fails, for example because an index is out of range.
     pub fn find<'a>(&self, object: &'a Value) -> Option<&'a Value> {
         self.all(object, &Visits::default())?.first().copied()
     }
@@ -246,7 +249,8 @@ fn operand(text: &str) -> Option<Operand> {
 }
 
 impl Step {
-    /// Appends the values that the step selects from `value`. Returns `None` if the step cannot be applied.
+    /// Evaluates one JSONPath step, such as a field name or an index, on `value`, and appends the results to `found`.
+    /// Returns `None` if the step fails, for example because an index is out of range.
     fn apply<'a>(
         &self,
         value: &'a Value,
@@ -336,7 +340,8 @@ fn filter_matches<'a>(
     match (left.as_slice(), right.as_slice()) {
         ([], _) | (_, []) => Some(false),
         ([left], [right]) => compare(left, *operator, right),
-        // Only single values can be compared.
+        // A side of the filter's comparison matched more than one value. Such a comparison is undefined, so the
+        // evaluation fails.
         _ => None,
     }
 }
@@ -376,7 +381,8 @@ mod tests {
             |path: &str, object: &Value| Path::parse(path).expect(path).find(object).cloned();
         assert_eq!(find("[0][*]", &list(MAX_VISITS - 3)), Some(json!(1)));
         assert_eq!(find("[0][*]", &list(MAX_VISITS)), None);
-        // Every `..` visits the whole list again.
+        // Each `..` in the path traverses the whole list again, so the evaluation must stop at the limit on visited
+        // values.
         let visits = Visits::default();
         let path = Path::parse(&"..".repeat(MAX_BYTES / 2)).expect("a valid path");
         assert_eq!(path.all(&list(100_000), &visits), None);

@@ -46,7 +46,8 @@ fn is_established(object: &Value) -> bool {
     object.get("status").is_none() || has_condition(object, "Established")
 }
 
-/// Returns a kind for each served version, or the invalid field and the reason.
+/// Builds one `Kind` for each version that a CRD serves. On failure, returns the path of the invalid CRD field and the
+/// reason.
 fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, String)> {
     let spec = &object["spec"];
     // Use the accepted names from the status, which can differ from the names that the spec requests.

@@ -35,7 +35,8 @@ const RENAMED: [(&str, &str); 7] = [
     ("reportingComponent", "reportingController"),
 ];
 
-/// The immutable fields. Only `series` can be updated in an existing event.
+/// The fields of an Event that an update through `events.k8s.io/v1` cannot change, by their core/v1 names. Only
+/// `series` can be updated.
 const IMMUTABLE: [&str; 13] = [
     "involvedObject",
     "reason",
@@ -70,7 +71,8 @@ impl Rules for Event {
         rename(object, RENAMED.into_iter());
     }
 
-    /// Applies the stricter validation of this group, which does not allow the deprecated core/v1 fields on create.
+    /// Applies the additional validation of the `events.k8s.io` API, which is stricter than core/v1. For example, a new
+    /// Event must not set the deprecated core/v1 fields.
     fn validate_in_version(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
         if old.is_none_or(|old| old["series"] != new["series"]) {
             check_series(new, errors);
@@ -142,7 +144,8 @@ impl Rules for Event {
     }
 }
 
-/// Returns the value unless it is empty. Go clients serialize unset structs and numbers as zero values.
+/// Returns `None` if the value is null, zero, an empty string or an empty object. Such values count as unset, because
+/// Go clients serialize unset fields that way.
 fn non_empty(value: &Value) -> Option<&Value> {
     let empty = match value {
         Value::Object(map) => map.is_empty(),

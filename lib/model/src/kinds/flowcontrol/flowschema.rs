@@ -285,8 +285,9 @@ fn check_verbs(rule: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Validates that a list is not empty and that `*`, if present, is its only entry. Returns true if the entries need no
-/// further checks.
+/// Validates a list in a FlowSchema rule, such as `verbs`. The list must not be empty, and `*` must be its only entry
+/// if it is present. Returns true if the list is empty or contains `*`, in which case the caller need not validate the
+/// entries.
 fn check_wildcard_list(
     rule: &Value,
     path: &str,

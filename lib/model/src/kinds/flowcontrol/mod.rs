@@ -16,7 +16,8 @@ use crate::validate::{items, text};
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 
-/// Validates that the mandatory objects `exempt` and `catch-all` keep their fixed spec.
+/// Validates that a FlowSchema or PriorityLevelConfiguration named `exempt` or `catch-all` keeps its built-in spec.
+/// These objects are mandatory. Only `spec.exempt` of the `exempt` priority level may differ.
 fn check_mandatory(kind: &Kind, object: &Value, errors: &mut Errors) {
     let name = meta::name(object);
     if !flowcontrol::is_mandatory(name) {

@@ -33,7 +33,8 @@ const DEFAULT_SHARES: i64 = 30;
 /// The queuing parameters and their defaults.
 const QUEUING: [(&str, i64); 3] = [("handSize", 8), ("queues", 64), ("queueLengthLimit", 50)];
 const MAX_QUEUES: i64 = 10_000_000;
-/// Maximum number of bits of a flow's hash that shuffle sharding may use to choose the flow's queues.
+/// API Priority and Fairness chooses a flow's queues from a hash of the flow (shuffle sharding). A valid combination of
+/// `queues` and `handSize` may need at most this many bits of that hash.
 const MAX_HAND_BITS: u32 = 60;
 
 struct PriorityLevelConfiguration;
@@ -107,7 +108,7 @@ impl Rules for PriorityLevelConfiguration {
             Column::text("Type", "Whether the level is Limited or Exempt."),
             Column::text(
                 "NominalConcurrencyShares",
-                "The level's share of the seats, relative to other levels.",
+                "The priority level's share of the server's concurrency limit, relative to other priority levels.",
             ),
             Column::text("Queues", "The number of queues."),
             Column::text("HandSize", "The number of queues assigned to each flow."),
@@ -250,7 +251,8 @@ mod tests {
         assert_eq!(invalid_fields("a", queue(json!({}))), [""; 0]);
         let hand = "spec.limited.limitResponse.queuing.handSize";
         assert_eq!(invalid_fields("a", queue(json!({"queues": 5}))), [hand]);
-        // Choosing 8 out of 64 queues needs 48 bits of entropy, and choosing 12 needs 71.
+        // A `handSize` of 12 is rejected: choosing 12 of the default 64 queues needs 71 hash bits, and the limit is 60.
+        // The default `handSize` of 8 needs 48.
         assert_eq!(invalid_fields("a", queue(json!({"handSize": 12}))), [hand]);
         assert_eq!(
             invalid_fields("a", json!({"type": "Limited"})),

@@ -1,6 +1,8 @@
 //! The Kubernetes Gateway API kinds. Like Istio's kinds, they are built in and need no CRDs, but they look like custom
-//! resources to clients. Both APIs define a Gateway kind. The Gateway API kinds are listed after Istio's kinds in the
-//! kind table, so that the unqualified resource name `gateway` resolves to Istio's Gateway.
+//! resources to clients.
+//!
+//! Istio and the Gateway API each define a kind named Gateway. API discovery lists the Gateway API kinds after Istio's,
+//! so that `kubectl get gateway` resolves to Istio's Gateway.
 
 mod defaults;
 

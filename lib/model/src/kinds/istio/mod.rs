@@ -1,6 +1,6 @@
-//! Istio's kinds. They are built in but look like custom resources to clients. All API versions of a kind are views of
-//! the same stored objects. The storage version is v1 for every kind that has a v1 version. Deprecated fields are
-//! converted (`crate::istio`) before the object is defaulted and validated.
+//! Istio's kinds. They are built in, but look like custom resources to clients. All API versions of a kind share the
+//! same stored objects. A kind that has a v1 version is stored as v1. Before an object is defaulted and validated,
+//! `crate::istio` converts its deprecated fields to their current equivalents.
 
 use serde_json::Value;
 
@@ -38,7 +38,8 @@ struct IstioRules {
     grants: Grants,
 }
 
-/// Returns grants that let the `view` role read the resource and the `edit` role write it.
+/// Returns the default RBAC permissions for an Istio resource: the built-in `view` ClusterRole can read it, and the
+/// `edit` ClusterRole can write it.
 const fn grants(resource: &'static [&'static str]) -> Grants {
     Grants {
         view: resource,
@@ -49,7 +50,8 @@ const fn grants(resource: &'static [&'static str]) -> Grants {
     }
 }
 
-/// Returns the rules of a kind whose table has only name and age columns.
+/// Returns the validation, table and RBAC settings for an Istio kind whose `kubectl get` output has only name and age
+/// columns. `report` validates an object of the kind.
 const fn basic_rules(
     report: fn(&Value) -> Report,
     resource: &'static [&'static str],
@@ -142,7 +144,8 @@ const fn row(
     }
 }
 
-/// Returns the row of a `security.istio.io` kind.
+/// Builds the API metadata (`Row`), such as names, version and subresources, for one version of a kind in the
+/// `security.istio.io` group.
 const fn security(
     names: &Names,
     version: &'static str,
@@ -158,7 +161,8 @@ const fn security(
     }
 }
 
-/// Returns the row of an `authentication.istio.io` kind (Istio 1.4).
+/// Builds the API metadata (`Row`), such as names, version and subresources, for a kind in Istio 1.4's
+/// `authentication.istio.io` group.
 const fn authentication(names: &Names, rules: &'static IstioRules) -> Row {
     Row {
         group: v1alpha1_security::AUTHENTICATION_GROUP,
@@ -167,7 +171,8 @@ const fn authentication(names: &Names, rules: &'static IstioRules) -> Row {
     }
 }
 
-/// Returns the row of an `rbac.istio.io` kind (Istio 1.4).
+/// Builds the API metadata (`Row`), such as names, version and subresources, for a kind in Istio 1.4's `rbac.istio.io`
+/// group.
 const fn rbac(names: &Names, rules: &'static IstioRules) -> Row {
     Row {
         group: v1alpha1_security::RBAC_GROUP,

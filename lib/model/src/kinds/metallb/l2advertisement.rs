@@ -48,7 +48,7 @@ impl Rules for L2Advertisement {
             ),
             Column::wide(
                 "Node Selectors",
-                "Label selectors for the nodes that may announce.",
+                "Label selectors for the nodes that may announce the addresses.",
             ),
         ]
     }

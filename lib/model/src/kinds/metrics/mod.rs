@@ -22,7 +22,8 @@ fn columns() -> Vec<Column<'static>> {
     ]
 }
 
-/// Returns the total CPU and memory usage of the items, in column order.
+/// Sums the `usage` fields of the given containers or nodes, and returns the CPU and memory totals as table cells, in
+/// that order.
 fn usage<'a>(items: impl Iterator<Item = &'a Value> + Clone) -> [Value; 2] {
     RESOURCES.map(|resource| {
         let parts = items.clone().map(|it| string(&it["usage"], resource));

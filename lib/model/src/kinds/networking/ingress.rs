@@ -28,10 +28,12 @@ pub static ROW: Row = Row {
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 const PATH_TYPES: [&str; 3] = ["Exact", "ImplementationSpecific", "Prefix"];
-/// Sequences that `Exact` and `Prefix` paths must not contain, because normalization would change the path.
+/// Substrings that an Ingress path of type `Exact` or `Prefix` must not contain, because URL path normalization would
+/// change them.
 const INVALID_PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 const INVALID_PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
-/// The number of hosts shown in the table. Further hosts are only counted.
+/// Maximum number of hosts that `kubectl get ingress` shows for one Ingress. Further hosts are summarized as "+ N
+/// more...".
 const MAX_DISPLAYED_HOSTS: usize = 3;
 
 struct Ingress;

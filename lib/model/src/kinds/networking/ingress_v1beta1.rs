@@ -28,7 +28,7 @@ pub static ROW: Row = Row {
 
 struct Ingress;
 
-/// Only conversion is needed here: objects are validated and stored as v1.
+/// The v1beta1 Ingress needs only conversion to and from v1, because objects are validated and stored as v1.
 impl Rules for Ingress {
     fn to_stored(&self, object: &mut Value) {
         let Some(spec) = object.get_mut("spec") else {

@@ -33,8 +33,8 @@ const PARENT_FIELDS: [&str; 4] = ["group", "resource", "namespace", "name"];
 struct IpAddress;
 
 impl Rules for IpAddress {
-    /// The name must be the canonical form of the IP address. Each address then has exactly one name, and therefore at
-    /// most one owner.
+    /// The name of an IPAddress object must be the canonical form of the address. Each address then has exactly one
+    /// name, so it cannot be allocated twice.
     fn validate_name(&self, name: &str) -> Vec<String> {
         match name
             .parse::<IpAddr>()
@@ -70,7 +70,8 @@ impl Rules for IpAddress {
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        // An empty group is equivalent to a missing one.
+        // `spec.parentRef` is immutable. Compare its fields as strings, so that an empty `group` equals a missing
+        // `group`.
         let (after, before) = (&new["spec"]["parentRef"], &old["spec"]["parentRef"]);
         if PARENT_FIELDS
             .iter()

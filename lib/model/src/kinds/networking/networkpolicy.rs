@@ -112,8 +112,8 @@ impl Rules for NetworkPolicy {
     }
 }
 
-/// Returns true if a policy refers to other pods by selector or by named port. Enforcing such a policy requires
-/// watching all pods.
+/// Returns true if a NetworkPolicy refers to other pods, either by a selector or by a named egress port. To enforce
+/// such a policy, a node must watch all pods in the cluster.
 pub fn policy_references_pods(policy: &Value) -> bool {
     let rule_items = |direction: &str, field: &'static str| {
         let rules = items(&policy["spec"][direction]).iter();

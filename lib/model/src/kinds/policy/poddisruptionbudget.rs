@@ -42,7 +42,8 @@ impl Rules for PodDisruptionBudget {
         true
     }
 
-    /// No disruptions are allowed until the controller has computed the status.
+    /// Returns the status of a new PodDisruptionBudget. It allows no disruptions until the disruption controller has
+    /// computed the real status.
     fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(
             json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0}),
@@ -123,7 +124,8 @@ impl Rules for PodDisruptionBudget {
     }
 }
 
-/// Validates a non-negative number of pods or a percentage of at most 100.
+/// Validates a PodDisruptionBudget's `minAvailable` or `maxUnavailable`. The value must be a non-negative number of
+/// pods, or a percentage of at most 100.
 fn check_int_or_percent(spec: &Value, field: &str, errors: &mut Errors) {
     let path = format!("spec.{field}");
     let Value::String(amount) = &spec[field] else {

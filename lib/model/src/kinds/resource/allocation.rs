@@ -19,11 +19,12 @@ const MAX_ADDRESSES: usize = 16;
 const MAX_INTERFACE_BYTES: usize = 256;
 const MAX_HARDWARE_ADDRESS_BYTES: usize = 128;
 
-/// The fields that identify a device within one claim.
+/// The fields that together identify an allocated device in a ResourceClaim's status.
 const IDENTITY: [&str; 4] = ["driver", "pool", "device", "shareID"];
 
 fn is_allocated(allocation: &Value, device: &Value) -> bool {
-    // Search at most [`MAX_ALLOCATION_RESULTS`] results. A longer list is reported as a separate error.
+    // Search only the first [`MAX_ALLOCATION_RESULTS`] allocated devices, which bounds the cost of validation. A longer
+    // list is rejected by a separate check.
     let mut results = items(&allocation["devices"]["results"])
         .iter()
         .take(MAX_ALLOCATION_RESULTS);
@@ -34,7 +35,8 @@ fn is_allocated(allocation: &Value, device: &Value) -> bool {
     })
 }
 
-/// Removes the driver-reported device status when the claim is deallocated.
+/// If this update removes a ResourceClaim's allocation, also removes `status.devices`, the status that drivers reported
+/// for the allocated devices.
 pub(super) fn drop_deallocated_status(new: &mut Value, old: &Value) {
     let is_released =
         new["status"]["allocation"].is_null() && !old["status"]["allocation"].is_null();

@@ -9,7 +9,7 @@ use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{items, name, one_of, scheduling};
 
-/// Maximum combined number of attributes and capacities.
+/// Maximum number of attributes plus capacities of one device in a ResourceSlice.
 const MAX_ATTRIBUTES_AND_CAPACITIES: usize = 32;
 const MAX_ATTRIBUTE_BYTES: usize = 64;
 const MAX_TAINTS: usize = 16;
@@ -93,7 +93,8 @@ fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates the request policy of a consumable capacity whose total is `capacity`.
+/// Validates the `requestPolicy` of a device capacity that several claims can share. The policy restricts the amounts
+/// that a claim can request. `capacity` is the device's total amount.
 fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut Errors) {
     let default = policy.field("default");
     let values = policy.field("validValues").list(MAX_VALID_VALUES, errors);
@@ -147,15 +148,19 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
                     .amount()
                     .is_some_and(|it| it.saturating_sub(min_amount) % step != 0)
                 {
-                    errors.push(input.invalid("must be min plus a multiple of step"));
+                    errors.push(
+                        input.invalid(
+                            "must equal validRange.min plus a multiple of validRange.step",
+                        ),
+                    );
                 }
             }
         }
     }
 }
 
-/// Validates a map of counters: either the shared counters that a pool provides, or the counters that a device
-/// consumes.
+/// Validates the `counters` map of `parent` in a ResourceSlice. `parent` is either a set of counters that devices
+/// share, or an entry that says how much of such a set one device consumes.
 pub(super) fn check_counters(parent: &FieldCursor<'_>, errors: &mut Errors) {
     let counters = parent.field("counters");
     let all = counters.entries(name::label, errors);
@@ -169,7 +174,8 @@ pub(super) fn check_counters(parent: &FieldCursor<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates the node selection of a slice or device. Exactly one of `fields` must be set.
+/// Validates how a ResourceSlice, or one of its devices, specifies the nodes that can access it. Exactly one of
+/// `fields`, such as `nodeName` or `allNodes`, must be set.
 pub(super) fn check_node_selection(parent: &FieldCursor<'_>, fields: &[&str], errors: &mut Errors) {
     parent.exactly_one(fields, errors);
     for field in fields.iter().filter_map(|field| parent.if_set(field)) {

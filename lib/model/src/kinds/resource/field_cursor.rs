@@ -11,7 +11,7 @@ use crate::validate::{items, name};
 
 type NameRule = fn(&str) -> Vec<String>;
 
-/// Maximum size of opaque driver data.
+/// Maximum size of the opaque JSON data that a DRA object can hold for a device driver.
 const MAX_OPAQUE_BYTES: usize = 10 * 1024;
 
 pub(super) struct FieldCursor<'a> {
@@ -73,7 +73,8 @@ impl<'a> FieldCursor<'a> {
         all.iter().enumerate().map(cursor).collect()
     }
 
-    /// Like [`FieldCursor::list`], and validates that each item's `key` field is a unique DNS label.
+    /// Returns the items of a list, like [`FieldCursor::list`]. Also validates that each item's `key` field is a DNS
+    /// label that is unique in the list.
     pub fn set(&self, key: &str, max: usize, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let all = self.list(max, errors);
         for item in &all {
@@ -83,7 +84,7 @@ impl<'a> FieldCursor<'a> {
         all
     }
 
-    /// Returns the values of a map and validates its keys with `rule`.
+    /// Returns a cursor for each value of a JSON map. Validates the map's keys with `rule`.
     pub fn entries(&self, rule: NameRule, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let mut all = Vec::new();
         for (key, value) in self.value.as_object().into_iter().flatten() {

@@ -12,7 +12,7 @@ use crate::meta::map_mut;
 use crate::status::FieldError;
 use crate::validate::{items, name, one_of};
 
-/// Maximum number of requests, constraints, selectors or configurations.
+/// Maximum length of each of these lists in a ResourceClaim spec: requests, constraints, selectors and configurations.
 pub(super) const MAX_LIST_ITEMS: usize = 32;
 const MAX_SUBREQUESTS: usize = 8;
 const MAX_TOLERATIONS: usize = 16;
@@ -158,7 +158,8 @@ pub(super) fn check_config(config: &FieldCursor<'_>, errors: &mut Errors) {
     opaque.field("parameters").opaque(errors);
 }
 
-/// Validates the `requests` list of a constraint or configuration. Each entry must refer to a request of the claim.
+/// Validates the `requests` list of a constraint or driver configuration in a ResourceClaim. Each entry must name a
+/// device request in the claim's `spec`.
 pub(super) fn check_references(parent: &FieldCursor<'_>, spec: &Value, errors: &mut Errors) {
     let names = parent.field("requests").list(MAX_LIST_ITEMS, errors);
     check_unique(&names, &[], errors);

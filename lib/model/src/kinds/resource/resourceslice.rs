@@ -1,4 +1,5 @@
-//! ResourceSlice: some or all devices of a driver's pool, and the nodes that can access them.
+//! ResourceSlice: lists some or all of the devices in a DRA driver's pool. It also specifies which nodes can access
+//! those devices.
 
 use serde_json::Value;
 
@@ -11,7 +12,8 @@ use crate::meta;
 use crate::table::Column;
 use crate::validate::{check_immutable, items, not_negative, text};
 
-/// Maximum number of devices in a slice. It is halved if any device has taints or consumes counters.
+/// Maximum number of devices in a ResourceSlice. The limit is halved if any device has taints or consumes shared
+/// counters.
 const MAX_DEVICES: usize = 128;
 const MAX_COUNTER_SETS: usize = 8;
 

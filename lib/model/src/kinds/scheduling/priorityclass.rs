@@ -25,7 +25,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The built-in classes, with their values and descriptions.
+/// The built-in PriorityClasses, as (name, priority, description).
 pub const SYSTEM_CLASSES: [(&str, i64, &str); 2] = [
     (
         "system-cluster-critical",

@@ -1,5 +1,5 @@
-//! Workload: templates for the PodGroups of an application. The controller that creates the pods also creates the
-//! groups.
+//! Workload: holds the templates for an application's PodGroups. The controller that creates the application's pods
+//! also creates the PodGroups.
 
 use std::collections::BTreeSet;
 

@@ -28,7 +28,7 @@ pub static ROW: Row = Row {
 
 const MODES: [&str; 2] = ["Ephemeral", "Persistent"];
 const GROUP_POLICIES: [&str; 3] = ["File", "None", "ReadWriteOnceWithFSType"];
-/// The minimum lifetime of a requested token: ten minutes, as for any service account token.
+/// The minimum lifetime of a token that a CSIDriver requests. It is ten minutes, as for any service account token.
 const MIN_TOKEN_SECONDS: i64 = 600;
 /// The minimum interval at which a driver is polled for the node's volume limit.
 const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;

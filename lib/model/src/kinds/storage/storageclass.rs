@@ -112,7 +112,7 @@ impl Rules for StorageClass {
         }
     }
 
-    /// The provisioning settings are immutable, because existing volumes were created from them.
+    /// Rejects changes to a StorageClass's provisioning settings, because existing volumes were created from them.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["parameters", "provisioner", "reclaimPolicy"] {
             if new[field] != old[field] {

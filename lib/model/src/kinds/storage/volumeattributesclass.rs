@@ -24,7 +24,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Limits on the number and the total size of parameters, as for a StorageClass.
+/// Limits on the number and the total size of a VolumeAttributesClass's parameters. A StorageClass has the same limits.
 const MAX_PARAMETERS: usize = 512;
 const MAX_PARAMETERS_BYTES: usize = 256 * 1024;
 

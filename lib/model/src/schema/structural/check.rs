@@ -22,14 +22,15 @@ fn json_type_name(value: &Value) -> &'static str {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Whole,
-    /// Only `status`. CEL rules still apply to the whole object.
+    /// Only `status` is checked against the OpenAPI schema. The CEL validation rules are still evaluated on the whole
+    /// object.
     Status,
 }
 
 impl Structural {
-    /// Validates an object and appends to `errors`, which already holds the metadata errors. Validation ratcheting
-    /// applies: errors in parts that are unchanged from `old` are ignored, and CEL rule failures in those parts are
-    /// returned as warnings.
+    /// Validates a custom resource against its schema and appends to `errors`, which already holds the metadata errors.
+    /// Validation ratcheting applies to values that are unchanged from `old`. Their schema errors are ignored, and
+    /// their CEL rule failures are returned as warnings.
     pub fn check(
         &self,
         new: &Value,
@@ -59,7 +60,8 @@ impl Structural {
         if !self.has_rules() {
             return Vec::new();
         }
-        // CEL rules assume a structurally valid object, so these errors prevent their evaluation.
+        // CEL rules assume a structurally valid object, so they are not evaluated if there is an error of one of the
+        // following kinds.
         let blocks_rules = |error: &FieldError| {
             matches!(
                 error.kind,
@@ -86,9 +88,9 @@ impl Structural {
         path: &str,
         errors: &mut Vec<FieldError>,
     ) {
-        // Stop early once there are more errors than a response can list. This is safe with validation ratcheting,
-        // which discards the errors of a value that the update did not change: if ratcheting discards the collected
-        // errors, it would also have discarded the skipped errors.
+        // Stop early once there are more errors than a response can list. Stopping is safe even though validation
+        // ratcheting may later discard the errors of an unchanged value. In that case, ratcheting would also have
+        // discarded the errors that were skipped.
         if errors.len() > MAX_CAUSES || value.is_null() && self.nullable {
             return;
         }

@@ -54,7 +54,7 @@ pub(super) struct Constraints {
     combinations: Vec<(Junctor, Vec<Structural>)>,
 }
 
-/// The schema keywords that this module handles.
+/// The OpenAPI schema keywords that constrain a value. A schema without any of them has no `Constraints`.
 const KEYWORDS: [&str; 18] = [
     "required",
     "enum",
@@ -76,7 +76,8 @@ const KEYWORDS: [&str; 18] = [
     "not",
 ];
 
-/// Returns true if the quotient is an integer within rounding error, so that 0.3 is a multiple of 0.1.
+/// Returns true if `quotient` is an integer within rounding error. The tolerance lets the `multipleOf` check accept 0.3
+/// as a multiple of 0.1.
 fn is_integral(quotient: f64) -> bool {
     (quotient - quotient.round()).abs() <= quotient.abs() * 2.0 * f64::EPSILON
 }
@@ -284,7 +285,8 @@ impl Constraints {
                 Junctor::None if matching == 0 => continue,
                 Junctor::None => ("must not validate the schema (not)".to_owned(), Vec::new()),
             };
-            // Kubernetes reports these errors without a field path.
+            // Kubernetes reports `allOf`, `anyOf`, `oneOf` and `not` failures without a field path, which it prints as
+            // `<nil>`.
             errors.push(FieldError::invalid(
                 "<nil>",
                 "",

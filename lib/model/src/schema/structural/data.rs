@@ -12,7 +12,8 @@ const MAX_CHAR_BYTES: u64 = 4;
 /// JSON overhead of a field in bytes: two quotes, a colon and a comma.
 const FIELD_OVERHEAD_BYTES: u64 = 4;
 
-/// Returns the CEL shape of a schema's values, or `None` if rules cannot access them.
+/// Returns the CEL type and size bounds (`Shape`) of the values that a CRD schema describes. Returns `None` if CEL
+/// validation rules cannot access those values.
 pub(crate) fn shape(schema: &Structural) -> Option<Shape> {
     let limits = schema.limits.as_deref();
     let max_length = limits.and_then(|limits| limits.max_length);
@@ -64,8 +65,8 @@ pub(crate) fn shape(schema: &Structural) -> Option<Shape> {
     Some(shape)
 }
 
-/// Escapes a field name for CEL. A name that cannot be escaped is returned unchanged. Rules cannot access such a field,
-/// but it is still needed when lists are compared.
+/// Escapes a field name for CEL. A name that cannot be escaped is returned unchanged. Validation rules cannot access
+/// such a field, but the field still matters when two lists are compared.
 fn escaped(name: &str) -> String {
     escape(name).unwrap_or_else(|| name.to_owned())
 }

@@ -20,7 +20,7 @@ impl<'a> OldItems<'a> {
         values.map(|value| value.map(Value::to_string)).collect()
     }
 
-    /// Returns the old version of an item.
+    /// Returns the item of the old list that has the same list map keys as `item`, if there is one.
     pub fn get(&self, item: &Value) -> Option<&'a Value> {
         if self.items.is_empty() {
             return None;

@@ -8,9 +8,10 @@ use trireme_cel::{CompileError, EvalError, Meter, Program, Shape, Type, Value as
 use super::{Structural, flag, join, shape, text};
 use crate::status::{FieldError, FieldErrorKind, MAX_CAUSES};
 
-/// Maximum runtime cost of one rule: about 0.1 seconds.
+/// Maximum CEL runtime cost of one validation rule. This cost corresponds to about 0.1 seconds of evaluation.
 pub(crate) const MAX_RULE_COST: u64 = 1_000_000;
-/// Maximum total runtime cost of all rules for one object: about one second.
+/// Maximum total CEL runtime cost of all validation rules for one object. This cost corresponds to about one second of
+/// evaluation.
 const MAX_OBJECT_COST: u64 = 10_000_000;
 /// Maximum total number of evaluation steps (see [`Meter`]) of all rules for one object.
 const MAX_OBJECT_STEPS: u64 = 50_000_000;
@@ -39,7 +40,7 @@ pub(crate) struct Compiled {
 #[derive(Debug)]
 pub(super) struct Rules {
     rules: Vec<Rule>,
-    /// Compiled lazily, when the first object is validated.
+    /// The CEL type of the value and the compiled rules. They are built when the first object is validated.
     compiled: OnceLock<Option<(Arc<Shape>, Vec<Compiled>)>>,
 }
 
@@ -62,7 +63,7 @@ impl Rule {
         }
     }
 
-    /// Compiles the rule for values of this shape.
+    /// Compiles the CEL rule and its message expression. `shape` describes the type of `self` and `oldSelf`.
     pub fn compile(&self, shape: &Arc<Shape>) -> Compiled {
         let value_type = shape.type_of();
         let old = if self.optional_old {
@@ -102,10 +103,10 @@ impl Rules {
     }
 }
 
-/// The old state of a value, for transition rules and ratcheting.
+/// The state of a value before an update. CEL transition rules and validation ratcheting both need it.
 #[derive(Clone, Copy)]
 struct OldValue<'a> {
-    /// The value of `oldSelf`.
+    /// The value before the update, which CEL transition rules read as `oldSelf`.
     old: Option<&'a Value>,
     /// True if the update did not change the value. If the value cannot be matched to an old version, this flag is
     /// inherited from the nearest ancestor that can be matched.
@@ -116,7 +117,7 @@ struct OldValue<'a> {
 struct RuleEvaluator<'e> {
     errors: &'e mut Vec<FieldError>,
     warnings: Vec<String>,
-    /// Remaining cost budget.
+    /// The CEL runtime cost that the remaining rules may still use for this object.
     budget: u64,
     steps: u64,
     /// True once a cost limit has stopped evaluation.
@@ -134,7 +135,8 @@ impl Structural {
             || self.items.as_deref().is_some_and(Structural::has_rules)
     }
 
-    /// Evaluates the rules against an object. Failures in unchanged parts are returned as warnings.
+    /// Evaluates the schema's CEL validation rules against an object. A failure for a value that is unchanged from
+    /// `old` is returned as a warning instead of being added to `errors`.
     pub(super) fn evaluate_rules(
         &self,
         new: &Value,
@@ -341,7 +343,8 @@ impl RuleEvaluator<'_> {
         }
     }
 
-    /// Deducts the cost from the budget. Returns false, and stops further evaluation, once the budget is exhausted.
+    /// Deducts the cost of one CEL evaluation from the object's budget. Returns false, and stops further evaluation,
+    /// once the cost budget or the step limit is exceeded.
     fn spend(&mut self, meter: &Meter) -> bool {
         match self.budget.checked_sub(meter.cost()) {
             Some(remaining) => self.budget = remaining,
@@ -415,7 +418,8 @@ pub(crate) fn field_path(path: &str, schema: &Structural) -> Result<String, Stri
     Ok(converted)
 }
 
-/// Parses `'name']` and returns the name and the rest of the input.
+/// Parses the remainder of a bracketed `fieldPath` segment after its `[`, such as `'name']`. Returns the name and the
+/// rest of the input.
 fn parse_quoted(text: &str) -> Result<(String, &str), String> {
     let inner = text
         .strip_prefix('\'')

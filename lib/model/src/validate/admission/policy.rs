@@ -26,8 +26,8 @@ const MAX_AUDIT_ANNOTATIONS: usize = 20;
 /// Maximum length of an audit annotation's `valueExpression`.
 const MAX_VALUE_EXPRESSION_BYTES: usize = 5 * 1024;
 
-/// Validates the fields that validating and mutating policies share. Returns the CEL environment and the variable types
-/// for their expressions.
+/// Validates the fields that ValidatingAdmissionPolicy and MutatingAdmissionPolicy share. Returns the CEL declarations
+/// and variable types that are needed to compile the policy's other expressions.
 fn policy(spec: &Value, is_mutating: bool, errors: &mut Errors) -> (Declarations, VariableTypes) {
     one_of(spec, "spec", "failurePolicy", &FAILURE_POLICIES, errors);
     let declarations = Declarations {
@@ -69,7 +69,7 @@ fn policy(spec: &Value, is_mutating: bool, errors: &mut Errors) -> (Declarations
         } else if !names.insert(input) {
             errors.push(FieldError::duplicate(field_path, input));
         }
-        // A variable can refer only to the variables before it.
+        // A policy variable's expression can refer only to the variables that are declared before it.
         let expression = Expression {
             declarations,
             variables: &earlier,
@@ -333,7 +333,7 @@ fn param_ref(reference: &Value, errors: &mut Errors) {
     one_of(reference, path, field, allowed, errors);
 }
 
-/// Validates the `validationActions` of a binding.
+/// Validates the `validationActions` of a ValidatingAdmissionPolicyBinding.
 pub(crate) fn actions(spec: &Value, errors: &mut Errors) {
     let (path, input) = ("spec.validationActions", &spec["validationActions"]);
     let mut seen = BTreeSet::new();

@@ -56,7 +56,8 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
     if all.is_empty() {
         errors.push(FieldError::required(path, ""));
     }
-    // Track the `resource/*` and `*/subresource` wildcards.
+    // Record the `resource/*` and `*/subresource` wildcards seen so far, to reject later entries that a wildcard
+    // already covers.
     let (mut wildcard_resources, mut wildcard_subresources) = (BTreeSet::new(), BTreeSet::new());
     for (index, entry) in all.iter().enumerate() {
         let path = format!("{path}[{index}]");

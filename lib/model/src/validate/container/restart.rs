@@ -5,13 +5,15 @@ use serde_json::Value;
 use crate::status::FieldError;
 use crate::validate::{Errors, items, one_of, text};
 
-/// Maximum number of restart rules per container, as in Kubernetes. `MAX_EXIT_CODES` is the limit per rule.
+/// Maximum number of `restartPolicyRules` per container, as in Kubernetes. `MAX_EXIT_CODES` is the maximum number of
+/// exit codes in one rule.
 const MAX_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
 
 const RESTART_ALL: &str = "RestartAllContainers";
 
-/// Validates the `restartPolicy` and `restartPolicyRules` of a container in the pod's `list`.
+/// Validates the `restartPolicy` and `restartPolicyRules` of a container. `list` names the pod spec field that holds
+/// the container, such as `initContainers`.
 pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
     let declared = text(container, "restartPolicy");
     let rules = items(&container["restartPolicyRules"]);

@@ -19,7 +19,7 @@ const FORMATS: [&str; 8] = [
     "int64",
     "password",
 ];
-/// Maximum number of selectable fields.
+/// Maximum number of `selectableFields` in one CRD version.
 const MAX_SELECTABLE_FIELDS: usize = 8;
 
 /// Checks that a JSON path starts with `.`, and returns true if it does.

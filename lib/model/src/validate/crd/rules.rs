@@ -9,12 +9,13 @@ use crate::schema::{Rule, Structural, field_path, shape};
 use crate::status::FieldError;
 use crate::validate::{Errors, items, text};
 
-/// Maximum estimated cost of one rule. The estimate is the cost of one evaluation, multiplied by the number of values
-/// that the rule can apply to.
+/// Maximum estimated CEL cost of one CRD validation rule. The estimate is the cost of one evaluation, multiplied by the
+/// number of values that the rule can apply to.
 const MAX_ESTIMATED_COST: u64 = 10_000_000;
 /// Maximum estimated total cost of all the rules of a schema.
 const MAX_ESTIMATED_TOTAL_COST: u64 = 100_000_000;
-/// Number of the most expensive rules that are reported when the total cost is too high.
+/// Number of CEL rules to report, most expensive first, when the total estimated cost of a CRD schema's rules is too
+/// high.
 const MAX_REPORTED_RULES: usize = 4;
 
 const REASONS: [&str; 4] = [
@@ -24,7 +25,8 @@ const REASONS: [&str; 4] = [
     "FieldValueRequired",
 ];
 
-/// Validates the fields of one schema node's rules, without compiling them.
+/// Validates the fields of each `x-kubernetes-validations` entry of one schema node. The CEL expressions are not
+/// compiled here.
 pub fn check_rule_fields(schema: &Value, path: &str, errors: &mut Errors) {
     for (index, rule) in items(&schema["x-kubernetes-validations"])
         .iter()
@@ -104,13 +106,15 @@ pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// The position of a node in the schema.
+/// The location of a node in a CRD schema, with the facts about its ancestors that are needed to check the node's CEL
+/// rules.
 #[derive(Clone)]
 struct SchemaPosition {
     path: String,
     /// Maximum number of values that this node can describe in one object, or `None` if the number is unbounded.
     cardinality: Option<u64>,
-    /// Path of the enclosing list whose items cannot be correlated with their old versions, if any.
+    /// Path of an enclosing list whose items cannot be matched to their old versions during an update, if there is one.
+    /// CEL rules inside such a list cannot use `oldSelf`.
     uncorrelatable: Option<String>,
 }
 

@@ -10,8 +10,8 @@ use crate::validate::{Errors, items, text};
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
-/// The keywords allowed at the schema root when the status subresource is enabled, with their names in Kubernetes'
-/// error message.
+/// The keywords that are allowed at the root of a CRD schema when the status subresource is enabled. Each is paired
+/// with the name that Kubernetes' error message uses for it.
 const ALLOWED_AT_ROOT: [(&str, &str); 22] = [
     ("description", "Description"),
     ("type", "Type"),
@@ -50,7 +50,7 @@ const UNSUPPORTED: [&str; 6] = [
     "$ref",
 ];
 
-/// Validates the schema of a version.
+/// Validates the OpenAPI schema of a CRD version. `status` is true if the version has a status subresource.
 pub fn check(schema: &Value, path: &str, status: bool, errors: &mut Errors) {
     let Some(map) = schema.as_object() else {
         return;
@@ -126,8 +126,8 @@ pub fn for_each_schema(schema: &Value, visit: &mut dyn FnMut(&Value)) {
     }
 }
 
-/// Validates the keywords of each schema node. `meta` is the top-level `apiVersion`, `kind` or `metadata` field that
-/// contains the node, if any.
+/// Validates the keywords of a CRD schema node and its descendants. If the node is inside the top-level `apiVersion`,
+/// `kind` or `metadata` field, `meta` is the name of that field.
 fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut Errors) {
     let keyword_path = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
@@ -195,7 +195,8 @@ fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut E
     }
 }
 
-/// Validates the `x-kubernetes-list-type`, `-list-map-keys` and `-map-type` extensions.
+/// Validates the `x-kubernetes-list-type`, `x-kubernetes-list-map-keys` and `x-kubernetes-map-type` extensions of a
+/// schema node.
 fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
     let keyword_path = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
@@ -252,7 +253,7 @@ fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Checks that the items of a set are atomic.
+/// Checks that the items of a list with `x-kubernetes-list-type: set` are scalars, atomic lists or atomic maps.
 fn set(item_schema: &Value, path: &str, errors: &mut Errors) {
     let (keyword, atomic) = match text(item_schema, "type") {
         "array" => (

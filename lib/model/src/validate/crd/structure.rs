@@ -15,8 +15,8 @@ enum Level {
     Field,
 }
 
-/// The keywords that are forbidden inside logical junctors. Each is paired with the word that completes its error
-/// message, as in "must be empty".
+/// The schema keywords that are forbidden inside `allOf`, `anyOf`, `oneOf` and `not`. Each is paired with the word that
+/// completes its error message, such as "empty" in "must be empty".
 const FORBIDDEN: [(&str, &str); 11] = [
     ("type", "empty"),
     ("default", "undefined"),
@@ -63,7 +63,8 @@ fn has_keyword(schema: &Value, keyword: &str) -> bool {
     }
 }
 
-/// Checks the structural invariants of a schema node outside of logical junctors.
+/// Checks that a schema node follows the rules for structural schemas. Applies to nodes outside of `allOf`, `anyOf`,
+/// `oneOf` and `not`.
 fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
     let keyword_path = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
@@ -186,7 +187,7 @@ fn is_int_or_string(any_of: &Value) -> bool {
     *any_of == json!([{"type": "integer"}, {"type": "string"}])
 }
 
-/// Checks a node's value validations: its pattern and its logical junctors.
+/// Checks a schema node's `pattern` and its subschemas under `allOf`, `anyOf`, `oneOf` and `not`.
 fn check_value_validations(schema: &Value, path: &str, errors: &mut Errors) {
     let expression = text(schema, "pattern");
     if let Err(detail) = pattern::compile(expression) {
@@ -210,7 +211,8 @@ fn check_value_validations(schema: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Checks a subschema inside a logical junctor, which may only constrain values.
+/// Checks a subschema inside `allOf`, `anyOf`, `oneOf` or `not`. Such a subschema may constrain values, but must not
+/// set keywords such as `type` or `default`.
 fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Errors) {
     if !int_or_string {
         check_value_validations(schema, path, errors);
@@ -243,7 +245,8 @@ fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Er
     }
 }
 
-/// Checks that every field and item used inside a logical junctor is also declared outside of the junctor.
+/// Checks that every property and `items` schema inside `allOf`, `anyOf`, `oneOf` or `not` is also declared in the
+/// enclosing `schema`.
 fn check_completeness(
     junctor: &Value,
     schema: &Value,

@@ -208,7 +208,8 @@ fn rules_are_compiled_and_their_cost_estimated() {
         ),
         "{costly:?}"
     );
-    // The items of an atomic list cannot be correlated with their old versions.
+    // A rule on the items of an atomic list cannot use `oldSelf`, because those items cannot be matched to their old
+    // versions.
     let uncorrelatable = in_spec(|spec| {
         spec["properties"]["hosts"]["items"]["x-kubernetes-validations"] =
             json!([{"rule": "self == oldSelf"}]);

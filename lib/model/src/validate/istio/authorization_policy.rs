@@ -8,7 +8,7 @@ use crate::istio::{
     AuthorizationSource, Targeted, claim_of_condition, gateway_api,
 };
 
-/// Condition keys that take no `[NAME]` subscript.
+/// The keys of AuthorizationPolicy `when` conditions that take no `[NAME]` subscript.
 const KEYS: [&str; 11] = [
     "request.auth.principal",
     "request.auth.audiences",
@@ -62,7 +62,7 @@ fn check_custom(spec: &AuthorizationPolicySpec, report: &mut Report) {
     if spec.rules.is_empty() {
         report.required(
             "spec.rules",
-            "without rules the provider is never called; add an empty rule {} to match every request",
+            "a CUSTOM policy without rules never calls the provider; add an empty rule {} to match every request",
         );
     }
     for (index, rule) in spec.rules.iter().enumerate() {

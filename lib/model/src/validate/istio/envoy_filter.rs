@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::{Report, host, item_path};
 use crate::istio::{ApplyTo, ConfigPatch, EnvoyFilterSpec, Operation};
 
-/// The HTTP filters that may be added.
+/// The Envoy HTTP filters that an EnvoyFilter may add: local and global rate limiting.
 pub const FILTERS: [&str; 2] = [
     "envoy.filters.http.local_ratelimit",
     "envoy.filters.http.ratelimit",
@@ -61,8 +61,9 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
             let has_name = body.value.get("name").is_some_and(Value::is_string);
             let load = field(&body.value, "load_assignment", "loadAssignment");
             if body.operation != Operation::Add || !has_name || load.is_none() {
-                let detail = "CLUSTER supports only ADD of a rate limit service's cluster, with name and load_assignment; a \
-                     service in the mesh already has a cluster (outbound|PORT||HOST)";
+                let detail = "a CLUSTER patch can only ADD the cluster of a rate limit service, and must set name and \
+                     load_assignment; a service in the mesh needs no patch because it already has a cluster named \
+                     outbound|PORT||HOST";
                 report.forbidden(format!("{path}.applyTo"), detail);
             }
         }
@@ -92,8 +93,8 @@ fn only_rate_limits_message() -> String {
     )
 }
 
-/// Validates a virtual host or route patch, which may set only the rate limit filters' settings and `rate_limits`
-/// descriptors.
+/// Validates an EnvoyFilter patch for a virtual host or route. The patch may set only two things: the per-filter
+/// configuration of the rate limit filters, and `rate_limits`.
 fn check_route_patch(value: &Map<String, Value>, path: &str, report: &mut Report) {
     for (name, inner) in value {
         match name.as_str() {

@@ -276,7 +276,7 @@ fn check_union(selected_type: &str, variants: &[(&str, bool)], path: &str, repor
         report.invalid(
             format!("{path}.type"),
             selected_type,
-            "only the field that corresponds to this type may be set, and it is required",
+            "the filter must set the field that corresponds to its type, and no field of another filter type",
         );
     }
 }

@@ -19,7 +19,8 @@ pub fn is_name(name: &str) -> bool {
         .is_some_and(|pattern| pattern.is_match(name))
 }
 
-/// Checks a header name in a match, which may also be an HTTP/2 pseudo-header or Istio's `@request.auth.claims...`.
+/// Checks a header name in a route's match condition. Besides a regular header name, it may be an HTTP/2 pseudo-header
+/// or a JWT claim in Istio's `@request.auth.claims...` syntax.
 pub fn check_match_name(name: &str) -> Check {
     if name.is_empty() {
         return Err("header name cannot be empty".to_owned());

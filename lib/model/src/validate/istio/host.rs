@@ -31,7 +31,7 @@ pub fn is_dns_label(text: &str) -> bool {
         )
 }
 
-/// Returns true for a DNS label that may also be, or start with, `*`.
+/// Returns true for a DNS label with an optional leading `*` wildcard. A lone `*` is also accepted.
 fn is_wildcard_label(text: &str) -> bool {
     static PATTERN: OnceLock<Option<Regex>> = OnceLock::new();
     text.len() <= LABEL_MAX_BYTES
@@ -137,7 +137,8 @@ pub fn subnet(text: &str) -> Check {
     }
 }
 
-/// Checks the path after `unix://`.
+/// Checks the path of a `unix://` socket address. It must be an absolute file path, or an abstract socket name that
+/// starts with `@`.
 pub fn unix_path(path: &str) -> Check {
     if path.is_empty() {
         return Err("unix address must not be empty".to_owned());
@@ -339,7 +340,7 @@ pub fn is_within(one: &str, other: &str) -> bool {
     }
 }
 
-/// The category of an Istio protocol name.
+/// The base protocol that an Istio protocol name maps to. For example, `grpc` is `Http` and `mongo` is `Tcp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     Http,

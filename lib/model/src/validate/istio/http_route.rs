@@ -22,7 +22,7 @@ const REGEX_MAX_BYTES: usize = 1024;
 const BODY_WARN_BYTES: usize = 100 * 1024;
 const BODY_MAX_BYTES: usize = 1024 * 1024;
 
-/// The valid `retryOn` policies, in addition to HTTP status codes.
+/// The policy names that `retries.retryOn` accepts. That field also accepts HTTP status codes.
 const RETRY_ON: [&str; 16] = [
     "5xx",
     "gateway-error",

@@ -8,7 +8,7 @@ use crate::istio::{
     ZoneAwareLbSetting,
 };
 
-/// Exclusive upper bound for the size of a Maglev table, from Envoy.
+/// Exclusive upper bound for the table size of the Maglev consistent hash load balancer. The value comes from Envoy.
 const MAGLEV_TABLE_SIZE_LIMIT: u64 = 5_000_011;
 const TOPOLOGY_LABELS: [&str; 3] = [
     "topology.kubernetes.io/region",

@@ -1,5 +1,5 @@
-//! Checks the constraints declared in the type table: required fields, enums, durations, ranges and mutually exclusive
-//! fields.
+//! Checks an Istio object against the constraints that its type's schema declares: required fields, enums, durations,
+//! ranges and mutually exclusive fields.
 
 use serde_json::{Map, Value};
 

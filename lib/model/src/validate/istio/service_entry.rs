@@ -92,7 +92,7 @@ fn addresses(spec: &ServiceEntrySpec, report: &mut Report) {
     }
 }
 
-/// Validates the ports and returns their names.
+/// Validates the `ports` of a ServiceEntry and returns their names.
 fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut numbers = BTreeSet::new();
@@ -210,7 +210,8 @@ fn check_dynamic_dns_resolution(spec: &ServiceEntrySpec, report: &mut Report) {
     }
 }
 
-/// Validates one endpoint. `ports` holds the port names of its service, if known.
+/// Validates a ServiceEntry endpoint or a WorkloadEntry spec. `ports` holds the port names of the ServiceEntry, if they
+/// are known.
 pub fn endpoint(
     endpoint: &WorkloadEntrySpec,
     path: &str,

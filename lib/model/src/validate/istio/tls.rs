@@ -5,7 +5,7 @@ use crate::istio::{
     ClientTlsMode, ClientTlsSettings, ServerTlsMode, ServerTlsSettings, TlsProtocol,
 };
 
-/// Maximum number of certificates per server: one for each key type.
+/// Maximum number of certificates in a server's TLS settings: one for each key type.
 const MAX_CERTIFICATES: usize = 2;
 
 pub fn client(settings: Option<&ClientTlsSettings>, path: &str, report: &mut Report) {
@@ -145,7 +145,8 @@ fn is_passthrough(mode: ServerTlsMode) -> bool {
     )
 }
 
-/// Validates the certificate files of a server that does not use a Secret.
+/// Validates the certificate file paths in a server's TLS settings. Applies when the certificates do not come from a
+/// Secret.
 fn certificates(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
     let prefix = if tls.mode == ServerTlsMode::Simple {
         "SIMPLE TLS"

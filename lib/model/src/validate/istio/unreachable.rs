@@ -45,7 +45,7 @@ pub fn check(spec: &VirtualServiceSpec, report: &mut Report) {
 
 struct Rule {
     name: String,
-    /// The name and content of each match.
+    /// The match conditions of a VirtualService route, each as its display name and its JSON value.
     matches: Vec<(String, Value)>,
 }
 

@@ -10,10 +10,11 @@ use crate::istio::v1alpha1_security::{
     ServiceRoleBinding, Subject, constrained_label,
 };
 
-/// Maximum number of combinations of JWT trigger rules. A combination consists of at most one trigger rule for each
-/// issuer. The limit is needed because the proxy configuration contains a separate rule for every combination.
+/// Maximum number of combinations of JWT `triggerRules` in a v1alpha1 authentication policy. A combination picks at
+/// most one trigger rule from each JWT issuer. The limit is needed because the proxy configuration contains a separate
+/// rule for every combination.
 const MAX_TRIGGER_COMBINATIONS: usize = 64;
-/// Constraint keys that match the workload rather than the request.
+/// ServiceRole constraint keys that match properties of the destination workload rather than of the request.
 const WORKLOAD_CONSTRAINTS: [&str; 3] = [
     "destination.name",
     "destination.namespace",
@@ -61,7 +62,8 @@ pub fn policy(object: &Policy, report: &mut Report) {
     let choices = spec.origins.iter().map(|it| it.jwt.trigger_rules.len() + 1);
     if choices.fold(1, usize::saturating_mul) > MAX_TRIGGER_COMBINATIONS {
         let detail = format!(
-            "the triggerRules have more than {MAX_TRIGGER_COMBINATIONS} combinations; merge their paths into fewer rules"
+            "the triggerRules have more than {MAX_TRIGGER_COMBINATIONS} combinations; merge the paths into fewer \
+             trigger rules"
         );
         report.forbidden("spec.origins", detail);
     }
@@ -104,7 +106,7 @@ pub fn config(object: &ClusterRbacConfig, report: &mut Report) {
         match (spec.mode == mode, target) {
             (true, None) => report.required(
                 path,
-                "required by the selected spec.mode; use {} to select nothing",
+                "required by the selected spec.mode; set this field to {} to select no services or namespaces",
             ),
             (false, Some(_)) => report.warn(path, "has no effect with the selected spec.mode"),
             _ => {}

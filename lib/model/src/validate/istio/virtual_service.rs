@@ -111,9 +111,11 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     }
 }
 
-/// Rejects JWT claim-based routing, which is supported only on gateways.
+/// Rejects route matches on JWT claims. Called for routes that apply to sidecars, because claim-based routing is
+/// supported only on gateways.
 fn claims(route: &crate::istio::HttpRoute, path: &str, gateways: &[String], report: &mut Report) {
-    /// Maximum number of gateways listed in an error. The limit is needed because every error repeats the list.
+    /// Maximum number of gateway names to include in an error message. The limit is needed because each claim match
+    /// produces its own error with this list.
     const MAX_LISTED_GATEWAYS: usize = 8;
     for (index, route_match) in route.r#match.iter().enumerate() {
         for (field, headers) in [

@@ -12,7 +12,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) struct Driver {
     socket: Socket,
-    /// True if the driver serves only v1beta1.
+    /// True if the DRA driver serves only the `v1beta1.DRAPlugin` gRPC service and not `v1.DRAPlugin`.
     is_v1beta1: bool,
 }
 
@@ -23,7 +23,7 @@ impl Driver {
         let is_v1beta1 = !has("v1.DRAPlugin");
         if is_v1beta1 && !has("v1beta1.DRAPlugin") {
             return Err(format!(
-                "the driver serves [{}], but this node requires v1.DRAPlugin or v1beta1.DRAPlugin",
+                "the DRA driver supports the gRPC services [{}], but this node requires v1.DRAPlugin or v1beta1.DRAPlugin",
                 services.join(", ")
             ));
         }
@@ -91,6 +91,6 @@ impl Driver {
 fn failed(call: &str, error: Option<String>) -> String {
     let cause = error
         .as_deref()
-        .unwrap_or("the response does not include the claim");
+        .unwrap_or("the DRA driver's response does not include the ResourceClaim");
     format!("{call} failed: {cause}")
 }

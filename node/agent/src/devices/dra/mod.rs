@@ -38,7 +38,7 @@ pub(crate) struct Claims {
     /// The registration socket, name and client of each driver, newest last. During a driver upgrade, the old and the
     /// new instance are both registered under the same name.
     drivers: Mutex<Vec<(PathBuf, String, Arc<Driver>)>>,
-    /// Locks by claim UID.
+    /// A lock for each ResourceClaim, keyed by UID. It serializes the calls that prepare and unprepare the claim.
     claim_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
@@ -96,7 +96,7 @@ struct ClaimCheckpoint {
 struct PreparedDevice {
     /// The names of the claim's requests that this device satisfies. An empty list means all requests of the claim.
     requests: Vec<String>,
-    /// CDI device names.
+    /// The CDI names of the prepared device, which are resolved when a container starts.
     names: Vec<String>,
 }
 
@@ -140,7 +140,7 @@ pub(crate) async fn prepare(
     for (entry, name) in claims_of(pod) {
         let name = name.ok_or_else(|| {
             format!(
-                "the ResourceClaim for {:?} has not been created yet",
+                "the ResourceClaim for the pod's claim {:?} has not been created yet",
                 entry.name
             )
         })?;
@@ -154,7 +154,7 @@ pub(crate) async fn prepare(
         claims.push((extended.resource_claim_name.as_str(), true));
     }
     for (name, is_generated) in claims {
-        // Boxed to keep the future small, since most pods have no claims.
+        // Box the inner future to keep this function's future small, because most pods have no ResourceClaims.
         let result = Box::pin(prepare_one(manager, pod, directory, name, is_generated)).await;
         result.map_err(|cause| format!("ResourceClaim {name}: {cause}"))?;
     }
@@ -268,7 +268,8 @@ pub(crate) fn devices(
     Ok(names)
 }
 
-/// Returns true if drivers may have prepared a claim for the pod.
+/// Returns true if the pod's directory holds a ResourceClaim checkpoint, which means that a DRA driver may have
+/// prepared devices for the pod.
 pub(crate) fn has_claims(directory: &PodDirectory) -> bool {
     !ClaimCheckpoint::all(directory).is_empty()
 }

@@ -10,11 +10,12 @@ use trireme_client::{DeleteOptions, Error, ListOptions};
 use trireme_model::kinds::RESOURCE_SLICE;
 use trireme_model::meta;
 
-/// How long a driver may stay unregistered, for example during an upgrade, before its slices are deleted. Matches the
-/// kubelet.
+/// How long a DRA driver may stay unregistered, for example during an upgrade, before the agent deletes its
+/// ResourceSlices. The kubelet uses the same delay.
 const WIPE_DELAY: Duration = Duration::from_secs(30);
 
-/// The drivers that may have ResourceSlices for this node. Persisted across agent restarts.
+/// Tracks the DRA drivers that may have ResourceSlices for this node, and when each was last seen. The driver names are
+/// persisted across agent restarts.
 pub(crate) struct Slices {
     file: PathBuf,
     last_seen: BTreeMap<String, Instant>,

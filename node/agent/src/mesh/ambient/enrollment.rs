@@ -1,4 +1,5 @@
-//! Enrollment files: the per-pod configuration for the node proxy, equivalent to what injection gives a sidecar.
+//! Writes the enrollment files of a pod in the ambient mesh. These files hold the node proxy's configuration for that
+//! pod, equivalent to the configuration that an injected sidecar gets.
 
 use super::member::Member;
 use k8s_openapi::api::core::v1::ServiceAccountTokenProjection;
@@ -18,8 +19,8 @@ const CONFIG_FILE: &str = "order.json";
 const TOKEN_AUDIENCE: &str = "istio-ca";
 const TOKEN_SECONDS: i64 = 43_200;
 const API_PORT: u16 = 443;
-/// Locations of the system CA bundle on common Linux distributions. The proxy reads only the first of these paths, so
-/// the host's bundle is copied to that path below the enrollment's `root` directory.
+/// Locations of the system CA bundle on common Linux distributions. The node proxy reads only the first path, relative
+/// to the `root` directory in each pod's proxy configuration. The host's bundle is therefore copied to that path.
 const SYSTEM_CA_BUNDLES: [&str; 3] = [
     "etc/ssl/certs/ca-certificates.crt",
     "etc/pki/tls/certs/ca-bundle.crt",
@@ -73,8 +74,9 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String>
 }
 
 impl ProxyConfig {
-    /// Updates the token and the CA bundle. The configuration file is written only once. It is written after the other
-    /// files, because the proxy starts serving the pod as soon as the configuration file exists.
+    /// Writes a pod's node proxy configuration to `directory`. The token and the CA bundle are updated whenever they
+    /// change. The configuration file is written only once, and last, because the proxy starts serving the pod as soon
+    /// as that file exists.
     ///
     /// The files are not fsynced. They are useless after a power failure, because the pod's network namespace no longer
     /// exists then.

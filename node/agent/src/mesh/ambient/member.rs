@@ -16,13 +16,14 @@ use trireme_network::{Interception, NetworkError};
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed step.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for the node proxy to serve the pod before the pod's mesh condition reports a problem.
+/// How long to wait for the node proxy to start serving a pod. After this time, the ambient mesh condition in the pod's
+/// status reports a problem.
 const PROXY_READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the node proxy continues to serve a pod after the mesh condition is removed from the pod's status. The
-/// delay gives the proxies of the pod's clients time to observe the removal.
+/// How long the node proxy continues to serve a pod that is leaving the ambient mesh, after the pod's status has
+/// stopped advertising mesh membership. The delay gives the proxies of the pod's clients time to observe that change.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 
-/// The mesh membership that the pod worker requests.
+/// The desired membership of a pod in the ambient mesh, as requested by the pod's worker task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DesiredMembership {
     Enrolled,
@@ -36,9 +37,10 @@ pub(super) struct Member {
     pub ambient: Arc<Ambient>,
     pub pod: Arc<Pod>,
     pub uid: String,
-    /// Name of the enrollment.
+    /// Name of the directory that holds this pod's node proxy configuration. It also identifies the pod in the proxy's
+    /// status.
     pub name: String,
-    /// True if a container was already running when the enrollment started.
+    /// True if one of the pod's containers was already running when the pod began to join the ambient mesh.
     pub is_running: bool,
     pub ip: String,
     pub network: PathBuf,
@@ -90,7 +92,8 @@ impl Member {
         }
     }
 
-    /// Runs `work` on the enrollment and its directory. Fails if the enrollment has been released.
+    /// Runs `work` on the pod's ambient mesh record (`Enrollment`) and its configuration directory. Fails if the record
+    /// no longer exists, for example because the pod's network namespace was removed.
     fn with_enrollment<T>(
         &self,
         work: impl FnOnce(&mut Enrollment, &Path) -> io::Result<T>,
@@ -143,8 +146,8 @@ impl Member {
         }
         // Installing the interception rules resets the open connections in the pod's network namespace, including the
         // proxy's connection to the control plane. The rules are therefore normally installed before the proxy starts
-        // serving the pod. If the application is already running, the rules are instead installed after the proxy has
-        // started serving the pod, so that the application keeps its network access in the meantime.
+        // serving the pod. If the application is already running, the order is reversed, so that the application keeps
+        // its network access while the proxy starts.
         let joined = async {
             if !self.is_running {
                 self.intercept().await?;
@@ -167,8 +170,8 @@ impl Member {
     }
 
     async fn intercept(&self) -> Result<(), String> {
-        // Create the enrollment directory before installing the rules. After an agent restart, the directory shows that
-        // the pod may have interception rules.
+        // Create the pod's proxy configuration directory before installing the interception rules. After an agent
+        // restart, the directory's existence shows that the pod may have such rules.
         self.with_enrollment(|_, directory| enrollment::create_private_dir(directory))?;
         let rules = Interception {
             by_mark: true,

@@ -44,10 +44,11 @@ use trireme_node_lifecycle::{Instance, PodRuntime, SandboxState, manifest};
 /// How long a container start waits for the node proxy. After this timeout, the start fails with an error that states
 /// the cause, and is retried later.
 const ENROLLMENT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The marker file that exists in an enrollment's directory while the pod's interception rules are active.
+/// Name of a marker file in a pod's node proxy configuration directory. The file exists while the pod's traffic
+/// interception rules are active.
 const INTERCEPTED: &str = "intercepted";
 
-/// The state of a pod's enrollment.
+/// How far a pod has progressed in joining or leaving the ambient mesh.
 #[derive(Clone, Debug, PartialEq)]
 enum Stage {
     /// The pod is joining the mesh. If joining has been blocked for a while, the value is the reason why it is blocked.
@@ -58,10 +59,10 @@ enum Stage {
     Leaving,
 }
 
-/// One enrollment of a pod's network namespace in the mesh.
+/// The record of one pod's membership in the ambient mesh. It applies to the pod's current network namespace.
 #[derive(Clone, Debug)]
 struct Enrollment {
-    /// Name of the enrollment's directory.
+    /// Name of the directory that holds the pod's node proxy configuration, in the form `<uid>.<number>`.
     name: String,
     stage: Stage,
     since: Timestamp,
@@ -75,10 +76,11 @@ pub(crate) struct Ambient {
     directory: PathBuf,
     /// The namespaces that are labelled for ambient mode. The label enrolls the pods of these namespaces in the mesh.
     namespaces: watch::Sender<BTreeSet<String>>,
-    /// Enrollments by pod UID. The files of an enrollment are modified only while the internal lock of this watch
-    /// channel is held.
+    /// The ambient mesh record of each pod, keyed by pod UID. A pod's proxy configuration files are modified only while
+    /// the internal lock of this watch channel is held.
     enrollments: watch::Sender<BTreeMap<String, Enrollment>>,
-    /// Names of the enrollments that have a proxy configuration on disk.
+    /// The directory names of the pods whose node proxy configuration has been written to disk. The proxy is kept
+    /// running while this set is not empty.
     configs: watch::Sender<BTreeSet<String>>,
     proxy_status: watch::Sender<process::ProxyStatus>,
     /// The service account tokens for the node proxy. They are cached separately from the projected tokens that pod
@@ -86,7 +88,7 @@ pub(crate) struct Ambient {
     tokens: Tokens,
 }
 
-/// A pod worker's handle to the pod's enrollment task.
+/// The handle through which a pod worker controls the task that makes the pod join or leave the ambient mesh.
 pub(crate) struct Membership {
     desired: watch::Sender<DesiredMembership>,
     task: AbortHandle,
@@ -124,8 +126,8 @@ fn truncate_to_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
 
-/// Restores the enrollments that the previous agent process left on disk, at most one for each known pod. Removes all
-/// other enrollments.
+/// Restores the ambient mesh records (enrollments) from the per-pod directories that the previous agent process left.
+/// Keeps at most one directory for each known pod, and deletes all others.
 fn restore_enrollments(
     pods: &Path,
     is_known: impl Fn(&str) -> bool,
@@ -195,7 +197,8 @@ impl Ambient {
         self.enrollments.borrow().contains_key(uid)
     }
 
-    /// Returns the mesh condition for the pod's status.
+    /// Returns the pod status condition that reports whether the node proxy serves the pod. Returns `None` if the pod
+    /// should have no such condition.
     pub fn condition(&self, uid: &str) -> Option<PodCondition> {
         let Enrollment { stage, since, .. } = self.enrollments.borrow().get(uid)?.clone();
         let (status, problem) = match stage {
@@ -213,8 +216,8 @@ impl Ambient {
         })
     }
 
-    /// Returns the name of the pod's enrollment. Creates the enrollment unless it was restored from the previous agent
-    /// process.
+    /// Returns the name of the pod's ambient mesh record (enrollment), which is also its directory name. Creates the
+    /// record unless it was restored from the previous agent process.
     fn enroll(&self, uid: &str) -> String {
         let mut name = String::new();
         self.enrollments.send_modify(|all| {
@@ -311,7 +314,8 @@ pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
     });
 }
 
-/// Waits until a container of the pod may start. Returns immediately if the pod is not enrolled.
+/// Waits until the node proxy serves the pod and intercepts its traffic, so that a container may start. Returns
+/// immediately if the pod does not belong in the ambient mesh.
 pub(crate) async fn wait_until_intercepted(
     ambient: &Ambient,
     pod: &Pod,

@@ -27,20 +27,23 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The only environment variables that the proxy inherits from the agent. The list is restricted because custom tags in
 /// a Telemetry resource can expose the proxy's environment variables.
 const INHERITED_ENV: [&str; 2] = ["PROXY_LOG", "LD_LIBRARY_PATH"];
-/// The proxy's OOM score adjustment. It is as low as that of a container shim, because many pods depend on the proxy.
+/// The node proxy's OOM score adjustment. It equals the low value of a container shim, because many pods depend on the
+/// proxy.
 const OOM_SCORE: &str = "-998";
 
 /// The latest status that the proxy reported.
 #[derive(Debug, Default)]
 pub(super) struct ProxyStatus {
-    /// Status by enrollment name: `true` if the proxy serves the pod, otherwise a string with the cause.
+    /// The status of each pod in the ambient mesh, keyed by the name of its proxy configuration directory. The value is
+    /// `true` if the proxy serves the pod, and otherwise a string with the cause.
     pods: BTreeMap<String, Value>,
     /// The reason why the proxy is not running.
     failure: Option<String>,
 }
 
 impl ProxyStatus {
-    /// Returns `Ok` if the proxy serves the named enrollment, otherwise the cause.
+    /// Returns `Ok` if the node proxy serves the pod whose configuration directory is `name`. Otherwise returns the
+    /// reason why it does not.
     pub fn check_serving(&self, name: &str) -> Result<(), String> {
         match self.pods.get(name) {
             Some(Value::Bool(true)) => Ok(()),
@@ -58,7 +61,8 @@ pub(super) async fn supervise(ambient: &Ambient) {
     let mut configs = ambient.configs.subscribe();
     let mut backoff = INITIAL_BACKOFF;
     loop {
-        // Cannot fail, because `ambient` owns the sender.
+        // Wait until at least one pod has a proxy configuration. The wait cannot fail, because `ambient` owns the
+        // sender.
         let _ = configs.wait_for(|it| !it.is_empty()).await;
         let started = Instant::now();
         let result = connect_or_start(ambient).await;
@@ -107,7 +111,7 @@ async fn connect_or_start(ambient: &Ambient) -> io::Result<()> {
         if started.elapsed() > START_TIMEOUT {
             child.kill().await?;
             return Err(io::Error::other(
-                "timed out waiting for the proxy to listen",
+                "timed out waiting for the node proxy to start listening",
             ));
         }
     }

@@ -16,17 +16,19 @@ use tokio::sync::{mpsc, watch};
 use trireme_network::arp::{ArpSocket, MacAddress, Packet};
 use trireme_node_lifecycle::l2_election::{Effect, Election, POLL_INTERVAL_MS};
 
-/// Number of recent election queries for which replies are still accepted. One query is sent per poll interval, so a
-/// reply may be late by at most this many poll intervals.
+/// Number of recent queries to peer nodes whose replies are still accepted. The queries ask which load balancer IPs a
+/// peer announces. One is sent per poll interval, so a reply may be late by at most this many intervals.
 const MAX_PENDING_NONCES: usize = 4;
-/// Limit on reads from one socket per iteration, so that a flood cannot starve the timers.
+/// Maximum number of packets that the announcer reads from one socket per loop iteration, so that a packet flood cannot
+/// delay its timers.
 const MAX_READS_PER_ITERATION: usize = 256;
 /// Interval for retrying sockets that failed to open.
 const REOPEN_INTERVAL_MS: u64 = 1_000;
 
 pub(super) type Assignments = Arc<BTreeMap<Ipv4Addr, Assignment>>;
 
-/// An announcer event, reported as a Kubernetes event.
+/// Something that happened to a load balancer IP on this node. It is reported as a Kubernetes event on the Service that
+/// owns the IP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AnnouncerEvent {
     Started(Ipv4Addr),
@@ -35,7 +37,7 @@ pub(super) enum AnnouncerEvent {
 }
 
 pub(super) struct Announcer {
-    /// The UDP address on which this node exchanges election messages with its peers.
+    /// This node's UDP address for the messages by which nodes elect the announcer of each load balancer IP.
     pub address: SocketAddr,
     pub assignments: watch::Receiver<Assignments>,
     pub events: mpsc::Sender<AnnouncerEvent>,
@@ -55,7 +57,8 @@ struct State {
 }
 
 impl Announcer {
-    /// Runs until the sender of the assignments is dropped.
+    /// Runs the loop that announces load balancer IPs with ARP. Returns when the sender of the `assignments` channel is
+    /// dropped.
     pub fn run(mut self, runtime: &Handle) {
         let mut state = State {
             assignments: Assignments::default(),
@@ -108,14 +111,15 @@ impl Announcer {
         state.assignments = assignments;
         state.reopen_ms = now_ms;
         if state.assignments.is_empty() {
-            // Close the socket, so that peers learn immediately that this node is not announcing.
+            // This node has no load balancer IP left to announce. Close the UDP socket, so that peer nodes learn this
+            // immediately.
             state.peer_socket = None;
             state.links.clear();
         }
     }
 
-    /// Executes an action (`Effect`) that the election requested. If a packet caused the action, `source_mac` is the
-    /// MAC address of the host that sent the packet.
+    /// Performs an action that the announcer election requested for a load balancer IP, such as sending an ARP probe or
+    /// announcement. If a received packet caused the action, `source_mac` is its sender's MAC address.
     fn execute(&self, state: &mut State, effect: Effect, source_mac: Option<MacAddress>) {
         let event = match effect {
             Effect::Probe {
@@ -192,7 +196,8 @@ impl State {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Opens the sockets that are missing or have failed.
+    /// Opens the UDP socket for peer nodes and the ARP sockets, if they are not open. Tries at most once per
+    /// `REOPEN_INTERVAL_MS`.
     fn open(&mut self, address: SocketAddr) {
         let now_ms = self.now_ms();
         if now_ms < self.reopen_ms {
@@ -230,7 +235,8 @@ impl State {
         }
     }
 
-    /// Returns true if this node holds the address and has an open link to announce it on.
+    /// Returns true if this node is the elected announcer of the load balancer IP and has an open ARP socket on which
+    /// to announce it.
     fn serves(&self, address: IpAddr) -> bool {
         let IpAddr::V4(ipv4) = address else {
             return false;
@@ -382,13 +388,14 @@ impl State {
         let rank = self.election.rank(address).unwrap_or_default();
         match packet.rank() {
             Some(other) => {
-                // The MAC address breaks the tie if both nodes claim the same rank.
+                // Another node announces the same load balancer IP. The node with the lower rank number has priority.
+                // If the ranks are equal, the lower MAC address has priority.
                 let comes_first = (other, packet.sender_hardware) < (rank, local_mac);
                 let effect = self.election.on_announcement(address, comes_first, now_ms);
                 effect.into_iter().collect()
             }
-            // A node announces an address by sending both a gratuitous ARP request and a gratuitous ARP reply. Ignore
-            // the reply, because only the request carries the sender's rank.
+            // A node announces a load balancer IP by sending both a gratuitous ARP request and a gratuitous ARP reply.
+            // Ignore the reply, because only the request carries the sender's rank in the announcer election.
             None if packet.is_announcement() && !packet.is_request() => Vec::new(),
             None => self.election.on_foreign_claim(address, now_ms),
         }

@@ -1,4 +1,4 @@
-//! Computes which nodes can announce each load balancer IP, and their ranks.
+//! Computes which nodes can announce each load balancer IP, and ranks them in order of priority for announcing it.
 
 use crate::network::services::{Services, endpoint_nodes};
 use serde_json::Value;
@@ -17,12 +17,13 @@ const AGENT_PORT: u16 = 10250;
 /// A node that is eligible to announce load balancer IPs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
-    /// The address at which the node's agent receives election messages.
+    /// The UDP address at which the node's agent receives the messages that elect the announcer of each load balancer
+    /// IP.
     pub address: SocketAddr,
     pub labels: BTreeMap<String, String>,
 }
 
-/// Candidates by node name.
+/// The nodes that are eligible to announce load balancer IPs, keyed by node name.
 pub(crate) type Candidates = BTreeMap<String, Candidate>;
 
 impl Candidate {
@@ -72,11 +73,12 @@ pub(super) struct Links {
     pub by_name: BTreeMap<String, u32>,
 }
 
-/// This node's assignment for a load balancer IP, either as the announcer or as a standby.
+/// This node's role for one load balancer IP: its rank among the nodes that can announce the IP, and the interfaces to
+/// use. Rank 0 is the preferred announcer, and the others are standbys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub rank: u8,
-    /// The addresses of the nodes that rank higher than this node.
+    /// The UDP addresses of the nodes that have priority over this node for announcing the load balancer IP.
     pub predecessors: Vec<SocketAddr>,
     /// The interfaces on which the address is announced.
     pub links: Vec<u32>,
@@ -156,11 +158,11 @@ pub(super) fn assignments(
     owners.iter().filter_map(assignment).collect()
 }
 
-/// Returns `None` if this node may not announce the address. Otherwise returns two values:
+/// Determines from the L2Advertisements which nodes may announce a load balancer IP. Returns `None` if this node may
+/// not. Otherwise returns two values:
 ///
-/// - A predicate that is true for each node that may announce the address.
-/// - The interfaces on which this node announces the address. `None` here means the interface that is connected to the
-///   address's subnet.
+/// - A predicate that is true for each node that may announce the IP.
+/// - The interfaces on which this node announces the IP, or `None` to use the interface on the IP's subnet.
 fn allowed_announcers<'a>(
     address: Ipv4Addr,
     config: &'a L2Config,
@@ -200,9 +202,9 @@ fn allowed_announcers<'a>(
     Some((allowed, interfaces))
 }
 
-/// Returns a node's rendezvous hash for an address, which determines the node's rank. Every node computes the same
-/// value. The hash depends on the address, so the addresses are spread across the nodes. Adding or removing a node does
-/// not change the order of the other nodes.
+/// Returns the rendezvous hash that orders a node among the candidates for announcing a load balancer IP. Every node
+/// computes the same value. The hash depends on the IP, so the IPs are spread across the nodes. Adding or removing a
+/// node does not change the order of the other nodes.
 fn rendezvous_hash(node: &str, address: Ipv4Addr) -> u64 {
     // FNV-1a followed by the splitmix64 finalizer, which mixes all bits.
     let bytes = node.bytes().chain(address.octets());

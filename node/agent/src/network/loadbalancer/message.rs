@@ -26,7 +26,8 @@ pub(super) struct Message {
     pub kind: Kind,
     /// The query's nonce, which the reply echoes.
     pub nonce: u64,
-    /// The queried addresses. The flag of an address is true if the sender of this message announces that address.
+    /// The load balancer IPs that the query or reply is about. Each has a flag that is true if the sender of this
+    /// message announces that IP.
     pub addresses: Vec<(IpAddr, bool)>,
 }
 

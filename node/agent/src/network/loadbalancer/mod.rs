@@ -1,5 +1,5 @@
-//! L2 announcement of load balancer IPs, compatible with MetalLB: computes this node's assignments and runs the
-//! announcer thread.
+//! L2 announcement of load balancer IPs, compatible with MetalLB. This module computes the IPs that this node can
+//! announce, and runs the thread that announces them with ARP.
 
 mod announcer;
 mod derive;
@@ -30,11 +30,12 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks of whether the API server serves the MetalLB resources yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Capacity of the announcer's event queue. The queue can hold all events even if this node starts announcing every
-/// address of a pool while the API server is unreachable.
+/// Capacity of the queue for the announcer thread's Kubernetes events. It is large enough for this node to start
+/// announcing every address of a pool while the API server is unreachable.
 const EVENT_QUEUE_CAPACITY: usize = 256;
 
-/// Applies a Node change to the candidates. Returns true if they changed.
+/// Updates the set of nodes that can announce load balancer IPs after a Node watch event. Returns true if the set
+/// changed.
 pub(crate) fn apply_node_change(candidates: &mut Candidates, change: &Change) -> bool {
     match change {
         Change::Upsert(node) => {
@@ -98,7 +99,8 @@ struct LinkCache {
 }
 
 impl LinkCache {
-    /// Queries the interfaces again if the arguments changed or the result is stale.
+    /// Looks up the host's network interfaces by subnet for `addresses` and by name for `names`. Skips the lookup if
+    /// the cached result is recent and was made for the same arguments.
     async fn refresh(
         &mut self,
         addresses: BTreeSet<Ipv4Addr>,
@@ -127,7 +129,8 @@ impl LinkCache {
     }
 }
 
-/// Keeps the announcer's assignments up to date until `shutdown`.
+/// Starts the thread that announces load balancer IPs. Until `shutdown`, keeps it informed of the IPs that this node
+/// can announce.
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     tokio::select! {
         () = wait_until_served(&network) => {}
@@ -229,8 +232,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     }
 }
 
-/// Returns the addresses and interface names to look up on the host. Both are empty if no Service has an address from a
-/// pool.
+/// Returns the IP addresses and the interface names for which the host's network interfaces must be looked up. Both
+/// sets are empty if no Service has a load balancer IP from a pool.
 fn link_query(
     ip_owners: &BTreeMap<Ipv4Addr, Owner>,
     nodes: &Candidates,

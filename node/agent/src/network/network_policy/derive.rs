@@ -35,25 +35,26 @@ pub(super) struct ClusterState {
 #[derive(Clone, Debug)]
 pub(super) struct ParsedPolicy {
     pods: LabelSelector,
-    /// `None` if the policy does not apply to this direction.
+    /// The policy's ingress rules, or `None` if the policy does not apply to ingress. The same holds for `egress`.
     ingress: Option<Vec<Rule>>,
     egress: Option<Vec<Rule>>,
-    /// See [`kinds::policy_references_pods`].
+    /// True if enforcing the policy requires information about other pods, for example because it selects peers by
+    /// label. See [`kinds::policy_references_pods`].
     pub references_pods: bool,
 }
 
 #[derive(Clone, Debug)]
 struct Rule {
-    /// Empty means all peers.
+    /// The peers that this NetworkPolicy rule allows. An empty list allows all peers.
     peers: Vec<Peer>,
-    /// `None` means all ports.
+    /// The ports that this NetworkPolicy rule allows. `None` allows all ports.
     ports: Option<Vec<Port>>,
 }
 
 #[derive(Clone, Debug)]
 enum Peer {
     Pods {
-        /// `None` means the policy's own namespace.
+        /// Selects the namespaces of the peer pods. `None` selects only the NetworkPolicy's own namespace.
         namespaces: Option<LabelSelector>,
         pods: LabelSelector,
     },
@@ -88,7 +89,8 @@ pub(super) fn labels(object: &Value) -> Labels {
 }
 
 impl PolicyPod {
-    /// Converts a pod with the given addresses. Returns `None` for a `hostNetwork` pod.
+    /// Extracts the fields that NetworkPolicies need from a pod that has the given IP addresses. Returns `None` for a
+    /// `hostNetwork` pod.
     pub fn at(addresses: Addresses, pod: &Value) -> Option<PolicyPod> {
         let spec = &pod["spec"];
         if spec["hostNetwork"] == true {
@@ -268,8 +270,8 @@ pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
     }
 }
 
-/// Assigns an index to each distinct peer group and named port, so that all policies that refer to the same group or
-/// port share one kernel set.
+/// Assigns an index to each distinct pod selection (namespaces plus pod selector) and to each named port.
+/// NetworkPolicies that use the same selection or port then share one address set in the kernel.
 struct SetInterner<'a> {
     cluster: &'a ClusterState,
     pods: Vec<&'a PolicyPod>,
@@ -279,8 +281,8 @@ struct SetInterner<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Group<'a> {
-    /// The namespaces of the peer group. `Ok` holds the name of a single namespace, and `Err` holds a namespace
-    /// selector. `Err` does not indicate a failure.
+    /// The namespaces in which a NetworkPolicy peer selects pods. The `Result` serves as an either type: `Ok` holds the
+    /// name of a single namespace, and `Err` holds a namespace selector.
     namespaces: Result<&'a str, &'a LabelSelector>,
     pods: &'a LabelSelector,
 }

@@ -25,8 +25,8 @@ use trireme_node_lifecycle::SandboxState;
 
 /// Minimum debounce delay for API changes. Changes of local pods are applied immediately.
 const MIN_DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
-/// The debounce delay is at least this multiple of the last sync's duration. Debounced syncs then run for at most one
-/// fifth of the time, so they use at most 20% of a CPU even in a large cluster.
+/// The debounce delay before a sync of the NetworkPolicy rules is at least this multiple of the previous sync's
+/// duration. Debounced syncs therefore use at most 20% of a CPU, even in a large cluster.
 const DEBOUNCE_FACTOR: u32 = 4;
 /// Delay before retrying a failed API request or kernel update.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,8 +34,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new pod waits for its policy rules to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A generation number that is higher than any real generation. Setting the applied generation to this value makes all
-/// current and future calls to `wait_until_applied` return immediately.
+/// A value higher than any real generation of the set of local pods. Marking it as applied makes `wait_until_applied`
+/// return immediately, so that pods do not wait for NetworkPolicy rules.
 const ALL_GENERATIONS: u64 = u64::MAX;
 
 /// This node's pods by UID, and a generation number that is incremented whenever the pods change.
@@ -53,7 +53,8 @@ pub(crate) struct Policies {
 }
 
 impl Policies {
-    /// Starts with the pods of the previous agent, so that the first rule sync includes them.
+    /// Creates the NetworkPolicy state with the pods that the previous agent process checkpointed, so that the first
+    /// sync of the kernel rules includes them.
     pub fn new(records: &[Record]) -> Policies {
         let mut pods = BTreeMap::new();
         for (uid, saved) in records {
@@ -75,8 +76,8 @@ impl Policies {
         }
     }
 
-    /// Records a pod with its addresses, or removes the pod if `at` is `None`. Returns the generation to pass to
-    /// [`Policies::wait_until_applied`].
+    /// Adds or updates a local pod for NetworkPolicy enforcement, or removes it if `at` is `None`. Returns a generation
+    /// number. Pass it to [`Policies::wait_until_applied`] to wait until the kernel rules reflect this change.
     pub fn set_pod(&self, uid: &str, at: Option<(&Pod, Addresses)>) -> u64 {
         let new = at.and_then(|(pod, addresses)| subject(pod, addresses));
         self.local_pods.send_if_modified(|local| {
@@ -93,7 +94,8 @@ impl Policies {
         self.local_pods.borrow().generation
     }
 
-    /// Waits until the kernel rules include this generation.
+    /// Waits until the kernel's NetworkPolicy rules reflect the local pods as of generation `change`, a number returned
+    /// by `set_pod`.
     pub async fn wait_until_applied(&self, change: u64) -> Result<(), String> {
         let mut current = self.applied_generation.subscribe();
         let reached = current.wait_for(|current| *current >= change);
@@ -154,7 +156,7 @@ struct State {
     listed: bool,
     peers: Option<PeerWatches>,
     rules: PolicyRules,
-    /// Created when the first local pod has an IPv6 address.
+    /// The kernel's NetworkPolicy rules for IPv6. `None` until a local pod has an IPv6 address.
     ipv6_rules: Option<PolicyRules<Ipv6Addr>>,
 }
 
@@ -374,7 +376,8 @@ fn restore_if_removed<A: Address>(rules: &mut PolicyRules<A>) -> Result<(), Netw
     Ok(())
 }
 
-/// Runs [`State::sync_rules`] on a blocking thread.
+/// Syncs the kernel's NetworkPolicy rules by running [`State::sync_rules`] on a blocking thread. Gives `state` back
+/// together with the result.
 async fn sync_rules(
     mut state: State,
     local: Option<BTreeMap<String, PolicyPod>>,

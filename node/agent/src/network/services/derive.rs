@@ -42,8 +42,8 @@ pub(super) fn is_headless(service: &Service) -> bool {
         .is_some_and(|ip| ip == "None")
 }
 
-/// Returns true if another service proxy handles the Service. Such a Service still gets DNS records and environment
-/// variables.
+/// Returns true if the Service has the `service-proxy-name` label, which assigns it to a different service proxy. Such
+/// a Service still gets DNS records and environment variables.
 pub(super) fn has_other_proxy(service: &Service) -> bool {
     let labels = service.metadata.labels.as_ref();
     labels.is_some_and(|it| it.contains_key("service.kubernetes.io/service-proxy-name"))
@@ -223,8 +223,9 @@ fn headless(services: &Services, key: &Key, include_not_ready: bool) -> Vec<Endp
     found
 }
 
-/// Returns the service environment variables (`{SVCNAME}_SERVICE_HOST` and others) for the `kubernetes` Service and, if
-/// `links` is set, the namespace's Services.
+/// Returns the environment variables that describe Services to a container, such as `{SVCNAME}_SERVICE_HOST`. The
+/// `kubernetes` Service is always included. The Services in `namespace` are included if `links` (`enableServiceLinks`)
+/// is true.
 pub(crate) fn environment(
     services: &Services,
     namespace: &str,
@@ -457,7 +458,8 @@ mod tests {
         assert_eq!(ipv4.cluster_ips, [Ipv4Addr::new(10, 43, 0, 7)]);
         assert_eq!(ipv4.external_ips, [Ipv4Addr::new(192, 0, 2, 7)]);
         assert_eq!(ipv4.endpoints.len(), 1);
-        // The source ranges admit no IPv4 client.
+        // The Service's source ranges are all IPv6, so the IPv4 rule allows only the unspecified address, which matches
+        // no client.
         assert_eq!(ipv4.sources, [Cidr::single(Ipv4Addr::UNSPECIFIED)]);
         let ipv6 = &RuleCache::<Ipv6Addr>::default().rules(&both, LOCAL_TOPOLOGY)[0];
         assert_eq!(ipv6.cluster_ips, ["fd43::7".parse::<Ipv6Addr>().unwrap()]);

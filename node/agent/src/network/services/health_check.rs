@@ -75,7 +75,7 @@ async fn serve_port(network: Arc<NodeNetwork>, port: u16, key: Key) {
 }
 
 async fn listen(network: &Arc<NodeNetwork>, port: u16, key: &Key) -> std::io::Result<Infallible> {
-    // Bind dual-stack if the kernel supports IPv6, otherwise IPv4.
+    // Listen on `::`, which accepts both IP families. Fall back to `0.0.0.0` if the kernel does not support IPv6.
     let addresses: [SocketAddr; 2] = [
         (Ipv6Addr::UNSPECIFIED, port).into(),
         (Ipv4Addr::UNSPECIFIED, port).into(),

@@ -9,7 +9,7 @@ use trireme_network::{Address, Addresses, Affinity, Endpoint, Protocol, ServiceR
 /// Host port rules by pod UID.
 pub(crate) type HostPorts = BTreeMap<String, PodPorts>;
 
-/// The rules of one pod.
+/// The forwarding rules for the host ports of one pod, by IP family.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct PodPorts {
     pub ipv4: Vec<ServiceRule>,
@@ -54,7 +54,8 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
             // An empty host IP or `::` matches every address of the node. `0.0.0.0`, which is handled below, matches
             // all of the node's IPv4 addresses.
             "" | "::" => None,
-            // The kernel cannot redirect traffic from the IPv6 loopback address.
+            // Create no rule for the host IP `::1`, because the kernel cannot redirect traffic from the IPv6 loopback
+            // address.
             "::1" => return None,
             ip => Some(ip.parse::<A>().ok()?).filter(|ip| ip.number() != 0),
         };

@@ -29,20 +29,21 @@ use trireme_network::{
     Address, AddressPool, Cidr, NetworkError, ServiceRule, ServiceRules, ServiceRulesConfig,
 };
 
-/// Minimum interval between syncs. The first change is applied immediately, and those that follow within this interval
-/// are batched.
+/// Minimum interval between updates of the kernel's Service rules. The first change is applied immediately. Changes
+/// that follow within this interval are batched.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before retrying after the kernel rejected the rules.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Namespace and name.
+/// The namespace and name of a Kubernetes object, such as a Service.
 type Key = (String, String);
 
 /// A snapshot of all Services and their EndpointSlices.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Services {
     pub services: BTreeMap<Key, Arc<Service>>,
-    /// EndpointSlices by Service, then by slice name.
+    /// The EndpointSlices of each Service, keyed by the Service's namespace and name. The inner map is keyed by
+    /// EndpointSlice name.
     slices: BTreeMap<Key, Arc<Slices>>,
     services_listed: bool,
     slices_listed: bool,
@@ -211,7 +212,8 @@ pub(crate) async fn run(
             kernel_sender.send_replace(view.clone());
             let last = published.view.borrow().clone();
             if !(last.is_synced() && view.has_same_dns_records(&last)) {
-                // Let the rule sync start before building the DNS records.
+                // Yield, so that the task that writes the kernel's Service rules can start before this task builds the
+                // DNS records.
                 tokio::task::yield_now().await;
                 let names = snapshot(&view, &network.context.config.cluster_domain);
                 published.names.send_replace(Arc::new(names));
@@ -231,7 +233,7 @@ const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The kernel's Service rules for both IP families.
 struct KernelRules {
     ipv4: Option<ServiceRules>,
-    /// Created once the cluster has IPv6.
+    /// The kernel's Service rules for IPv6. `None` until the cluster has IPv6 CIDRs.
     ipv6: Option<ServiceRules<Ipv6Addr>>,
 }
 
@@ -354,8 +356,8 @@ fn ipv4_service_rules(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRu
 
 fn ipv6_service_rules(cidrs: Ipv6Cidrs) -> Option<ServiceRules<Ipv6Addr>> {
     Some(ServiceRules::new(ServiceRulesConfig {
-        // Use the node's address within its own pod CIDR, even if the host has another IPv6 address. All pods have a
-        // route to the address in the pod CIDR.
+        // As the node's IPv6 address for Service rules, use the address that the node has in its own pod CIDR, even if
+        // the host has another one. All pods have a route to that address.
         node_ip: AddressPool::node_address(cidrs.pods)?,
         pod_cidr: cidrs.pods,
         cluster_cidr: cidrs.cluster,

@@ -1,5 +1,6 @@
-//! Endpoint selection for a Service, as in kube-proxy. Uses the ready endpoints, filtered by topology hints where they
-//! apply, and falls back to terminating endpoints that are still serving.
+//! Selects the endpoints that receive a Service's traffic, as kube-proxy does. Ready endpoints are preferred, and are
+//! filtered by topology hints where hints apply. If none is ready, terminating endpoints that are still serving are
+//! used.
 
 use super::derive::port_number;
 use super::{Key, Services};
@@ -18,7 +19,7 @@ pub(crate) struct NodeTopology<'a> {
 /// The selected endpoints of one Service port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SelectedEndpoints<A> {
-    /// Endpoints for the `Cluster` traffic policy.
+    /// The endpoints that receive traffic under the `Cluster` traffic policy.
     pub cluster_wide: Vec<Endpoint<A>>,
     /// The endpoints on this node that the `Local` traffic policy uses and that are not already in `cluster_wide`.
     pub local_only: Vec<Endpoint<A>>,
@@ -27,7 +28,7 @@ pub(super) struct SelectedEndpoints<A> {
 /// The state of an endpoint that can receive traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
-    /// Terminating, but still serving.
+    /// The endpoint is terminating, but its `serving` condition is still true.
     Terminating,
     Ready,
 }
@@ -64,7 +65,7 @@ pub(super) fn select_endpoints<A: Address>(
     let cluster_wide = filter_by_hints(&usable, topology)
         .unwrap_or_else(|| or_terminating(select(Health::Ready, false), false));
     let mut local_only = or_terminating(select(Health::Ready, true), true);
-    // `cluster_wide` is sorted, as the binary search requires.
+    // Remove the local endpoints that are already in `cluster_wide`. A binary search works because that list is sorted.
     local_only.retain(|endpoint| cluster_wide.binary_search(endpoint).is_err());
     SelectedEndpoints {
         cluster_wide,
@@ -218,7 +219,9 @@ mod tests {
         services
     }
 
-    /// Returns the endpoints for the `Cluster` policy and the additional ones for the `Local` policy.
+    /// Runs endpoint selection for a test Service and returns two lists of last address octets. The first holds the
+    /// endpoints for the `Cluster` traffic policy. The second holds the endpoints that only the `Local` traffic policy
+    /// uses.
     fn selected(endpoints: &[(u8, Value)], node: &str, zone: Option<&str>) -> (Vec<u8>, Vec<u8>) {
         let port = ServicePort::default();
         let topology = NodeTopology { node, zone };

@@ -183,7 +183,8 @@ where
 fn unverified() -> Arc<rustls::ClientConfig> {
     match trireme_client::unverified_config() {
         Ok(config) => Arc::new(config),
-        // ring supports the default TLS versions, so an error here is a bug.
+        // Building the TLS configuration fails only if the crypto provider (`ring`) lacks the default TLS versions. It
+        // supports them, so an error here is a bug.
         Err(error) => unreachable!("the default TLS versions are not supported: {error}"),
     }
 }

@@ -15,7 +15,8 @@ pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
         .max(1);
     let timeout = Duration::from_secs(seconds);
     let result = if let Some(exec) = &probe.exec {
-        // The command may reference environment variables that have literal values in the pod spec.
+        // Expand `$(NAME)` references in the probe's command. Only environment variables that have a literal `value` in
+        // the pod spec can be resolved.
         let variables = target.container.env.iter().flatten();
         let variables = variables
             .map(|it| (it.name.clone(), it.value.clone().unwrap_or_default()))

@@ -46,9 +46,9 @@ impl Target<'_> {
                     SocketAddr::V4(_) => TcpSocket::new_v4()?,
                     SocketAddr::V6(_) => TcpSocket::new_v6()?,
                 };
-                // Mark the connection so that it bypasses the mesh proxy. The node's packet rules rewrite the source
-                // address of a marked connection, and the pod's interception rules do not redirect connections from the
-                // rewritten address.
+                // Set a packet mark on the probe's socket, so that the connection bypasses the pod's mesh proxy. The
+                // node rewrites the source address of a marked connection. The pod's interception rules do not redirect
+                // connections from that rewritten address.
                 setsockopt(&socket, sockopt::Mark, &PROBE_MARK)?;
                 socket.connect(to).await
             }
@@ -222,7 +222,8 @@ async fn grpc_health(
             return Err(format!("rpc error: code = {code}"));
         }
         match body.to_bytes().as_ref() {
-            // Uncompressed, length 2, field 1 with varint 1 (`SERVING`).
+            // These bytes are a gRPC health response with the status `SERVING`: the flag 0 (uncompressed), the
+            // four-byte length 2, and protobuf field 1 with the value 1.
             [0, 0, 0, 0, 2, 8, 1] => Ok(()),
             _ => Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()),
         }

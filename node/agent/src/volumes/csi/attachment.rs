@@ -32,7 +32,8 @@ fn is_terminating(snapshot: &PodSnapshot) -> bool {
         || snapshot.pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Waits until the volume is attached and returns its publish context.
+/// Waits until a CSI volume is attached to this node. Returns the attachment metadata that must be passed to the driver
+/// as `publish_context`.
 pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, String>, String> {
     let (manager, volume) = (request.manager, request.volume);
     let volume_name = status_name(&volume.driver, &volume.handle);
@@ -48,8 +49,8 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
             Ok(reported) => reported.get(&volume_name).copied().unwrap_or_default(),
             Err(_) => return false,
         };
-        // Ignore versions of the Node object whose resource version is older than `since`. They may list an attachment
-        // from an earlier use of the volume.
+        // `since` is the resource version at which the Node first listed the volume in `volumesInUse`. Ignore older
+        // versions of the Node, because they may list an attachment from an earlier use of the volume.
         let is_attached = |node: &Node| version(node) >= since && may_mount(node, &volume_name);
         let attached = node.wait_for(|node| node.as_deref().is_some_and(is_attached));
         attached.await.is_ok()

@@ -59,14 +59,15 @@ fn labels(node: &Node, infos: &DriverInfos) -> Map<String, Value> {
     labels
 }
 
-/// Returns true if the Node's annotation lists the current drivers. Returns false after the Node object has been
-/// recreated, because the new object lacks the annotation.
+/// Returns true if the Node's `csi.volume.kubernetes.io/nodeid` annotation lists exactly the CSI drivers in `infos`.
+/// Returns false after the Node object has been recreated, because the new object lacks the annotation.
 pub(super) fn is_published(node: &Node, infos: &DriverInfos) -> bool {
     let annotations = node.metadata.annotations.as_ref();
     annotations.and_then(|annotations| annotations.get(NODE_IDS)) == node_ids(infos).as_ref()
 }
 
-/// Writes the CSINode object and the Node's annotation and labels. Only this node writes them.
+/// Publishes this node's CSI drivers. Writes the CSINode object, and the node ID annotation and topology labels of the
+/// Node. No other component writes these.
 pub(super) async fn write(
     context: &NodeContext,
     node: &Node,

@@ -17,7 +17,7 @@ use trireme_proto::csi::{
 /// the node retries the call.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A driver's node capabilities.
+/// The optional features that a CSI driver reports through `NodeGetCapabilities`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Capabilities {
     /// `STAGE_UNSTAGE_VOLUME`: the driver stages a volume once per node.

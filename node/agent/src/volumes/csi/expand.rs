@@ -23,7 +23,8 @@ use trireme_proto::csi::{CapacityRange, NodeExpandVolumeRequest};
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
 
-/// Watches the PVCs of a pod's mounted CSI volumes until they are unmounted.
+/// Starts a watch on the PersistentVolumeClaim of each CSI volume that the pod has mounted, to detect volume expansion.
+/// A watch runs until its volume is unmounted.
 pub(crate) fn watch_claims(manager: &Arc<VolumeManager>, pod: &Pod) {
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     let directory = PodDirectory::new(&manager.context.config.data, &uid);
@@ -53,7 +54,7 @@ pub(crate) fn stop_watch(manager: &VolumeManager, uid: &str, volume: &str) {
     }
 }
 
-/// Stops all watches at agent shutdown.
+/// Stops all PersistentVolumeClaim watches that detect volume expansion. Called at agent shutdown.
 pub(crate) fn stop_all(manager: &VolumeManager) {
     let all = std::mem::take(&mut *lock(&manager.drivers.expansion_watches));
     all.into_values().for_each(|task| task.abort());
@@ -126,7 +127,7 @@ async fn expand_volume(
         .map_err(|error| error.to_string())?
         .spec
         .and_then(|spec| spec.capacity?.remove("storage"))
-        .ok_or("the volume has no capacity")?
+        .ok_or("the PersistentVolume does not specify spec.capacity.storage")?
         .0;
     let bytes = trireme_model::quantity::Quantity::parse(&capacity);
     let bytes = bytes.map_err(|error| error.to_string())?.value();

@@ -46,23 +46,25 @@ use trireme_proto::csi::{
     NodeUnstageVolumeRequest, VolumeCapability,
 };
 
-/// A step that takes longer than this is reported in a pod event.
+/// If a step of mounting a CSI volume, such as waiting for attachment, takes longer than this, a warning event is
+/// recorded on the pod.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(15);
 /// How long volume cleanup waits for a driver to register again after a reboot. When the timeout expires, cleanup
 /// proceeds without the driver, which is safe because no mount survives a reboot.
 const REREGISTRATION_TIMEOUT: Duration = Duration::from_secs(300);
-/// The key under which a driver receives the pod's service account tokens.
+/// The key under which a CSI driver receives the pod's service account tokens in a `NodePublishVolume` request.
 const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
 /// This node's CSI drivers and the state of their volume operations.
 pub(crate) struct Drivers {
     registered: Mutex<BTreeMap<String, Arc<Driver>>>,
-    /// Per-volume locks, by the volume's name in the node status.
+    /// A lock for each CSI volume, which serializes the operations on it. The key is the name that the volume has in
+    /// the Node's `volumesInUse`.
     volume_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// The tasks that watch PVCs for expansion, by pod UID and volume name.
     expansion_watches: Mutex<BTreeMap<(String, String), JoinHandle<()>>>,
-    /// The volumes reported in `volumesInUse`. Each volume maps to the resource version of the first Node status that
-    /// listed the volume.
+    /// The volumes that the Node's `status.volumesInUse` is known to list. Each maps to the resource version of the
+    /// first Node status that listed it.
     reported: watch::Sender<BTreeMap<String, u64>>,
     /// Service account tokens for the drivers' `tokenRequests`. A driver that sets `requiresRepublish` receives renewed
     /// tokens when its volumes are republished.
@@ -87,8 +89,9 @@ impl Drivers {
     /// again.
     pub fn in_use(&self, node: &Path) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
-        // Compute the list and update `reported` under the same lock. Otherwise, a mount that is waiting for its volume
-        // to be reported could find the volume in `reported` even though the new list omits the volume.
+        // Compute the new `volumesInUse` list and update the set of already reported volumes under the same lock.
+        // Otherwise, a pending mount could see its volume as reported and proceed, although the new list omits that
+        // volume.
         self.reported.send_modify(|reported| {
             used = remote::in_use(node);
             reported.retain(|name, _| used.contains(name));
@@ -176,7 +179,7 @@ async fn secrets(
         .get(kinds::SECRET, namespace, name)
         .await;
     let secret = secret.map_err(|error| {
-        format!("failed to get secret {namespace}/{name} for the driver: {error}")
+        format!("failed to get secret {namespace}/{name} for the CSI driver: {error}")
     })?;
     let content = object_cache::content(ReferenceKind::Secret, &secret).into_iter();
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
@@ -233,8 +236,8 @@ impl MountRequest<'_> {
             let applied = blocking(move || group.apply(&path)).await;
             applied.map_err(|error| format!("applyFSGroup failed: {error}"))?;
         }
-        // Set the step to `Mounted` only after staging has succeeded. Other pods treat a `Mounted` record as proof that
-        // the volume is staged, and skip staging.
+        // Record the mount as `Mounted` only after `NodeStageVolume` has succeeded. Other pods that use the volume take
+        // a `Mounted` record as proof that it is staged, and skip staging.
         entry.set_step(Step::Mounted)
     }
 
@@ -331,7 +334,8 @@ impl MountRequest<'_> {
         Ok((!tokens.is_empty()).then(|| json!(tokens).to_string()))
     }
 
-    /// Awaits `work` and records a pod event if it is slow.
+    /// Awaits one step of mounting a CSI volume. If it takes longer than `SLOW_STEP_THRESHOLD`, records a warning event
+    /// on the pod. `waiting` describes the step for that event.
     async fn warn_if_slow<T>(
         &self,
         work: impl Future<Output = T>,

@@ -60,7 +60,8 @@ impl DriverRegistry {
         lock(&manager.drivers.registered).remove(name);
     }
 
-    /// Publishes the drivers if they changed. `all_queried` is true if no registration is in progress.
+    /// Writes this node's CSI drivers to its CSINode object if they changed. `all_queried` is true if no driver
+    /// registration is in progress.
     pub async fn publish(&mut self, manager: &VolumeManager, all_queried: bool) {
         // After an agent restart, wait until all registration sockets have been queried. Publishing earlier would
         // remove from the CSINode object the drivers that are still running but have not been queried yet.

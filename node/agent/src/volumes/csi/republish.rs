@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 /// Republish interval, the same as the kubelet's pod sync interval.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Republishes the volumes once a minute until `shutdown`.
+/// Calls `NodePublishVolume` again for the mounted volumes of CSI drivers that set `requiresRepublish`. Repeats once a
+/// minute until `shutdown`.
 pub(crate) async fn run(manager: Arc<VolumeManager>, shutdown: CancellationToken) {
     loop {
         tokio::select! {

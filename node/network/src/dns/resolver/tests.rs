@@ -120,7 +120,8 @@ fn services_have_addresses() {
         query("web.other.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
-    // A resolver first tries an external name with each search domain appended. Those names do not exist.
+    // A pod's resolver first tries an external name with each cluster search domain appended. Cluster DNS must answer
+    // those queries with NXDOMAIN.
     assert_eq!(
         query("example.org.shop.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
@@ -130,7 +131,8 @@ fn services_have_addresses() {
         "NXDomain | +SOA"
     );
     assert_eq!(query("example.org.", RecordType::A), "elsewhere");
-    // Intermediate names exist as empty non-terminals.
+    // Names such as `svc.cluster.local` have no records, but other names exist below them. These empty non-terminals
+    // get an empty answer instead of NXDOMAIN.
     for name in [
         "cluster.local.",
         "svc.cluster.local.",
@@ -141,7 +143,7 @@ fn services_have_addresses() {
     }
 }
 
-/// Returns a dual-stack snapshot with a ClusterIP Service and a headless Service.
+/// Returns DNS test data with two dual-stack Services: a ClusterIP Service and a headless Service.
 fn dual_stack() -> Snapshot {
     let addresses = ["fd43::10", "10.43.0.10"].map(|text| text.parse().unwrap());
     let web = service("web", ServiceAddress::Cluster(addresses.to_vec()), vec![]);

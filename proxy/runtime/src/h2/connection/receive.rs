@@ -60,14 +60,14 @@ impl Connection {
                 if head.stream == 0 {
                     return Err(connection_error(
                         Reason::PROTOCOL_ERROR,
-                        "PRIORITY on stream 0",
+                        "received a PRIORITY frame on stream 0",
                     ));
                 }
                 // Priorities are deprecated (§5.3), but a wrong frame length is still an error.
                 if payload.len() != 5 {
                     return Err(connection_error(
                         Reason::FRAME_SIZE_ERROR,
-                        "PRIORITY is not 5 octets",
+                        "the PRIORITY frame payload is not 5 octets",
                     ));
                 }
                 Ok(())
@@ -77,12 +77,15 @@ impl Connection {
             kind::PUSH_PROMISE => Err(connection_error(Reason::PROTOCOL_ERROR, "PUSH_PROMISE")),
             kind::PING => {
                 let payload = payload.try_into().map_err(|_| {
-                    connection_error(Reason::FRAME_SIZE_ERROR, "PING is not 8 octets")
+                    connection_error(
+                        Reason::FRAME_SIZE_ERROR,
+                        "the PING frame payload is not 8 octets",
+                    )
                 })?;
                 if head.stream != 0 {
                     return Err(connection_error(
                         Reason::PROTOCOL_ERROR,
-                        "PING on a non-zero stream",
+                        "received a PING frame on a non-zero stream",
                     ));
                 }
                 if head.has(flag::ACK) {
@@ -115,7 +118,7 @@ impl Connection {
         if stream_id == 0 || self.is_idle(stream_id) {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "DATA on stream 0 or an idle stream",
+                "received a DATA frame on stream 0 or an idle stream",
             ));
         }
         // The entire payload counts towards flow control, including padding (§6.9.1).
@@ -159,8 +162,8 @@ impl Connection {
         }
         stream.wake();
         if bytes > queued && !stream.discards_data {
-            // The stream handler never reads padding, so the padding bytes count as consumed immediately for flow
-            // control.
+            // Return the frame's padding bytes to the stream's flow-control window now. Other bytes are returned when
+            // they are read, but padding is never read.
             self.consumed(stream_id, bytes - queued);
         }
         Ok(())
@@ -177,7 +180,7 @@ impl Connection {
         }
         Err(connection_error(
             Reason::STREAM_CLOSED,
-            "frame on a closed stream",
+            "received a frame on a closed stream",
         ))
     }
 
@@ -189,7 +192,7 @@ impl Connection {
         {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "HEADERS with an invalid stream ID",
+                "received a HEADERS frame with an invalid stream ID",
             ));
         }
         let mut block = unpadded(head, payload).ok_or(connection_error(
@@ -293,8 +296,8 @@ impl Connection {
         block: Block,
     ) -> Result<(), FrameError> {
         if self.goaway_sent.is_some_and(|last| stream_id > last) {
-            // The stream's ID is above the last stream ID in the GOAWAY, so the peer will retry the request on another
-            // connection.
+            // The proxy has already sent a GOAWAY with a lower last stream ID, so ignore this new stream. The peer will
+            // retry the request on another connection.
             return Ok(());
         }
         self.last_peer_stream = stream_id;
@@ -352,7 +355,7 @@ impl Connection {
         if head.stream == 0 || self.is_idle(head.stream) {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "RST_STREAM on stream 0 or an idle stream",
+                "received an RST_STREAM frame on stream 0 or an idle stream",
             ));
         }
         let Some(stream) = self.streams.get_mut(&head.stream) else {
@@ -382,7 +385,7 @@ impl Connection {
         if head.stream != 0 {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "SETTINGS on a non-zero stream",
+                "received a SETTINGS frame on a non-zero stream",
             ));
         }
         if head.has(flag::ACK) {
@@ -497,7 +500,7 @@ impl Connection {
         if self.is_idle(head.stream) {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "WINDOW_UPDATE on an idle stream",
+                "received a WINDOW_UPDATE frame on an idle stream",
             ));
         }
         let Some(stream) = self
@@ -516,8 +519,8 @@ impl Connection {
         if self.blocked.is_empty() {
             stream.wake();
         } else if !std::mem::replace(&mut stream.blocked, true) {
-            // Queue the stream so that it does not overtake the streams that are already waiting for the connection
-            // window.
+            // Other streams are already waiting for the connection-level window. Queue this stream behind them instead
+            // of waking it, so that it does not overtake them.
             self.blocked.push(head.stream);
         }
         Ok(())
@@ -527,7 +530,7 @@ impl Connection {
         if head.stream != 0 {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "GOAWAY on a non-zero stream",
+                "received a GOAWAY frame on a non-zero stream",
             ));
         }
         let last = payload

@@ -8,8 +8,9 @@ use super::{Entry, Field, Name, STATIC_ENTRIES, huffman};
 
 /// Maximum number of continuation octets in an integer. No valid length or index needs more.
 const MAX_INTEGER_OCTETS: usize = 5;
-/// The limits of the literal cache: the number of cached literals per block, and the encoded size of each literal. For
-/// comparison, an encoded `date` header takes 24 octets.
+/// Limits of the decoder's cache of recently parsed HPACK literal fields. The first constant is the number of literals
+/// cached per header block. The second is the maximum encoded size of one cached literal. For comparison, an encoded
+/// `date` header takes 24 bytes.
 const MAX_CACHED_LITERALS: usize = 8;
 const MAX_CACHED_LITERAL_BYTES: usize = 64;
 
@@ -30,7 +31,7 @@ pub enum DecodeError {
     #[error("a string has an invalid Huffman encoding")]
     Huffman,
     /// A table size update exceeds the limit or follows a field.
-    #[error("a table size update is too large or follows a field")]
+    #[error("an HPACK dynamic table size update exceeds the limit or appears after a header field")]
     TableSize,
 }
 
@@ -41,7 +42,7 @@ pub struct Decoder {
     bytes: usize,
     /// Current maximum table size, chosen by the peer.
     max_bytes: usize,
-    /// Local upper limit for `max_bytes`.
+    /// The largest dynamic table size that this decoder allows the peer to choose.
     limit_bytes: usize,
     text: Vec<u8>,
     /// A cache of the first few literal fields of the previous header block. The cache saves parsing when a server
@@ -49,7 +50,8 @@ pub struct Decoder {
     literals: Vec<Literal>,
 }
 
-/// A literal field in its encoded form. Once the same literal has been received twice, the parsed entry is cached too.
+/// A cached HPACK literal field: its encoded bytes and, once the same bytes have been received twice, the result of
+/// parsing them.
 #[derive(Debug, Default)]
 struct Literal {
     octets: Vec<u8>,
@@ -193,7 +195,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// Decodes a literal through the literal cache. `position` counts the literals already seen in this block.
+    /// Decodes an HPACK literal field, reusing the parsed field if the previous header block had the same bytes at the
+    /// same position. `position` is the number of literals already decoded in the current block.
     fn cached_literal(
         &mut self,
         block: &mut &[u8],
@@ -270,7 +273,8 @@ mod tests {
     fn literal_cache_tracks_dynamic_table() {
         let mut decoder = Decoder::new(4096);
         let mut one = |block: &[u8]| fields(&mut decoder, block).unwrap().pop().unwrap();
-        // A literal with the static name `server`, added to the dynamic table.
+        // Decode a literal field that takes the name `server` from the static table and is added to the dynamic table.
+        // Then read it back by its index (`0xbe`).
         for value in ["a", "a", "a", "b", "a"] {
             assert_eq!(
                 one(&[0x76, 1, value.as_bytes()[0]]),
@@ -393,7 +397,8 @@ mod tests {
                 .all(|field| matches!(field, Field::Malformed(_)))
         );
         assert_eq!(decoder.bytes, 34 + 35);
-        // Reuse the second entry's name with a valid value.
+        // Decode a field with a valid value that takes its name from the newest dynamic table entry (index 62), whose
+        // own value was malformed.
         block = vec![0x40 | 62, 1, b'v'];
         assert_eq!(
             fields(&mut decoder, &block).expect("the block should decode"),

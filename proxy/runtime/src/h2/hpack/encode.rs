@@ -7,9 +7,11 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::{FIELD_OVERHEAD_BYTES, STATIC, TABLE_BYTES, huffman};
 
-/// Number of hash slots for remembering the fields that have occurred only once so far.
+/// Size of the hash table that remembers header fields that have been sent only once. A field is added to the HPACK
+/// dynamic table when it is sent a second time.
 const SEEN_SLOTS: usize = 64;
-/// Number of fields per block whose table positions are remembered for the next block.
+/// Number of fields in a header block for which the encoder remembers the HPACK table position. The next block usually
+/// has the same fields, so those positions are tried first.
 const PREDICTED_FIELDS: usize = 32;
 /// Maximum length of a value that is added to the dynamic table. Longer values are not indexed, because a few of them
 /// would be enough to fill the table.
@@ -35,11 +37,12 @@ pub struct Encoder {
     rows: VecDeque<Row>,
     bytes: usize,
     max_bytes: usize,
-    /// Pending table size update: the smallest and the latest size to signal to the peer.
+    /// A dynamic table size change that must be signalled to the peer in the next header block. The pair holds the
+    /// smallest size since the last block and the current size.
     resized: Option<(usize, usize)>,
     seen: [u32; SEEN_SLOTS],
-    /// Table position of each field in the previous block. The next block usually has the same fields in the same
-    /// order.
+    /// For each field of the previous header block, its position in the HPACK dynamic table. The encoder tries these
+    /// positions first, because the next block usually has the same fields in the same order.
     order: [u8; PREDICTED_FIELDS],
     fields: usize,
 }
@@ -322,9 +325,9 @@ impl Encoder {
     }
 }
 
-/// Encodes a field as a literal that is not added to the dynamic table. The literal is not Huffman-coded. Such fields
-/// typically differ in every message and are mostly random, so Huffman coding would save few bytes while taking several
-/// times as much CPU time for both peers.
+/// Encodes a field as an HPACK literal that is not added to the dynamic table. The literal is not Huffman-coded. Fields
+/// that are sent this way, such as request IDs, typically differ in every message and are mostly random. Huffman coding
+/// would save few bytes and would take several times as much CPU time on both peers.
 fn literal(
     out: &mut Vec<u8>,
     pattern: u8,

@@ -2,22 +2,32 @@
 
 /// Code length in bits for each byte value. The last entry is EOS, which must not occur in a string.
 const LENGTHS: [u8; 257] = [
-    13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, // 0
-    28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 28, // 16
-    6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, // 32
-    5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12, 10, // 48
-    13, 6, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, // 64
-    7, 7, 7, 7, 7, 7, 7, 7, 8, 7, 8, 13, 19, 13, 14, 6, // 80
-    15, 5, 6, 5, 6, 5, 6, 6, 6, 5, 7, 7, 6, 6, 6, 5, // 96
-    6, 7, 6, 5, 5, 6, 7, 7, 7, 7, 7, 15, 11, 14, 13, 28, // 112
-    20, 22, 20, 20, 22, 22, 22, 23, 22, 23, 23, 23, 23, 23, 24, 23, // 128
-    24, 24, 22, 23, 24, 23, 23, 23, 23, 21, 22, 23, 22, 23, 23, 24, // 144
-    22, 21, 20, 22, 22, 23, 23, 21, 23, 22, 22, 24, 21, 22, 23, 23, // 160
-    21, 21, 22, 21, 23, 22, 23, 23, 20, 22, 22, 22, 23, 22, 22, 23, // 176
-    26, 26, 20, 19, 22, 23, 22, 25, 26, 26, 26, 27, 27, 26, 24, 25, // 192
-    19, 21, 26, 27, 27, 26, 27, 24, 21, 21, 26, 26, 28, 27, 27, 27, // 208
-    20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23, // 224
-    26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, // 240
+    13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28,
+    28, // Code lengths of bytes 0 to 15.
+    28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28,
+    28, // Code lengths of bytes 16 to 31.
+    6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, // Code lengths of bytes 32 to 47.
+    5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12, 10, // Code lengths of bytes 48 to 63.
+    13, 6, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, // Code lengths of bytes 64 to 79.
+    7, 7, 7, 7, 7, 7, 7, 7, 8, 7, 8, 13, 19, 13, 14, 6, // Code lengths of bytes 80 to 95.
+    15, 5, 6, 5, 6, 5, 6, 6, 6, 5, 7, 7, 6, 6, 6, 5, // Code lengths of bytes 96 to 111.
+    6, 7, 6, 5, 5, 6, 7, 7, 7, 7, 7, 15, 11, 14, 13, 28, // Code lengths of bytes 112 to 127.
+    20, 22, 20, 20, 22, 22, 22, 23, 22, 23, 23, 23, 23, 23, 24,
+    23, // Code lengths of bytes 128 to 143.
+    24, 24, 22, 23, 24, 23, 23, 23, 23, 21, 22, 23, 22, 23, 23,
+    24, // Code lengths of bytes 144 to 159.
+    22, 21, 20, 22, 22, 23, 23, 21, 23, 22, 22, 24, 21, 22, 23,
+    23, // Code lengths of bytes 160 to 175.
+    21, 21, 22, 21, 23, 22, 23, 23, 20, 22, 22, 22, 23, 22, 22,
+    23, // Code lengths of bytes 176 to 191.
+    26, 26, 20, 19, 22, 23, 22, 25, 26, 26, 26, 27, 27, 26, 24,
+    25, // Code lengths of bytes 192 to 207.
+    19, 21, 26, 27, 27, 26, 27, 24, 21, 21, 26, 26, 28, 27, 27,
+    27, // Code lengths of bytes 208 to 223.
+    20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26,
+    23, // Code lengths of bytes 224 to 239.
+    26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27,
+    26, // Code lengths of bytes 240 to 255.
     30,
 ];
 
@@ -30,8 +40,9 @@ struct Tables {
     /// Lookup table indexed by the next eight bits: the symbol and its code length, or length 0 if the code is longer
     /// than eight bits.
     short: [(u8, u8); 256],
-    /// Three arrays that are indexed by code length. They hold the first code of that length, the number of codes of
-    /// that length, and the index in `order` at which those codes start.
+    /// Three arrays for decoding long Huffman codes, all indexed by code length. `first` holds the first code of each
+    /// length. `count` holds the number of codes of that length. `start` holds the index in `order` of the first symbol
+    /// with that length.
     first: [u32; LONGEST + 1],
     count: [u32; LONGEST + 1],
     start: [u16; LONGEST + 1],
@@ -78,7 +89,8 @@ const fn tables() -> Tables {
         code <<= 1;
         length += 1;
     }
-    // A complete prefix code uses every bit pattern.
+    // Check at compile time that the code lengths form a complete prefix code, in which every bit pattern decodes to a
+    // symbol.
     assert!(
         code as u64 == 1 << (LONGEST + 1),
         "the Huffman code is incomplete"

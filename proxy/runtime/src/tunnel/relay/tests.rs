@@ -78,7 +78,8 @@ impl TestTunnel {
         assert_eq!(self.client.read_u16().await.unwrap(), 2);
     }
 
-    /// Returns the bytes read from each end, including those not yet counted.
+    /// Returns how many bytes the proxy has read from the client and from the server. This includes bytes that the
+    /// relay task has not yet reported to the tunnel's counter.
     fn read(&self) -> (u64, u64) {
         let relay = RELAY.with_borrow(Weak::upgrade).unwrap();
         let ((forward, backward), pair) = (self.counted.0.get(), &relay.pairs.borrow()[0]);

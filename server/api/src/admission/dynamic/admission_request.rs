@@ -86,8 +86,9 @@ fn request<'a>(review: &'a Review<'_>) -> Request<'a> {
     }
 }
 
-/// Returns the API version in which a webhook or policy receives the request. Returns `None` if the rules or selectors
-/// in `constraints` do not match the request. Fails if a selector cannot be evaluated.
+/// Returns the kind and API version, chosen from `kinds`, in which an admission webhook or policy must receive the
+/// request. `constraints` holds that webhook's or policy's rules and selectors. Returns `None` if they do not match the
+/// request. Fails if a selector cannot be evaluated.
 pub(super) fn matching_kind<'a>(
     constraints: &Constraints,
     review: &Review<'_>,
@@ -108,7 +109,8 @@ pub(super) fn matching_kind<'a>(
 
 /// The input to admission webhooks and CEL expressions.
 pub(super) struct AdmissionSubject {
-    /// The kind and API version to which the objects were converted.
+    /// The kind and API version that the admission webhook or policy asked for. The old and new objects have been
+    /// converted to this version.
     pub kind: Kind,
     /// The AdmissionRequest, without `object`, `oldObject` and `uid`.
     pub request: Value,
@@ -135,7 +137,9 @@ impl AdmissionSubject {
         })
     }
 
-    /// Converts a mutated object back to the internal version and stores it in the review.
+    /// Stores `object`, the result of a mutating webhook or policy, as the request's new object in `review`. The object
+    /// is first converted from the webhook's or policy's API version back to the version that the server uses for the
+    /// write.
     pub async fn write_back(
         &self,
         review: &mut Review<'_>,
@@ -150,7 +154,8 @@ impl AdmissionSubject {
             return Ok(());
         }
         let working_kind = review.write.kind.clone();
-        // Prune unknown fields, as for any other write.
+        // Drop any unknown fields that the mutating webhook or policy added, as the server does for objects from
+        // clients.
         schema::check(&self.kind, &mut object, schema::FieldValidation::Ignore)?;
         if working_kind.is_from_crd() {
             let mut objects = [object];

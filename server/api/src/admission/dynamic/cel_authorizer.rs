@@ -26,7 +26,7 @@ impl CelAuthorizer for RequestAuthorizer<'_> {
         let account = check.account.as_ref();
         let account = account.map(|(space, name)| Identity::of_service_account(space, name, ""));
         let identity = account.as_ref().unwrap_or(self.identity);
-        // RBAC does not use field or label selectors.
+        // Leave out the field and label selectors of the CEL authorization check, because RBAC does not use them.
         let attributes = Attributes {
             verb: &check.verb,
             group: &check.group,

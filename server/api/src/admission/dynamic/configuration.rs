@@ -23,12 +23,13 @@ use crate::storage::store::{self, Freshness, Store};
 
 /// Storage key prefix of webhook configurations, policies and bindings.
 const PREFIX: &str = "/registry/admissionregistration.k8s.io/";
-/// Maximum time that a write to an admission configuration object waits for the new configuration to take effect on
-/// this server. The wait is normally short, because the active `Table` lags behind the store by at most one watch
-/// event.
+/// Maximum time that a write to a webhook configuration, admission policy or binding waits until this server enforces
+/// the change. The wait is normally short, because the server's in-memory configuration lags behind the store by at
+/// most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An admission policy. `Rules` holds the mutating or validating part.
+/// A parsed MutatingAdmissionPolicy or ValidatingAdmissionPolicy. The type parameter `Rules` holds the policy's
+/// mutations or validations, respectively.
 pub(super) struct Policy<Rules> {
     pub name: String,
     pub fail_closed: bool,
@@ -47,7 +48,7 @@ pub(super) struct Binding {
     pub actions: Vec<String>,
 }
 
-/// A policy with at least one binding.
+/// An admission policy together with the bindings that refer to it. There is always at least one binding.
 pub(super) struct BoundPolicy<Rules> {
     pub policy: Arc<Policy<Rules>>,
     pub bindings: Vec<Arc<Binding>>,
@@ -233,7 +234,8 @@ impl DynamicConfig {
         Ok(())
     }
 
-    /// Waits until the table reflects the configuration written at `revision`.
+    /// Waits until this server enforces the admission webhooks and policies that were stored at `revision`. Logs a
+    /// warning and returns after `SYNC_TIMEOUT`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut published = self.published.clone();
         let synced = published.wait_for(|(_, table_revision)| *table_revision >= revision);
@@ -269,7 +271,8 @@ impl ConfigWatcher {
 impl store::WatchCache for ConfigWatcher {
     const DESCRIPTION: &'static str = "admission webhooks and policies";
 
-    /// Reloads the configuration. Unchanged entries are kept with their runtime state.
+    /// Reloads all admission webhook configurations, policies and bindings from the store. Unchanged objects keep their
+    /// runtime state, such as whether a webhook is failing.
     fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store.read_prefix(PREFIX).map_err(|status| status.message)?;
         self.entries

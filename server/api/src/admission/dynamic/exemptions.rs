@@ -1,8 +1,9 @@
-//! Requests that bypass an unresponsive admission webhook, regardless of its `failurePolicy`.
+//! Defines which requests are admitted when an admission webhook does not respond, even if its `failurePolicy` is
+//! `Fail`.
 //!
-//! Without these exemptions, a webhook whose pods are gone would prevent both itself and the cluster from recovering:
-//! the webhook's pods could not be created, nodes could not send heartbeats, and Service endpoints could not be
-//! updated. A responsive webhook is still called for every request, and its rejections apply.
+//! Without these exemptions, a webhook whose pods are gone would keep both itself and the cluster from recovering. The
+//! webhook's pods could not be created, nodes could not send heartbeats, and Service endpoints could not be updated. A
+//! webhook that responds is still called for every request, and its rejections apply.
 
 use std::time::Duration;
 
@@ -18,13 +19,14 @@ use crate::admission::review::{Operation, Review};
 /// The webhook timeout for essential writes by system components, such as node heartbeats. It is short because a node
 /// is considered lost after ten seconds without a heartbeat.
 const ESSENTIAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The webhook timeout for non-essential writes by system components. It is shorter than the request timeout of the
-/// components' API client.
+/// Maximum time to wait for an admission webhook when a system component, such as a controller, makes an ordinary write
+/// rather than a heartbeat or status update. It is shorter than the request timeout of those components' API client.
 const SYSTEM_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A webhook is considered hung if a call to it takes at least this long and then fails.
 pub(super) const HANG_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long writes by system components skip the call to a webhook after that webhook has hung. Waiting for the webhook
-/// would keep controllers from their other work, and controllers retry failed writes later anyway.
+/// After a call to an admission webhook has hung, writes by system components do not call that webhook for this long.
+/// Waiting for the webhook would keep controllers from their other work, and controllers retry failed writes later
+/// anyway.
 pub(super) const SKIP_AFTER_HANG: Duration = Duration::from_secs(10);
 
 /// Returns the effective timeout for calling a webhook whose configured timeout is `limit`.
@@ -36,8 +38,9 @@ pub(super) fn webhook_timeout(review: &Review<'_>, limit: Duration) -> Duration 
     }
 }
 
-/// Returns true if a system component is reporting status or completing an operation that was already admitted, such as
-/// binding a pod or finalizing a deleted object.
+/// Returns true if the write must be admitted even when an admission webhook is down. This covers two kinds of write by
+/// system components: status reports, and writes that complete an operation that was already admitted, such as binding
+/// a pod or finalizing a deleted object.
 pub(super) fn is_essential_write(review: &Review<'_>) -> bool {
     if !review.identity().is_system_component() {
         return false;
@@ -69,8 +72,9 @@ fn is_namespace_cleanup(review: &Review<'_>) -> bool {
     matches!(stored, Ok(Some(namespace)) if meta::deletion_timestamp(&namespace).is_some())
 }
 
-/// Returns true if the request creates a pod that backs the webhook's Service. Exempting such a request is safe,
-/// because a user who can create such a pod could impersonate the webhook anyway.
+/// Returns true if the request creates a pod that backs an admission webhook's own Service. `client` is the webhook's
+/// `clientConfig`. Such a request is admitted even when the webhook is down. This is safe, because a user who can
+/// create such a pod could impersonate the webhook anyway.
 pub(super) fn creates_webhook_pod(review: &Review<'_>, client: &Value) -> bool {
     let service = &client["service"];
     let (namespace, name) = (&service["namespace"], &service["name"]);

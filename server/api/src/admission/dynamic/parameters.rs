@@ -9,8 +9,9 @@ use crate::admission::review::Review;
 use crate::conversion;
 use crate::storage::store::{Freshness, Store, Stored};
 
-/// Returns one parameter object per policy evaluation, or a single null if the policy has no parameters. An error means
-/// that the policy or binding is misconfigured.
+/// Returns the objects that the `paramRef` of an admission policy binding selects. The policy is evaluated once for
+/// each of them. Returns a single null if the policy has no parameters. An error means that the policy or binding is
+/// misconfigured.
 pub(super) async fn resolve(
     review: &Review<'_>,
     param_kind: &Value,

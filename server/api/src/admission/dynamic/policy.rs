@@ -15,18 +15,19 @@ use crate::admission::review::Review;
 const MAX_AUDITED_FAILURES: usize = 50;
 const FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
 
-/// One evaluation of a policy: a binding and one of its parameter objects.
+/// The inputs for evaluating an admission policy once: one of the policy's bindings, and one of the parameter objects
+/// that the binding selects.
 struct Evaluation<'a> {
     binding: &'a Binding,
     params: Value,
 }
 
-/// All evaluations of one policy that a write requires.
+/// The evaluations of one admission policy that a write requires: one for each matching binding and parameter object.
 struct Evaluations<'a> {
     /// The API version in which the policy receives the object. `None` if the policy does not match.
     kind: Option<Kind>,
     all: Vec<Evaluation<'a>>,
-    /// Configuration errors in the policy or its bindings.
+    /// Reasons to deny the write because the admission policy or one of its bindings is misconfigured.
     denials: Vec<Denial>,
 }
 
@@ -97,8 +98,8 @@ fn misconfigured(binding: Option<&Binding>, error: &str) -> Denial {
     }
 }
 
-/// Calls `read` with the CEL variables. The variables exist only inside the closure, because they must not be held
-/// across an await.
+/// Builds the CEL variables of an admission policy, such as `object` and `params`, and passes them to the `read`
+/// closure. The variables are confined to a closure because they must not be held across an await.
 fn with_cel_variables<Found>(
     review: &Review<'_>,
     subject: &AdmissionSubject,
@@ -316,7 +317,8 @@ impl Verdict {
         self.denied = Some(status);
     }
 
-    /// Records audited failures and returns the first denial, if any.
+    /// Finishes the evaluation of all validating admission policies. Adds the failures of bindings with the `Audit`
+    /// action to an audit annotation. Returns the first denial as the error, if there was one.
     pub fn finish(mut self, review: &mut Review<'_>) -> Result<(), Status> {
         if !self.failures.is_empty() {
             self.failures.truncate(MAX_AUDITED_FAILURES);

@@ -44,7 +44,8 @@ pub(super) struct Webhook {
 #[derive(Default)]
 struct Health {
     failing: bool,
-    /// The time at which the last call hung, or `None` if the last call did not hang.
+    /// When the last call to this webhook failed after taking at least `HANG_THRESHOLD`. `None` if the last call
+    /// succeeded or failed quickly.
     hung_at: Option<Instant>,
 }
 
@@ -83,8 +84,9 @@ impl Webhook {
         }
     }
 
-    /// Calls the webhook if it matches the request. `mutating` is true if the webhook may patch the object. A patched
-    /// object has the API version of the returned [`AdmissionSubject`].
+    /// Calls this admission webhook, or returns `None` if it does not match the request. `mutating` is true if the
+    /// webhook may patch the object. Returns the webhook's response together with the [`AdmissionSubject`] that was
+    /// sent. A patched object is in the API version of that subject.
     pub async fn invoke(
         &self,
         review: &Review<'_>,
@@ -200,7 +202,9 @@ impl Webhook {
             (health.failing && elapsed >= exemptions::HANG_THRESHOLD).then(Instant::now);
     }
 
-    /// Applies the failure policy and the exemptions after a failed call.
+    /// Decides whether a request is admitted after the call to this webhook failed. It is rejected if the webhook's
+    /// `failurePolicy` is `Fail`, unless it is an essential write by a system component or creates one of the webhook's
+    /// own pods.
     fn handle_failure(&self, review: &Review<'_>, error: String) -> Result<(), Status> {
         let exempt = exemptions::is_essential_write(review)
             || exemptions::creates_webhook_pod(review, &self.client);
@@ -281,8 +285,8 @@ fn rejection_status(name: &str, result: &Value) -> Status {
     Status::new(code, text("reason"), message, details)
 }
 
-/// Validates an AdmissionReview (v1 or v1beta1) against the request and returns its `response`, with `patch` decoded
-/// into JSON Patch operations.
+/// Validates the AdmissionReview that a webhook returned against the `version` (v1 or v1beta1) and `uid` that were
+/// sent. Returns its `response` field, with `patch` decoded into JSON Patch operations.
 fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Result<Value, String> {
     let strict = version == "v1";
     let (api_version, kind) = (meta::api_version(&reply), meta::kind(&reply));

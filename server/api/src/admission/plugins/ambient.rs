@@ -36,11 +36,11 @@ const WAYPOINT_LABELS: [&str; 4] = [
 const PROXY_PORTS: [u64; 6] = [15000, 15001, 15006, 15020, 15021, 15090];
 /// DestinationRule TLS fields that contain a file path.
 const FILE_FIELDS: [&str; 4] = ["caCertificates", "caCrl", "clientCertificate", "privateKey"];
-/// The file field values that refer to the system CA bundle. With the node proxy, the system CA bundle is the only file
-/// that a DestinationRule's TLS settings can refer to.
+/// The two values by which a DestinationRule's TLS settings can refer to the system CA bundle. In ambient mode, that
+/// bundle is the only file that these settings can use.
 const SYSTEM_CA_PATHS: [&str; 2] = ["system", "/etc/ssl/certs/ca-certificates.crt"];
-/// Maximum number of pods checked when a namespace is labelled for ambient mode. `MAX_POD_WARNINGS` limits the warnings
-/// returned.
+/// Limits for the check that runs when a namespace is labelled for ambient mode. The first is the number of existing
+/// pods that are checked. The second is the number of warnings about those pods that are returned.
 const MAX_PODS_CHECKED: usize = 2000;
 const MAX_POD_WARNINGS: usize = 10;
 
@@ -74,8 +74,8 @@ impl BuiltinPlugin for Ambient {
             }
             let labels = labels_of(store, review.namespace())?;
             let mut candidate = candidate(review.namespace(), pod);
-            // For a Pod, sidecar injection has already run at this point. For a pod template, injection runs only when
-            // a pod is created, so predict its result.
+            // Determine whether the pod will have a sidecar. For a Pod, sidecar injection has already run at this
+            // point. For a pod template, injection runs only when a pod is created from it, so predict the result.
             candidate.has_proxy |= *kind != *POD
                 && candidate.is_requested(is_ambient(&labels))
                 && sidecar_injection::should_inject(review.namespace(), &labels, pod);
@@ -188,8 +188,8 @@ fn pod_warnings(
         return warnings;
     }
     if let Some(obstacle) = candidate.exclusion_reason() {
-        // Gateways and pods with a sidecar are already in the mesh through their own proxy, so warn only if they
-        // explicitly request ambient mode.
+        // The ambient node proxy cannot serve this pod. A gateway or a pod with a sidecar is already in the mesh
+        // through its own proxy, so warn about such a pod only if its own label requests ambient mode.
         if !candidate.has_proxy || candidate.label == Some(AMBIENT) {
             warnings.push(format!(
                 "{LABEL}={AMBIENT}: the node proxy does not serve this pod: {obstacle}"
@@ -238,8 +238,8 @@ fn namespace_warnings(namespace: &Value) -> Vec<String> {
         ));
     } else if is_ambient(&labels) && sidecar_injection::should_inject(name, &labels, &Value::Null) {
         warnings.push(format!(
-            "{label}: the namespace also enables sidecar injection, so new pods get a sidecar; remove the \
-             istio-injection and istio.io/rev labels"
+            "{label}: the namespace also enables sidecar injection, so new pods get a sidecar; to use ambient \
+             mode, remove the istio-injection and istio.io/rev labels"
         ));
     }
     warnings

@@ -22,7 +22,8 @@ impl BuiltinPlugin for CrdLifecycle {
             return Ok(());
         };
         let key = CUSTOM_RESOURCE_DEFINITION.key("", name);
-        // This server may still serve the resource although its CRD has been deleted, so check the CRD in the store.
+        // This server's cached list of CRDs may be stale and still serve a resource whose CRD has been deleted. Read
+        // the CRD from the store instead.
         let stored = review.context().store.read(&key)?;
         let stored = stored.ok_or_else(Status::path_not_found)?;
         if stored.is_terminating()? {

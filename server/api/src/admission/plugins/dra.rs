@@ -1,10 +1,10 @@
-//! Dynamic Resource Allocation (DRA) admission: authorizes admin access, timestamps device taints, and prevents double
-//! allocation of a device.
+//! Dynamic Resource Allocation (DRA) admission: authorizes admin access, timestamps device taints, and prevents a
+//! device from being allocated twice.
 //!
-//! A scheduler works from a cache, which may not yet contain an allocation that another scheduler or the previous
-//! leader has just written. The server therefore keeps a ledger of allocations in the store. Each device pool maps to
-//! one ledger entry, which lists the ResourceClaims that hold the pool's devices. An allocation and the update of its
-//! ledger entry are committed in the same transaction.
+//! A scheduler works from a cache. That cache may not yet contain an allocation that another scheduler or the previous
+//! leader has just written. The API server therefore keeps its own record of allocations in the store, called the
+//! ledger. Each device pool maps to one ledger entry, which lists the ResourceClaims that hold the pool's devices. An
+//! allocation is committed in the same transaction as the update of its ledger entry.
 
 use std::collections::BTreeSet;
 
@@ -20,9 +20,9 @@ use crate::admission::review::Review;
 use crate::request::clock;
 
 const LEDGER_PREFIX: &str = "/registry/ranges/devicepools/";
-/// Number of entries in the ledger that records device allocations. Each device pool is assigned to an entry by hash.
-/// Entries are never deleted, so their number is fixed. This keeps storage use bounded, no matter how many pools are
-/// created and removed. Even in the largest cluster, each entry covers only a few pools.
+/// Number of store keys over which the record of DRA device allocations is sharded. Each device pool is assigned to a
+/// key by hash. The keys are never deleted, so a fixed number keeps storage bounded however many pools are created and
+/// removed. Even in the largest cluster, each key covers only a few pools.
 const LEDGER_SHARDS: u16 = 1024;
 
 pub(super) struct DeviceAllocation;
@@ -72,8 +72,9 @@ fn set_taint_times(review: &mut Review<'_>) {
     }
 }
 
-/// Rejects the request if an item of `list` sets the admin access field `flag`, unless the namespace has the label that
-/// allows admin access.
+/// Enforces DRA's rule that admin access to devices is allowed only in namespaces with the admin access label. `list`
+/// is the dotted path of an array in the object, and `flag` is the path of the admin access field within each item.
+/// Rejects the request if an item sets that field and the namespace lacks the label.
 fn check_admin_access(review: &Review<'_>, list: &str, flag: &str) -> Result<(), Status> {
     fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
         path.split('.').fold(value, |value, field| &value[field])
@@ -114,8 +115,9 @@ fn ledger_keys(claim: &Value) -> BTreeSet<String> {
         .collect()
 }
 
-/// Adds the ResourceClaim to an entry of the device allocation ledger. Also removes from that entry any claims that
-/// have released their devices. Returns a conflict error if a device is already allocated.
+/// Records the ResourceClaim's allocation under the store key `ledger_key`, which lists the claims that hold devices
+/// from a group of device pools. Also removes from that list any claims that have released their devices. Returns a
+/// conflict error if another claim already holds one of the devices.
 fn record_allocation(review: &mut Review<'_>, ledger_key: String) -> Result<(), Status> {
     let store = &review.context().store;
     let (revision, ledger) = match store.read(&ledger_key)? {

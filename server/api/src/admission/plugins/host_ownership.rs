@@ -1,9 +1,10 @@
-//! Host ownership: records the revision at which an Ingress or Istio resource claimed each hostname, and validates the
+//! Admission for host ownership, which decides which namespace may route a hostname. This module records the store
+//! revision at which an Ingress or Istio resource first used (claimed) each hostname. It also validates the cluster's
 //! host ownership settings.
 //!
-//! Admission does not reject a claim for a host that another namespace owns. Instead, the proxy configuration generator
-//! (`trireme-mesh`) enforces ownership. Unlike admission, the generator can also enforce ownership between concurrent
-//! writes and for objects that already exist.
+//! Admission does not reject an object that claims a hostname owned by another namespace. Ownership is enforced when
+//! the proxy configuration is generated (`trireme-mesh`). Unlike admission, that step also covers concurrent writes and
+//! objects that already exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,8 @@ use crate::admission::diff::equal_ignoring_version;
 use crate::admission::review::{Operation, Review};
 use crate::storage::store::Stored;
 
-/// Maintains [`CLAIMS_ANNOTATION`]. Any value that the client sets for this annotation is discarded.
+/// The admission plugin that maintains [`CLAIMS_ANNOTATION`], which records the revision at which an object first
+/// claimed each of its hostnames. Any value that the client sets for this annotation is discarded.
 pub(super) struct HostClaims;
 
 impl BuiltinPlugin for HostClaims {
@@ -95,13 +97,13 @@ fn set_claims(object: &mut Value, value: Option<&str>) {
     }
 }
 
-/// Returns the revisions at which other objects in the namespace first claimed the hosts in `added`. The written object
-/// inherits these revisions, so that a namespace can replace one object with another without losing ownership of its
-/// hosts.
+/// For each hostname claim in `added`, returns the earliest revision at which another object in the same namespace
+/// claimed that hostname. The written object inherits these revisions, so that a namespace can replace one object with
+/// another without losing ownership of its hostnames.
 ///
-/// An earlier claim counts only if it has the same effect as the new claim, or belongs to an Ingress that the built-in
-/// gateway serves. Without this restriction, a namespace could use an old claim that was never in effect to take over a
-/// host later.
+/// An earlier claim counts in only two cases: it has the same routing effect as the new claim, or it belongs to an
+/// Ingress that Trireme's built-in gateway serves. Otherwise, a namespace could use an old claim that was never in
+/// effect to take over a hostname later.
 fn inherited_revisions(
     review: &Review<'_>,
     added: &BTreeSet<Claim>,
@@ -112,7 +114,8 @@ fn inherited_revisions(
     }
     let store = &review.context().store;
     let classes = read_classes(store)?;
-    // Earliest claim revision by host, target and listener. `None` matches any target or listener.
+    // The earliest revision at which an object in this namespace claimed a hostname. The key is the hostname with the
+    // claim's `target` and `listener`. `None` in the key means that the entry applies to any target or listener.
     let mut earliest: BTreeMap<(String, Option<String>, Option<String>), u64> = BTreeMap::new();
     let kinds = BTreeSet::from([review.kind(), INGRESS]);
     for kind in kinds {
@@ -142,9 +145,9 @@ fn inherited_revisions(
     Ok(found)
 }
 
-/// Returns a key that is equal for claims with the same effect. A Gateway's claim for an exact host covers all ports,
-/// so the key omits the listener. The effect of a claim for a wildcard host depends on the port and protocol, so the
-/// key includes the listener.
+/// Returns a key that is equal for two hostname claims if they affect the same traffic. A Gateway's claim for an exact
+/// hostname covers all ports, so the key omits the listener. A claim for a wildcard hostname applies only to one port
+/// and protocol, so the key includes the listener.
 fn effect_key(claim: &Claim) -> (String, Option<String>, Option<String>) {
     let listener = claim.host.starts_with('*').then(|| claim.listener.clone());
     (claim.host.clone(), Some(claim.target.clone()), listener)

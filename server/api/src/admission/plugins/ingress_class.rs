@@ -25,7 +25,8 @@ impl BuiltinPlugin for DefaultIngressClass {
             && meta::annotation(ingress, INGRESS_CLASS_ANNOTATION).is_none()
     }
 
-    /// If several classes are marked as default, uses the newest, with ties broken by name.
+    /// Sets the Ingress's `ingressClassName` to the default IngressClass. If several classes are marked as default,
+    /// uses the newest, with ties broken by name.
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let (classes, _) = review
             .context()

@@ -1,6 +1,7 @@
-//! Records each IngressClass of a third-party ingress controller when the class is changed or deleted. The record
-//! prevents the built-in gateway from adopting the Ingresses of that class. The record is committed in the same
-//! transaction as the change to the IngressClass, so no server sees the change without the record.
+//! Keeps a record of IngressClasses that belonged to a third-party ingress controller and were then changed or deleted.
+//! Without the record, Trireme's built-in gateway would start serving the Ingresses of such a class. The record is
+//! committed in the same transaction as the change to the IngressClass, so no server sees the change without the
+//! record.
 
 use trireme_model::ingress::CONTROLLER;
 use trireme_model::ingress::classes::{
@@ -62,8 +63,8 @@ impl BuiltinPlugin for FormerIngressClasses {
                     entry.default_until = Some(clock::now().as_second());
                 }
             }
-            // An administrator has recreated the class and assigned it to the built-in gateway. The gateway may
-            // therefore adopt the Ingresses of this class.
+            // The IngressClass is being created with Trireme's built-in gateway as its controller. Remove any record of
+            // an earlier third-party class with this name, so that the gateway may serve the class's Ingresses.
             None if class_of(review.object()).controller == CONTROLLER => {
                 former.remove(review.name());
             }
@@ -74,9 +75,9 @@ impl BuiltinPlugin for FormerIngressClasses {
         }
         if former.len() > MAX_FORMER_CLASSES.max(before.len()) {
             let message = format!(
-                "the limit of {MAX_FORMER_CLASSES} recorded former IngressClasses is reached: edit annotation \
-                 {FORMER_CLASSES_ANNOTATION} of Namespace {SETTINGS_NAMESPACE} and remove the classes that no \
-                 Ingress references"
+                "cannot record another former IngressClass because the limit of {MAX_FORMER_CLASSES} is reached: \
+                 edit annotation {FORMER_CLASSES_ANNOTATION} of Namespace {SETTINGS_NAMESPACE} and remove the \
+                 classes that no Ingress references"
             );
             return Err(Status::forbidden(INGRESS_CLASS, review.name(), &message));
         }
@@ -95,7 +96,8 @@ impl BuiltinPlugin for FormerIngressClasses {
     }
 }
 
-/// Reads all IngressClasses: the existing classes and the recorded former classes.
+/// Reads the existing IngressClasses from the store. Also reads the record of third-party IngressClasses that were
+/// changed or deleted, which is kept in an annotation on the `kube-system` Namespace.
 pub(super) fn read_classes(store: &Store) -> Result<Classes, Status> {
     let mut classes = Classes::default();
     for kv in store.read_prefix(&INGRESS_CLASS.prefix(None))?.0 {

@@ -22,8 +22,9 @@ use crate::admission::{AdmissionContext, BuiltinPlugin};
 
 /// The reserved gateway name that selects all sidecars.
 const MESH: &str = "mesh";
-/// Maximum number of objects of one kind that are scanned per write. Scanning this many objects takes a few
-/// milliseconds. If a cluster has more objects, problems are only reported in status conditions.
+/// Maximum number of objects of one kind that admission scans to find broken references in an Istio resource. Scanning
+/// this many objects takes a few milliseconds. If a cluster has more objects, the client gets no warning, and problems
+/// are reported only in status conditions.
 const MAX_SCANNED_OBJECTS: usize = 2000;
 
 /// The plugin that emits the validation warnings for the written object's kind. For Istio resources, the plugin also
@@ -258,7 +259,8 @@ impl Lookup<'_> {
         })
     }
 
-    /// Returns the objects of a kind whose JSON contains the first DNS label of `host`.
+    /// Returns the objects of `kind` that may refer to `host`: those whose JSON contains the first DNS label of `host`.
+    /// The label is used because an object may refer to the host by its short name.
     fn mentioning<S: Default + DeserializeOwned>(&self, kind: &Kind, host: &str) -> Vec<Object<S>> {
         let label = host.trim_start_matches("*.").split('.').next();
         self.scan(kind, label.unwrap_or(host)).unwrap_or_default()

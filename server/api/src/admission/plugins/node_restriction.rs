@@ -103,7 +103,8 @@ impl BuiltinPlugin for NodeRestriction {
     }
 }
 
-/// Returns true if the only change is the removal of the node's local-path finalizer.
+/// Returns true if a PersistentVolume update only removes the finalizer of the local-path provisioner. That is the only
+/// change that a node may make to a PersistentVolume.
 fn only_removes_finalizer(new: &Value, old: &Value) -> bool {
     let mut expected = old.clone();
     let mut finalizers = meta::finalizers(old);
@@ -122,7 +123,7 @@ fn only_updates_resize_status(new: &Value, old: &Value) -> bool {
     for field in ["capacity", "conditions", "allocatedResourceStatuses"] {
         expected["status"][field] = new["status"][field].clone();
     }
-    // Normalize, so that an absent field equals null.
+    // Set the same status fields on a copy of the new PVC, so that an absent field and a null field compare equal.
     let mut new = new.clone();
     for field in ["capacity", "conditions", "allocatedResourceStatuses"] {
         new["status"][field] = expected["status"][field].clone();
@@ -156,9 +157,9 @@ fn taints(node: &Value) -> Option<&Value> {
     node.get("spec")?.get("taints")
 }
 
-/// Checks a pod that a node wants to create. The pod must be the mirror pod of one of the node's static pods. The pod
-/// also must not reference objects that the node would gain access to through the pod, such as service accounts or
-/// Secrets.
+/// Checks a pod that a node wants to create. A node may create only mirror pods, which represent its static pods in the
+/// API. The pod must not reference objects such as service accounts or Secrets, because the node would gain access to
+/// them.
 fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
     if !mirror_pod::is_mirror(pod) {
         return Err(format!(

@@ -98,8 +98,8 @@ fn template(object: &Value) -> Option<Subject<'_>> {
     })
 }
 
-/// Returns the names and images of a pod's containers. Among the mutable fields of a pod, these are the only fields
-/// whose change requires a new Pod Security check.
+/// Returns the names and images of a pod's containers. A pod update needs a new Pod Security check only if these
+/// change, because no other mutable field of a pod affects the check.
 fn images(pod: &Value) -> Vec<(&Value, &Value)> {
     ["initContainers", "containers", "ephemeralContainers"]
         .into_iter()
@@ -164,8 +164,9 @@ fn existing_pod_warnings(review: &Review<'_>, standard: Standard) -> Result<Vec<
             .map(|one| one.reason)
             .collect();
         if !reasons.is_empty() {
-            // Group the pods that violate the standard for the same reasons. Each group is reported under the name of
-            // its first pod, which is the alphabetically first because pods are listed in name order.
+            // Count the pods that violate the Pod Security level for the same reasons, to report them in one warning.
+            // That warning names the first such pod, which is the alphabetically first because pods are listed in name
+            // order.
             let first = || (meta::name(&pod).to_owned(), 0);
             found.entry(reasons.join(", ")).or_insert_with(first).1 += 1;
         }

@@ -12,7 +12,8 @@ const NAME: &str = "Priority";
 
 pub(super) struct Priority;
 
-/// Protects the system PriorityClasses from deletion, and allows at most one global default.
+/// The admission plugin for PriorityClass objects. It protects the system classes from deletion, and allows at most one
+/// class with `globalDefault: true`.
 pub(super) struct PriorityClasses;
 
 impl BuiltinPlugin for Priority {

@@ -167,7 +167,7 @@ fn is_authorized(
     authorizer.decide(identity, &attributes).allowed
 }
 
-/// Returns true if every permission in `granted` is covered by one of the rules in `owned`.
+/// Returns true if the RBAC rules in `owned`, which a user holds, include every permission of the rule `granted`.
 pub(crate) fn covered(owned: &[Rule], granted: &Rule) -> bool {
     let any = [String::new()];
     let names: &[String] = if granted.resource_names.is_empty() {

@@ -20,9 +20,9 @@ use crate::storage::store::Stored;
 
 pub(super) struct ResourceQuota;
 
-/// Recomputes `status.used` from this server's store whenever a quota's status is written. The value that the quota
-/// controller sends is not reliable, because the controller's cache may lack recently created objects. The store, in
-/// contrast, contains every object that was written up to the revision of the ResourceQuota.
+/// The admission plugin that recomputes a ResourceQuota's `status.used` from the store whenever the quota's status is
+/// written. The value that the quota controller sends is not reliable, because the controller's cache may lack recently
+/// created objects. The store contains every object that was written before the ResourceQuota's current revision.
 pub(super) struct Recount;
 
 impl BuiltinPlugin for ResourceQuota {
@@ -69,7 +69,8 @@ fn usage_error(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("failed to compute quota usage: {error}"))
 }
 
-/// Returns the quota's new usage if the write increases it. Fails if the quota rejects the write.
+/// Returns the ResourceQuota's `status.used` with the written object's usage added, or `None` if the write does not
+/// increase usage. Fails if the quota does not allow the write.
 fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status> {
     let (kind, now) = (review.kind(), clock::now());
     let status = quota.status.clone().unwrap_or_default();

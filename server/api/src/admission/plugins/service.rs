@@ -1,8 +1,9 @@
-//! Service IP and node port allocation.
+//! Admission plugin that allocates the ClusterIPs and node ports of Services.
 //!
-//! Each allocated IP or port is a storage key. The key is created and deleted in the transaction that writes the
-//! Service, so two Services can never hold the same IP or port. Load balancer IPs are reserved in the same way. A
-//! controller picks them from an address pool and writes them to the Service's status.
+//! Each allocated IP or port has its own key in the store. That key is created or deleted in the same transaction that
+//! writes the Service, so two Services can never hold the same IP or port. Load balancer IPs are reserved with such
+//! keys too. Unlike ClusterIPs, they are chosen by a controller, which picks them from an address pool and writes them
+//! to the Service's status.
 
 mod cidr;
 mod nodeports;
@@ -26,8 +27,9 @@ use crate::config::ConfigError;
 const ADDRESSES: &str = "/registry/ranges/serviceips/";
 const NODE_PORTS: &str = "/registry/ranges/servicenodeports/";
 const POOL_ADDRESSES: &str = "/registry/ranges/loadbalancerips/";
-/// Number of random picks before the allocator falls back to a linear search. While the range is less than half full,
-/// the probability that all 32 picks fail is below one in four billion.
+/// Number of random ClusterIPs or node ports that the allocator tries before it falls back to a linear search for a
+/// free one. While the range is less than half full, the probability that all 32 tries fail is below one in four
+/// billion.
 const RANDOM_PICKS: u32 = 32;
 
 /// The configured Service CIDRs, one per IP family. ClusterIPs are allocated from these before any additional
@@ -136,7 +138,8 @@ fn allocate(review: &mut Review<'_>, old_keys: &BTreeSet<String>) -> Result<(), 
         .collect();
     match dual_stack::init_ip_families(new, review.old, &served) {
         Ok(true) => {}
-        // Skip the allocation. The validation plugin reports the problem together with any other errors in the Service.
+        // The Service's IP family fields are invalid, so allocate no IPs or ports. The validation plugin runs later and
+        // reports the problem together with any other errors in the Service.
         Ok(false) => return Ok(()),
         Err(errors) => return Err(Status::invalid(SERVICE, meta::name(new), errors)),
     }
@@ -166,8 +169,9 @@ fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Re
         let message = format!("{address} is already allocated to service {namespace}/{name}");
         return Err(Status::conflict(SERVICE, review.name(), &message));
     }
-    // The allocation key is stale, so overwrite it. A key becomes stale if its Service is deleted through a server of
-    // an older release. Releases without address pools do not release the key.
+    // The store key that reserves this load balancer IP names a Service that no longer holds the IP, so overwrite the
+    // key. Such a key is left behind when a Service is deleted through a server of an older release that does not
+    // support address pools.
     review.require_revision(key.to_owned(), allocation.mod_revision);
     review.txn.success.push(Operation::Put {
         key: key.to_owned().into(),
@@ -176,7 +180,7 @@ fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Re
     Ok(())
 }
 
-/// Releases the allocations of a deleted object.
+/// If the deleted object is a Service, adds operations to `txn` that release its IPs and node ports.
 pub(crate) fn release_allocations(kind: &Kind, object: &Value, txn: &mut Txn) {
     if *kind == *SERVICE {
         for key in keys(object) {
@@ -239,7 +243,7 @@ fn node_port(port: &Value) -> i64 {
     port.get("nodePort").and_then(Value::as_i64).unwrap_or(0)
 }
 
-/// The allocation keys that a stored Service holds.
+/// Returns the store keys that reserve a Service's ClusterIPs, load balancer IPs and node ports.
 fn keys(service: &Value) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     let pooled = metallb::allocated_ips(service).into_iter();
@@ -325,8 +329,8 @@ fn cluster_ips(
         let family_ranges = available.iter().filter(|it| it.range.family() == family);
         let family_ranges: Vec<IpRange> = family_ranges.map(|it| it.range).collect();
         let Some(requested) = addresses.get(index) else {
-            // This server has no CIDR of this IP family yet. Skip this family, and leave its allocation to the servers
-            // that have such a CIDR.
+            // The Service requests no specific IP for this family, so one must be allocated. If this server has no
+            // Service CIDR of that family yet, stop here and leave the allocation to a server that has one.
             if family_ranges.is_empty() {
                 break;
             }
@@ -381,9 +385,9 @@ fn set_cluster_ips(service: &mut Value, addresses: Vec<String>) {
     }
 }
 
-/// Returns the size of the static band, which is the part at the start of a range that is kept free for Services that
-/// request a specific IP or port. Dynamic allocation uses the static band only after the rest of the range. The formula
-/// is the same as in Kubernetes.
+/// Returns how many IPs or ports at the start of a range of `size` are kept for Services that request a specific value.
+/// Kubernetes calls this the static band and uses the same formula. Automatic allocation uses the static band only when
+/// the rest of the range is full.
 fn static_band_size(size: u32, divisor: u32, max: u32) -> u32 {
     const MIN_SIZE: u32 = 16;
     match size {

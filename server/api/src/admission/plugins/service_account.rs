@@ -51,8 +51,8 @@ fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
         );
         return Err(Status::forbidden(POD, meta::name(pod), &message));
     }
-    // A controller creates the `default` service account shortly after the namespace is created. A pod that is created
-    // before the account exists is still assigned to the `default` account.
+    // Assign the service account even if it is `default` and does not exist yet. A controller creates that account
+    // shortly after the namespace is created, and pods may be created sooner.
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return Ok(());
     };

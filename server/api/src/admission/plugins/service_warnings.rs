@@ -1,8 +1,9 @@
 //! Admission warnings for Services whose selector or target ports match no workload.
 //!
-//! Manifests often list a Service before its pods, so it is normal for a new Service to select nothing. Such a Service
-//! gets a warning only if the namespace has a workload that declares ports but is not selected by any Service, which
-//! suggests a wrong selector. Problems that persist are reported by the Service's condition and events.
+//! Manifests often list a Service before its pods, so it is normal for a new Service to select nothing. A new Service
+//! therefore gets a selector warning only if there is a sign that the selector is wrong: the namespace has a workload
+//! that declares ports and that no Service selects. Problems that persist are reported in the Service's status
+//! condition and in events.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,8 @@ use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::{Store, Stored};
 
-/// Maximum number of objects scanned per write. In larger namespaces, problems are only reported in the Service's
-/// status condition.
+/// Maximum number of pods and workloads that admission scans to check a Service's selector and ports. In a larger
+/// namespace, the client gets no warning, and problems are reported only in the Service's status condition.
 const MAX_SCANNED_OBJECTS: usize = 2000;
 
 pub(super) struct Warnings;
@@ -87,7 +88,7 @@ impl Lookup<'_> {
                 .find(|it| it.is_likely_target(selector, &others));
             match likely_target {
                 Some(source) => found.push(format!(
-                    "spec.selector: {message}; no Service selects {}, which has {}",
+                    "spec.selector: {message}; the intended target may be {}, which no Service selects and which has {}",
                     source.name,
                     source.labels_for(selector)
                 )),

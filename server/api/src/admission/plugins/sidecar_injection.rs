@@ -1,13 +1,13 @@
 //! Sidecar injection: decides which pods get a proxy, and adds the proxy to those pods.
 //!
-//! The rules follow Istio's webhook. Injection is enabled by the namespace label `istio-injection: enabled` or
-//! `istio.io/rev`, and disabled by `istio-injection: disabled`. A pod's `sidecar.istio.io/inject` label or annotation
-//! overrides the namespace's setting, unless the namespace has `istio-injection: disabled`. Host-network pods, pods in
-//! system namespaces and pods that already have a proxy are never injected.
+//! The rules follow Istio's webhook. A namespace enables injection with the label `istio-injection: enabled` or
+//! `istio.io/rev`. A pod's `sidecar.istio.io/inject` label or annotation overrides the namespace's setting. However,
+//! the namespace label `istio-injection: disabled` disables injection for all pods. Host-network pods, pods in system
+//! namespaces and pods that already have a proxy are never injected.
 //!
 //! A pod may declare an `istio-proxy` container with the image `auto`. The fields of that container override the
-//! injection template. With `inject.istio.io/templates: gateway`, that container becomes a gateway (Istio's gateway
-//! injection).
+//! defaults of the injected proxy container. If the pod also has the annotation `inject.istio.io/templates: gateway`,
+//! the container runs as a gateway instead of a sidecar (Istio's gateway injection).
 
 pub(crate) mod template;
 mod user_volumes;
@@ -34,11 +34,13 @@ const REVISION_LABEL: &str = "istio.io/rev";
 /// Annotation that selects the template: `sidecar` (the default) or `gateway`.
 const TEMPLATES: &str = "inject.istio.io/templates";
 const GATEWAY_TEMPLATE: &str = "gateway";
-/// The placeholder image name of a container whose remaining fields are filled in from the injection template.
+/// Istio's placeholder image name for a user-declared `istio-proxy` container. Sidecar injection replaces it with the
+/// proxy image and fills in the container's remaining fields.
 const AUTO: &str = "auto";
 /// System namespaces on which the mesh depends. Their pods are never injected.
 const EXCLUDED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
-/// The namespace of the gateways. A pod in this namespace is injected only if the pod itself opts in.
+/// The namespace of the default mesh gateways. A pod in this namespace gets a sidecar only if its own label or
+/// annotation requests one.
 const MESH_NAMESPACE: &str = "istio-system";
 
 const IP_RANGES: [&str; 2] = [
@@ -129,7 +131,7 @@ pub(super) fn should_inject(
         .map(String::as_str)
     {
         Some("true" | "y" | "yes" | "on") => true,
-        // Any other value disables injection, as in Istio.
+        // As in Istio, any other non-empty value of `sidecar.istio.io/inject` disables injection.
         Some(text) if !text.is_empty() => false,
         _ => by_namespace,
     }
@@ -172,8 +174,9 @@ fn is_port(text: &str) -> bool {
     text.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// Removes the user's `istio-proxy` container from the pod and returns that container. Fields that only the template
-/// may set are removed from the result.
+/// Removes the `istio-proxy` container that the user declared from the pod, and returns it for use as overrides of the
+/// injected proxy container. Its `image` and `imagePullPolicy` are dropped, because users may not override them this
+/// way.
 fn take_overrides(pod: &mut Value) -> Option<Value> {
     for list in CONTAINER_LISTS {
         let all = pod.get_mut("spec").and_then(|spec| spec.get_mut(list));
@@ -275,7 +278,8 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             mounts.push(json!({"name": template::WORKLOAD_SOCKET, "mountPath": template::WORKLOAD_SOCKET_PATH}));
         }
     }
-    // A gateway is the pod's main container rather than a sidecar.
+    // Choose the pod's container list for the proxy. A sidecar goes into `initContainers` as a native sidecar. A
+    // gateway is the pod's main container, so it goes into `containers`.
     let (list, other) = match role {
         Role::Sidecar => ("initContainers", "containers"),
         Role::Router => ("containers", "initContainers"),

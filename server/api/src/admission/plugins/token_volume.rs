@@ -1,5 +1,5 @@
-//! The projected `kube-api-access` volume: an automatically renewed service account token, the cluster CA and the
-//! namespace.
+//! Adds the projected `kube-api-access` volume to pods. The volume holds an automatically renewed service account
+//! token, the cluster's CA certificate and the name of the pod's namespace.
 
 use rand::Rng;
 use serde_json::json;
@@ -15,8 +15,9 @@ pub(crate) const TOKEN_SECONDS: i64 = 3607;
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 const SUFFIX_BYTES: usize = 5;
 
-/// Mounts the volume into every container that does not already have a mount at `MOUNT_PATH`, unless the pod or its
-/// service account sets `automountServiceAccountToken: false`.
+/// Mounts the `kube-api-access` volume, which holds the service account token, into the pod's containers. A container
+/// that already has a mount at `MOUNT_PATH` is skipped. Does nothing if `automountServiceAccountToken` is false. The
+/// pod's value of that field takes precedence over the service account's.
 pub(super) fn mount(pod: &mut Value, account: Option<&Value>) {
     let automount = |value: Option<&Value>| value?.get("automountServiceAccountToken")?.as_bool();
     if automount(pod.get("spec")).or_else(|| automount(account)) == Some(false) {

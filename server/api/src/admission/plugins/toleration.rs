@@ -9,9 +9,8 @@ use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 
 /// How long a pod stays bound to a not-ready or unreachable node before the pod is evicted. Kubernetes uses 300 s.
-/// Trireme aims to have the pods of a lost node running elsewhere within 30 s. Of those 30 s, detecting the loss takes
-/// 10 s, and part of the rest is needed to start the replacement pods. Only 5 s are left to wait for the node to
-/// recover.
+/// Trireme uses 5 s, because it aims to have the pods of a lost node running elsewhere within 30 s. Detecting the loss
+/// takes 10 s of that time, and the replacement pods also need time to start.
 const DEFAULT_TOLERATION_SECONDS: i64 = 5;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";

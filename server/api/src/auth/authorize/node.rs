@@ -25,7 +25,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
     let reads = READ.contains(&request.verb);
     let writes = matches!(request.verb, "update" | "patch");
     match (request.group, request.resource, request.subresource) {
-        // A node builds its routes from the addresses and pod CIDRs of the other nodes.
+        // Any node may read all Node objects, because it builds its network routes from the addresses and pod CIDRs of
+        // the other nodes.
         ("", "nodes", "") if reads => true,
         // In a create request, the Node's name is only in the request body, which the authorizer does not see.
         // NodeRestriction admission checks the name instead.
@@ -34,7 +35,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
         ("", "services" | "endpoints", "") | ("discovery.k8s.io", "endpointslices", "") => reads,
         ("", "pods", "") => match request.verb {
             "get" | "delete" => is_own_pod(store, node, request),
-            // NodeRestriction admission allows a node to create only mirror pods.
+            // Allow a node to create pods here. NodeRestriction admission then rejects any pod that is not a mirror
+            // pod.
             "create" => true,
             "list" | "watch" => {
                 let exact = |of: &FieldSelector| of.exact("spec.nodeName") == Some(node);
@@ -85,7 +87,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
         ("", "persistentvolumeclaims", "") => {
             reads && is_referenced(graph, node, request, ReferenceKind::Claim)
         }
-        // NodeRestriction admission limits the fields that can change.
+        // A node may patch the status of a PVC that one of its pods uses. NodeRestriction admission limits the change
+        // to the capacity and resize status.
         ("", "persistentvolumeclaims", "status") => {
             request.verb == "patch" && is_referenced(graph, node, request, ReferenceKind::Claim)
         }
@@ -94,7 +97,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                 is_local_volume(store, node, request.name)
                     || graph.query(|index| index.mounts(node, request.name))
             }
-            // NodeRestriction admission limits the fields that can change.
+            // A node may patch a local-path PersistentVolume that is stored on that node. NodeRestriction admission
+            // limits the change to removing the node's finalizer.
             "patch" => is_local_volume(store, node, request.name),
             "list" | "watch" => request
                 .label_selector
@@ -113,7 +117,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
             reads && is_referenced(graph, node, request, ReferenceKind::ResourceClaim)
         }
         ("resource.k8s.io", "resourceslices", "") => match request.verb {
-            // NodeRestriction admission checks `spec.nodeName`.
+            // Allow a node to create ResourceSlices here. NodeRestriction admission then checks that `spec.nodeName`
+            // names that node.
             "create" => true,
             "get" | "update" | "patch" | "delete" => {
                 belongs_to_node(store, kinds::RESOURCE_SLICE, node, request.name)
@@ -123,8 +128,8 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                 .is_some_and(|selector| selector.exact("spec.nodeName") == Some(node)),
             _ => false,
         },
-        // The node agent uses these reviews to delegate the authentication and authorization of its own API to the API
-        // server.
+        // A node may create TokenReviews and SubjectAccessReviews. The node agent uses them to authenticate and
+        // authorize requests to its own kubelet API.
         ("authentication.k8s.io", "tokenreviews", "")
         | ("authorization.k8s.io", "subjectaccessreviews", "") => request.verb == "create",
         _ => false,
@@ -137,7 +142,7 @@ fn is_own_pod(store: &Store, node: &str, request: &Attributes<'_>) -> bool {
     };
     match store.read_value(&kinds::POD.key(namespace, request.name)) {
         Ok(Some(pod)) => node_of(&pod) == node,
-        // Allow the request so that the node gets NotFound for a deleted pod.
+        // The pod does not exist. Allow the request, so that the node gets NotFound instead of Forbidden.
         Ok(None) => true,
         Err(_) => false,
     }
@@ -163,7 +168,7 @@ fn node_of(pod: &Value) -> &str {
 fn is_local_volume(store: &Store, node: &str, volume: &str) -> bool {
     match store.read_value(&kinds::PERSISTENT_VOLUME.key("", volume)) {
         Ok(Some(volume)) => meta::label(&volume, NODE_LABEL) == Some(node),
-        // Allow the request so that the node gets NotFound for a deleted volume.
+        // The PersistentVolume does not exist. Allow the request, so that the node gets NotFound instead of Forbidden.
         Ok(None) => true,
         Err(_) => false,
     }
@@ -173,7 +178,7 @@ fn is_local_volume(store: &Store, node: &str, volume: &str) -> bool {
 fn belongs_to_node(store: &Store, kind: &kinds::Kind, node: &str, name: &str) -> bool {
     match store.read_value(&kind.key("", name)) {
         Ok(Some(object)) => object["spec"]["nodeName"] == node,
-        // Allow the request so that the node gets NotFound.
+        // The object does not exist. Allow the request, so that the node gets NotFound instead of Forbidden.
         Ok(None) => true,
         Err(_) => false,
     }

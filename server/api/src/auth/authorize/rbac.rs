@@ -158,8 +158,9 @@ impl Policy {
         }
     }
 
-    /// Calls `visit` for each rule that applies to the identity, and stops when `visit` returns true. `visit` receives
-    /// the rule, and a function that formats the reason to report if the rule allows the request.
+    /// Calls `visit` for each RBAC rule that applies to `identity`, and stops when `visit` returns true. The first
+    /// argument of `visit` is the rule. The second is a function that describes the binding and role behind the rule,
+    /// for use as the reason of an allow decision.
     fn visit(
         &self,
         identity: &Identity,

@@ -18,11 +18,13 @@ const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long a request with an unknown key ID waits for a refresh. Most issuers respond within a second.
 const REFRESH_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of requests per issuer that may wait for a refresh. Further requests are rejected immediately. The
-/// limit is needed because any client can send tokens with arbitrary key IDs.
+/// Maximum number of requests that may wait at once for an OIDC issuer's JWKS to be refreshed because their token has
+/// an unknown key ID. Further such requests are rejected immediately. The limit is needed because any client can send
+/// tokens with arbitrary key IDs.
 const MAX_WAITERS: usize = 64;
 
-/// An issuer's discovery URL and the CA that verifies the TLS certificate of that endpoint.
+/// Where an OIDC issuer's signing keys are fetched from: the issuer's discovery URL, and the CA that verifies the TLS
+/// certificate at that URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JwksSource {
     pub issuer: String,

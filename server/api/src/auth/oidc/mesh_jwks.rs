@@ -1,5 +1,6 @@
-//! Fetches the JWKS of the issuers that mesh policies reference. The author of a policy chooses the JWKS URL. To
-//! prevent SSRF, loopback and link-local addresses are blocked, just as they are blocked for Service endpoints.
+//! Fetches the JWKS of the JWT issuers that Istio RequestAuthentication policies name. Any user who can write such a
+//! policy chooses the URL that this server fetches. To prevent server-side request forgery (SSRF), loopback and
+//! link-local addresses are blocked, as they are for Service endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ pub(crate) struct MeshJwksClient {
 }
 
 impl MeshJwksClient {
-    /// Fetches the JSON document at a URL, with its cache lifetime. The host may be a Service. The caller must apply a
-    /// timeout.
+    /// Fetches the JSON document at `url`. Also returns the response's `Cache-Control` max-age, if any. The URL's host
+    /// may name a Kubernetes Service. The caller must apply a timeout.
     pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
             let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
@@ -65,8 +66,9 @@ impl MeshJwksClient {
         })
     }
 
-    /// Returns the Service name and namespace for `NAME.NAMESPACE.svc`, with or without the cluster domain, or for
-    /// `NAME.NAMESPACE` if that Service exists.
+    /// Returns the name and namespace of the Kubernetes Service that `host` refers to, if any. A host of the form
+    /// `NAME.NAMESPACE.svc`, with or without the cluster domain, always refers to a Service. A host of the form
+    /// `NAME.NAMESPACE` does so only if that Service exists.
     fn service_of_host<'a>(&self, host: &'a str) -> Option<(&'a str, &'a str)> {
         let full = format!(".svc.{}", self.cluster_domain);
         if let Some(short) = host

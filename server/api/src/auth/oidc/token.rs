@@ -29,7 +29,7 @@ pub(super) fn check(token: &Token, audiences: &[String], now: Timestamp) -> Resu
     if !token_audiences.any(|audience| audiences.iter().any(|it| it == audience)) {
         return Err("the token matches none of the configured audiences".to_owned());
     }
-    // Some issuers use fractional seconds.
+    // Read the `exp` and `nbf` claims as floating-point numbers, because some issuers use fractional seconds.
     let seconds = |claim: &str| token.claims()[claim].as_f64();
     let at = now.as_second() as f64;
     if seconds("exp").is_none_or(|expires| expires < at) {

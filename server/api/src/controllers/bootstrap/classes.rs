@@ -1,6 +1,7 @@
-//! The default StorageClass, IngressClass and GatewayClasses. Unlike built-in roles, these classes are created only
-//! once: if a user deletes a class or makes another class the default, the next leader must not undo the change. Their
-//! creation is recorded in an annotation on the `kube-system` Namespace, which cannot be deleted.
+//! Creates the default StorageClass, IngressClass and GatewayClasses. Unlike the built-in RBAC roles, these classes are
+//! created only once per cluster. If a user deletes a class or makes another class the default, the next leader must
+//! not undo that change. Annotations on the `kube-system` Namespace, which cannot be deleted, record that the classes
+//! have been created.
 
 use serde_json::{Value, json};
 use trireme_model::ingress::CONTROLLER;
@@ -50,9 +51,9 @@ fn ingress() -> Value {
     })
 }
 
-/// Returns the default GatewayClasses. Like the other default classes, they are created only once. A user may delete
-/// the class `istio` so that Istio's own controller can use that name. If Trireme then recreated the class, Trireme
-/// would take over the Gateways of Istio's controller.
+/// Returns the default GatewayClasses, `trireme` and `istio`. They are created only once per cluster. A user may delete
+/// the class `istio` so that a separately installed Istio can use that name. Recreating the class would make Trireme
+/// take over that installation's Gateways.
 fn gateways() -> [Value; 2] {
     let classes = [
         ("trireme", "Served by the cluster's ingress gateway"),
@@ -72,7 +73,8 @@ fn gateways() -> [Value; 2] {
 
 pub(super) async fn ensure(caller: &Caller<'_>, mesh_gateways: bool) -> Result<(), Status> {
     create_once(caller, STORAGE_CREATED, STORAGE_CLASS, &[storage()]).await?;
-    // These classes are served by the mesh gateways.
+    // Create the default IngressClass and GatewayClasses only if the mesh's gateways are enabled, because those
+    // gateways implement them.
     if mesh_gateways {
         create_once(caller, INGRESS_CREATED, INGRESS_CLASS, &[ingress()]).await?;
         create_once(caller, GATEWAY_CREATED, GATEWAY_CLASS, &gateways()).await?;
@@ -92,8 +94,8 @@ async fn create_once(
         let Some(mut object) = namespace.filter(|it| meta::annotation(it, marker).is_none()) else {
             return Ok(());
         };
-        // Write the marker annotation only after the classes have been created. If the server crashes in between, the
-        // missing annotation causes both steps to be retried.
+        // Create the classes first, and only then set the annotation on `kube-system` that records their creation. If
+        // the server crashes in between, the annotation is missing, so both steps are retried.
         for class in classes {
             ensure_object(caller, kind, class.clone()).await?;
         }

@@ -4,8 +4,8 @@
 
 use serde_json::{Value, json};
 
-/// Space-separated verbs, API groups and resources. `core` stands for the empty group, and `resource=name` restricts
-/// the rule to one object.
+/// An RBAC rule in compact form: `(verbs, API groups, resources)`, each as a space-separated list. `core` stands for
+/// the empty API group. Writing `resource=name` restricts the rule to one named object.
 type Rule = (&'static str, &'static str, &'static str);
 
 const READ: &str = "get list watch";

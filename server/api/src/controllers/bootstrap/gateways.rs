@@ -1,7 +1,8 @@
-//! The default ingress gateway, egress gateway and mesh config in `istio-system`, as an Istio installation creates
-//! them.
+//! Defines the objects that a new cluster gets in `istio-system`: the default ingress gateway, the default egress
+//! gateway and the MeshConfig. They correspond to the objects of an Istio installation.
 //!
-//! Gateways run the same proxy as sidecars, in the router role. Users may scale, relabel and replace their Deployments.
+//! A gateway runs the same proxy binary as a sidecar, started with the `router` argument. Users may scale, relabel and
+//! replace the gateways' Deployments.
 
 use std::net::IpAddr;
 

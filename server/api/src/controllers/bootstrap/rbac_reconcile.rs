@@ -17,7 +17,8 @@ use crate::request::route::Target;
 
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// Returns the role with the missing rules added, or `None` if it is complete or must not be updated.
+/// Returns the stored ClusterRole `role` with the rules of `desired` that it lacks added. Returns `None` if no rule is
+/// missing, or if the role must not be updated automatically.
 fn with_missing_rules(role: &Value, desired: &Value) -> Option<Value> {
     // The rules of aggregated roles are maintained by the aggregation controller.
     let aggregates = desired.get("aggregationRule").is_some();
@@ -40,7 +41,7 @@ fn with_missing_rules(role: &Value, desired: &Value) -> Option<Value> {
     Some(role)
 }
 
-/// Adds the rules of `desired` that the stored role lacks.
+/// Adds any missing rules to a stored ClusterRole. `desired` is the built-in definition of that role.
 pub(super) async fn reconcile(caller: &Caller<'_>, desired: &Value) -> Result<(), Status> {
     let target = Target::object(CLUSTER_ROLE, "", meta::name(desired));
     let Some(role) = caller.registry.store.read_value(&target.key())? else {

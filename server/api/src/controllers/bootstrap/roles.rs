@@ -59,7 +59,8 @@ fn aggregated_role(name: &str, aggregates_into: Option<&str>, rules: Vec<Value>)
     role
 }
 
-/// Builds the `system:aggregate-to-*` role that supplies an aggregated role's built-in rules.
+/// Builds the ClusterRole `system:aggregate-to-{name}`, which supplies the built-in rules of the aggregated ClusterRole
+/// `name`.
 fn aggregate_to(name: &str, rules: Vec<Value>) -> Value {
     let mut role = cluster_role(&format!("system:aggregate-to-{name}"), rules);
     role["metadata"]["labels"][aggregate_label(name)] = "true".into();
@@ -81,15 +82,15 @@ fn merge_rules(lists: [Vec<Value>; 2]) -> Vec<Value> {
     rules
 }
 
-/// Returns one RBAC rule per API group, which allows `verbs`. For each kind in the group, `resources_of` receives the
-/// kind's `Grants` and returns the resources that the rule must cover.
+/// Returns one RBAC rule per API group. Each rule allows `verbs` on the resources that `resources_of` selects.
+/// `resources_of` is called with each kind's `Grants`, which list the resources that the default roles may access.
 fn rules_per_group(
     verbs: &[&str],
     resources_of: impl Fn(&Grants) -> &'static [&'static str],
 ) -> Vec<Value> {
     let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let kinds = Kinds::built_in();
-    // All versions and views of a kind have the same grants.
+    // Visit only the stored form of each kind, because all API versions and views of a kind grant the same access.
     for kind in kinds.all().iter().filter(|kind| kind.stored() == **kind) {
         let resources = resources_of(&kind.rules().grants());
         if !resources.is_empty() {
@@ -103,7 +104,8 @@ fn rules_per_group(
         .collect()
 }
 
-/// Returns the rules of `view`: read access to everything in a namespace except Secrets and RBAC objects.
+/// Returns the rules of the `view` ClusterRole, which can read everything in a namespace except Secrets and RBAC
+/// objects.
 fn view_rules() -> Vec<Value> {
     rules_per_group(READ, |grants| grants.view)
 }
@@ -237,7 +239,8 @@ pub(super) fn objects() -> Vec<Value> {
             "system:node-proxier",
             &[("User", "system:kube-proxy")],
         ),
-        // This binding has no subjects. It exists for clusters that add third-party node agents.
+        // The `system:node` binding has no subjects by default. It exists for clusters that add third-party node
+        // agents.
         cluster_binding("system:node", "system:node", &[]),
         dns,
     ];

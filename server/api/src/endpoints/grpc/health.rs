@@ -11,7 +11,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::storage::store::Store;
 
-/// Polling interval of a health watch.
+/// How often a `Watch` stream of the gRPC health service checks the server's readiness.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const SERVICES: [&str; 3] = ["", "trireme.v1.Resources", "trireme.v1.Cluster"];
 

@@ -38,7 +38,8 @@ pub(super) fn server(replica: Arc<Replica>, closing: CancellationToken) -> Membe
     })
 }
 
-/// Returns the current voters, or a list without quorum if this replica cannot confirm that it is up to date.
+/// Returns the API addresses of the current Raft voters. If this replica cannot confirm that it is up to date, returns
+/// an empty list with `has_quorum` set to false.
 async fn check(replica: &Replica) -> MemberList {
     let read = tokio::time::timeout(CHECK_TIMEOUT, replica.read_barrier()).await;
     let status = replica.status();
@@ -54,7 +55,7 @@ async fn check(replica: &Replica) -> MemberList {
 
 /// A background task that runs [`check`] repeatedly until the `Monitor` is dropped.
 struct Monitor {
-    /// `None` until the first check has finished.
+    /// The member list from the most recent quorum check, or `None` until the first check has finished.
     latest: watch::Receiver<Option<MemberList>>,
     _task: AbortOnDropHandle<()>,
 }
@@ -94,17 +95,18 @@ impl Subscription {
                 if is_unchanged {
                     self.latest.changed().await.ok()?;
                 } else {
-                    // The monitor's list differs from the list that this stream sent last, and either list may be the
-                    // older. The monitor may never publish the list that the stream sent, so wait for the monitor's
-                    // next update only for a limited time.
+                    // The member list from the background quorum monitor differs from the list that this stream sent
+                    // last. Either list may be the older one. The monitor may never publish the list that the stream
+                    // sent, so limit the wait for the monitor's next update.
                     let _ = tokio::time::timeout(CHECK_INTERVAL, self.latest.changed()).await;
                 }
             }
             let has_quorum = self.latest.borrow().as_ref().map(|list| list.has_quorum);
             let list = match has_quorum {
                 Some(false) => MemberList::default(),
-                // Run a new check instead of using the monitor's list. The monitor's list may be older than a list that
-                // the client has already received from another server. Concurrent checks share one linearizable read.
+                // Run a new quorum check instead of reusing the member list from the background monitor. That list may
+                // be older than one that the client has already received from another server. Concurrent checks share
+                // one linearizable read.
                 _ => check(&self.replica).await,
             };
             if self.sent.as_ref() != Some(&list) {

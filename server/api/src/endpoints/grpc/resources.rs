@@ -71,8 +71,8 @@ impl Call {
         self.enqueue_with_seats(resource, namespace, 1)
     }
 
-    /// Submits a call that lists up to `limit` objects (0 for all) to API Priority and Fairness, with an estimated
-    /// number of seats.
+    /// Submits a list call to API Priority and Fairness, with a number of seats estimated from the size of the list.
+    /// `limit` is the maximum number of objects to list, or 0 for no limit.
     fn enqueue_list(
         &self,
         resource: &Option<v1::Resource>,
@@ -142,7 +142,8 @@ impl Call {
             .is_none()
             && group.contains('.')
         {
-            // The CRD may just have been created through another server.
+            // The resource type is unknown, but its CRD may just have been created through another API server. Wait for
+            // the CRD to reach this server.
             self.handler
                 .registry
                 .crds
@@ -209,7 +210,8 @@ impl Call {
         )
     }
 
-    /// Authorizes a write, then decodes its JSON and records it for the audit log.
+    /// Authorizes a write request, and then decodes the JSON object in the request. If the call is audited, also
+    /// records the object in the audit event.
     async fn decode(
         &mut self,
         verb: &str,
@@ -218,7 +220,8 @@ impl Call {
     ) -> Result<body::Decoded, Status> {
         let allowed = self.caller().begin_write(verb, target, json).await;
         if let Some(entry) = &mut self.audit_entry {
-            // The audit log records the object of a denied call too.
+            // Decode the object even if authorization failed, because the audit log also records the objects of denied
+            // calls.
             body::offload_if_expensive(json).await;
             let decoded = body::decode_json(json).inspect(|it| entry.record_request(&it.object));
             return allowed.and(decoded);
@@ -261,7 +264,8 @@ impl Call {
         }
     }
 
-    /// Returns the written object, and keeps its warnings for the response.
+    /// Converts the result of a write to a gRPC object message, and saves the write's warnings for the response
+    /// metadata.
     fn record_outcome(&mut self, outcome: Outcome) -> v1::Object {
         self.warnings.extend(outcome.warnings);
         message(&outcome.document)
@@ -352,7 +356,8 @@ impl Service {
         (call, request.into_inner())
     }
 
-    /// Waits for API Priority and Fairness, then runs `work` with the same timeout as a REST request.
+    /// Waits until API Priority and Fairness admits the call, and then runs `work` with the same timeout as a REST
+    /// request.
     async fn run_with_limits<T>(
         &self,
         arrival: Arrival,

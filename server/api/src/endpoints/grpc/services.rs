@@ -44,7 +44,7 @@ impl GrpcServices {
         self
     }
 
-    /// Dispatches a request for `/SERVICE/METHOD`.
+    /// Routes a gRPC request to the service named in its path, which has the form `/SERVICE/METHOD`.
     pub(crate) async fn dispatch(&self, request: Request<Body>) -> Response<Body> {
         let path = request.uri().path().trim_start_matches('/');
         let name = path.split('/').next().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The audit event of one request, written at each stage that the policy selects.
+//! The audit event of one request. The event is written to the audit log at each request stage that the audit policy
+//! selects, such as `ResponseComplete`.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::request::route::RequestInfo;
 const DECISION: &str = "authorization.k8s.io/decision";
 const REASON: &str = "authorization.k8s.io/reason";
 
-/// The user and client of a request.
+/// The origin of a request, as recorded in its audit event: the audit ID, the user, the URI and the client.
 pub(crate) struct Origin<'a> {
     pub id: &'a str,
     pub user: &'a Identity,
@@ -134,9 +135,9 @@ impl Entry {
         Some(entry)
     }
 
-    /// If the request is allowed, records the authorizer's reason. Denials are not recorded here. They are derived
-    /// later from the response code, so that the audit event also reflects denials by later checks, such as the checks
-    /// on requests from nodes.
+    /// If the authorizer allows the request, records its decision and reason as audit annotations. A denial is not
+    /// recorded here, but is derived later from the response code. That way, the audit event also reflects denials by
+    /// later checks, such as the checks on requests from nodes.
     fn authorize(&mut self, auditor: &Auditor, origin: &Origin<'_>, info: &RequestInfo<'_>) {
         let identity = origin.impersonated.unwrap_or(origin.user);
         let decision = auditor.authorizer.decide(identity, &info.attributes());
@@ -247,8 +248,8 @@ impl Entry {
     }
 }
 
-/// Logs a request whose client disconnected before the response was sent, because the request may still have taken
-/// effect. The status messages match those of Kubernetes.
+/// Writes the final audit event of a request whose client disconnected before the response was sent. Such a request may
+/// still have taken effect. The status messages match those of Kubernetes.
 impl Drop for Entry {
     fn drop(&mut self) {
         if self.is_complete {

@@ -8,7 +8,8 @@ use super::Entry;
 
 /// A gRPC response that can be recorded in the audit log.
 pub(crate) trait AuditResponse {
-    /// Returns the response as REST would encode it, or `None` for a stream.
+    /// Returns the gRPC response as the JSON that the REST API would return, for the audit log. Returns `None` for a
+    /// streaming response.
     fn to_audit_json(&self) -> Option<Value>;
 }
 

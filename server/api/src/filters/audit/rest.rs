@@ -18,9 +18,10 @@ use crate::request::route::{self, RequestInfo};
 
 /// The header that carries the audit ID. It is set on every response. A client may supply its own ID in the request.
 pub(crate) const ID_HEADER: &str = "audit-id";
-/// Longer audit IDs are truncated, as in kube-apiserver.
+/// Maximum length of an audit ID that a client supplies. Longer IDs are truncated, as in kube-apiserver.
 const MAX_ID_BYTES: usize = 64;
-/// Path prefix of the cluster administration service: join, membership, backups and keys.
+/// Path prefix of the gRPC service for cluster administration, which handles joins, membership changes, backups and
+/// keys.
 const CLUSTER: &str = "/trireme.v1.Cluster/";
 const IMPERSONATION: &str = "impersonate-";
 
@@ -57,7 +58,8 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     value.unwrap_or_default()
 }
 
-/// Returns the source IPs: those reported by proxies in headers, then the peer address.
+/// Returns the source IPs for an audit event. The addresses from the `X-Forwarded-For` and `X-Real-IP` headers come
+/// first, followed by the address of the connection's peer.
 fn source_ips<B>(request: &Request<B>) -> Vec<String> {
     let forwarded = ["x-forwarded-for", "x-real-ip"].into_iter();
     let forwarded = forwarded.flat_map(|name| text(request.headers(), name).split(','));

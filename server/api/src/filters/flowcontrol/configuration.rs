@@ -144,7 +144,8 @@ mod tests {
 
     use super::*;
 
-    /// Classifies a request and returns `schema/level`. The test uses names as UIDs.
+    /// Classifies a request with the default flow control configuration, and returns the matched FlowSchema and
+    /// priority level as `schema/level`. A classification reports only UIDs, so each object's UID is set to its name.
     fn classified(user: &str, groups: &str, verb: &str, target: Target<'_>) -> String {
         let mut configuration = configuration(&[]);
         for level in &mut configuration.levels {

@@ -5,7 +5,8 @@ use std::sync::{Mutex, PoisonError};
 
 use trireme_model::kinds::Kind;
 
-/// Bytes of listed objects per seat, as in Kubernetes.
+/// A list request takes one API Priority and Fairness seat for each this many bytes of listed objects, as in
+/// Kubernetes.
 const SEAT_BYTES: u64 = 100_000;
 /// Maximum number of collections whose size is tracked. Only collections that need more than one seat to list are
 /// tracked, because only the few largest collections affect the estimates.
@@ -31,7 +32,8 @@ impl WorkEstimator {
         }
     }
 
-    /// Returns the seats for a list of at most `limit` objects, where 0 means all.
+    /// Estimates the number of API Priority and Fairness seats that a list request needs. `limit` is the maximum number
+    /// of objects to list, or 0 for no limit.
     pub fn list_seats(&self, kind: &Kind, namespace: Option<&str>, limit: u64) -> u64 {
         let sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if sizes.is_empty() {

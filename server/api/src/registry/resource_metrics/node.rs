@@ -22,7 +22,7 @@ const MIN_WINDOW: SignedDuration = SignedDuration::from_secs(1);
 /// about half a megabyte.
 const MAX_SUMMARY_BYTES: usize = 8 << 20;
 
-/// One sample of the counters of a node or container.
+/// One reading of the cumulative CPU time and the memory usage of a node or container.
 #[derive(Clone, Debug, PartialEq)]
 struct Sample {
     at: Timestamp,
@@ -54,11 +54,13 @@ pub(super) struct Usage {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct NodeUsage {
     pub node: Option<Usage>,
-    /// The pods for which all containers could be measured.
+    /// The usage of each container, by pod UID and container name. A pod is included only if all its containers could
+    /// be measured.
     pub pods: ByPod<Usage>,
 }
 
-/// Samples the node and computes its usage since `before`. Takes two samples if there is no baseline.
+/// Samples a node's usage counters, and computes the usage since the earlier sample `before`. If `before` is `None`,
+/// takes two samples `FIRST_WINDOW` apart. Returns the usage and the new sample.
 pub(super) async fn measure(
     egress: &Egress,
     node: &str,
@@ -151,7 +153,8 @@ fn between(before: &NodeSample, after: &NodeSample) -> NodeUsage {
 
 fn usage_between(before: Option<&Sample>, after: &Sample) -> Option<Usage> {
     let same = before.filter(|before| before.start_time == after.start_time);
-    // A container that started after the baseline is measured from zero.
+    // If a container started after the previous sample, measure its CPU usage from its start time, when its counter was
+    // zero.
     let (since, baseline_nanoseconds) = match same {
         Some(before) => (before.at, before.cpu_nanoseconds),
         None => (after.start_time?, 0),

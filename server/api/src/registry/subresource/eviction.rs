@@ -22,7 +22,8 @@ use crate::storage::store::{Store, Stored};
 /// Maximum number of evictions per PodDisruptionBudget (PDB) that the disruption controller has not confirmed yet, as
 /// in Kubernetes.
 const MAX_DISRUPTED_PODS: usize = 2000;
-/// `Retry-After` for a PDB that the controller has not processed yet, as in Kubernetes.
+/// The `Retry-After` value of an eviction that is rejected because the disruption controller has not yet processed the
+/// PodDisruptionBudget. The value matches Kubernetes.
 const STALE_BUDGET_RETRY_SECONDS: u32 = 10;
 const BUDGET_VIOLATION: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 
@@ -73,8 +74,8 @@ fn join(txn: &mut Txn, budget_update: Txn) {
     txn.success.extend(budget_update.success);
 }
 
-/// Returns the precondition and the PDB update to commit with the eviction. Fails if the PDB does not allow the
-/// eviction.
+/// Returns a transaction that updates the pod's PodDisruptionBudget (PDB), provided that the PDB has not changed. The
+/// caller commits it together with the eviction. Fails if the PDB does not allow the eviction.
 fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, Status> {
     let mut budget_update = Txn::default();
     let phase = pod["status"]["phase"].as_str().unwrap_or("");
@@ -151,7 +152,8 @@ fn allows_unready_eviction(budget: &Value) -> bool {
         || desired > 0 && healthy >= desired
 }
 
-/// Decrements the allowed disruptions, and records the pod in `disruptedPods` for the controller.
+/// Decrements the number of disruptions that a PodDisruptionBudget allows, and records the evicted pod in
+/// `status.disruptedPods` for the disruption controller.
 fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Result<(), Status> {
     let name = meta::name(budget).to_owned();
     let generation = meta::generation(budget);

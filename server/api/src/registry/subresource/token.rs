@@ -19,7 +19,8 @@ use crate::storage::store::Freshness;
 const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
 const DEFAULT_SECONDS: i64 = 3600;
-/// Actual lifetime of a pod's automounted token, which is longer than the expiry that the response reports.
+/// Actual lifetime of the service account token that is automounted into a pod. The TokenRequest response reports an
+/// earlier expiry.
 const EXTENDED_TOKEN_SECONDS: i64 = 365 * 24 * 3600;
 
 pub(crate) async fn request(
@@ -89,8 +90,8 @@ pub(crate) async fn request(
             .map_err(|error| Status::bad_request(error.to_string()))
     };
     let expires = after(seconds)?;
-    // Like kube-apiserver's `--service-account-extend-token-expiration`, extend an automounted token beyond its
-    // reported expiry, because some clients read the file only once.
+    // Make a pod's automounted token valid beyond the expiry that the response reports, because some clients read the
+    // token file only once. This matches kube-apiserver's `--service-account-extend-token-expiration`.
     let is_automounted = bound.as_ref().is_some_and(|bound| *bound.kind == *POD)
         && seconds == TOKEN_SECONDS
         && audiences == [registry.authenticator.token_key.issuer()];

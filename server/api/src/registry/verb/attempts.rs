@@ -1,4 +1,5 @@
-//! Retry state of one write: cached admission decisions, catch-up reads and conflict backoff.
+//! The state that one API write keeps across its retries: the cached admission decisions, whether this server has
+//! caught up with the leader, and the number of conflicts.
 
 use std::time::Duration;
 
@@ -8,9 +9,9 @@ use trireme_model::status::Status;
 use crate::admission::{AdmissionContext, Decisions, Halt, Write};
 use crate::storage::store::{Freshness, Store};
 
-/// Maximum number of conflicts before a write fails. Each conflict means that a concurrent write succeeded. With the
-/// backoff below, 16 attempts are enough for a few hundred concurrent writers on one object. A repeated call to an
-/// external admission plugin also counts as a conflict.
+/// Maximum number of conflicts before a write fails. Each conflict means that a concurrent write succeeded. Because
+/// attempts are separated by a randomized backoff, 16 attempts are enough for a few hundred concurrent writers on one
+/// object. Having to call an external admission plugin again also counts as a conflict.
 const MAX_CONFLICTS: u32 = 16;
 /// Backoff after the first conflict. Doubles up to `MAX_BACKOFF_MS`, with jitter.
 const INITIAL_BACKOFF_MS: u64 = 1;
@@ -25,7 +26,7 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    /// Starts a write, after ensuring that the admission configuration is loaded.
+    /// Waits until the dynamic admission configuration is loaded, and returns the initial retry state for a write.
     pub async fn begin(context: &AdmissionContext) -> Result<Attempts, Status> {
         context.dynamic.initial_sync().await?;
         Ok(Attempts::default())
@@ -38,13 +39,15 @@ impl Attempts {
         Ok(())
     }
 
-    /// Prepares the next attempt after the previous attempt halted. Depending on `halt`, this method waits for this
-    /// server to catch up or calls an external admission plugin. If it returns an error, the request fails with that
-    /// error and is not retried.
+    /// Prepares to retry a write after an attempt stopped for the reason `halt`. After a rejection, waits for this
+    /// server to catch up with the leader, or returns the rejection if the server has already caught up. If an
+    /// admission decision is missing, calls the external admission plugin. An error from this method is final: the
+    /// request fails without a retry.
     pub async fn resume(&mut self, write: &Write<'_>, halt: Halt) -> Result<(), Status> {
         match halt {
             Halt::Rejected(status) if self.fresh => Err(status),
-            // The rejection may be based on stale state, so catch up and retry.
+            // The write may have been rejected only because this server read stale state. Catch up with the leader and
+            // retry.
             Halt::Rejected(_) => self.refresh(&write.context.store).await,
             Halt::Undecided(call) if call.is_repeat && !self.record_conflict() => {
                 Err(Status::modified(&write.target.kind, &write.target.name))

@@ -62,8 +62,8 @@ pub(crate) enum FieldTracking {
     Applied,
 }
 
-/// Creates an object that has passed the schema check and has been converted to the kind's working version, the API
-/// version in which the server processes the kind.
+/// Creates an object that has already passed the schema check. The object must be in the kind's working version, which
+/// is the API version in which the server processes the kind.
 pub(crate) async fn create_checked(
     caller: &Caller<'_>,
     mut target: Target,
@@ -100,9 +100,10 @@ pub(crate) async fn create_checked(
             Ok(admitted) => admitted,
             Err(halt) => {
                 if let Err(rejection) = Box::pin(attempts.resume(&write, halt)).await {
-                    // A client may retry an apply that succeeded but whose response was lost. Admission then rejects
-                    // the retry, because the first attempt already allocated the requested IPs and ports. Return
-                    // `AlreadyExists` instead, so that the apply is repeated as an update.
+                    // A client may retry a server-side apply that created the object but whose response was lost.
+                    // Admission then rejects the retry, because the first request already allocated the requested IPs
+                    // and ports. Return `AlreadyExists` instead of the rejection, so that the caller repeats the apply
+                    // as an update.
                     return match track {
                         FieldTracking::Applied if store.read(&target.key())?.is_some() => {
                             Err(Status::already_exists(&target.kind, &target.name))
@@ -208,7 +209,7 @@ pub(crate) fn set_request_namespace(target: &Target, object: &mut Value) -> Resu
             meta::set_namespace(object, &namespace);
         }
         None if target.kind.is_namespaced() => {
-            // The request targets the collection across all namespaces.
+            // The kind is namespaced, but the request path names no namespace.
             return Err(Status::bad_request(
                 "an empty namespace may not be set during creation",
             ));
@@ -278,7 +279,7 @@ fn generate_name(base: &str) -> String {
     name
 }
 
-/// Creates a system object unless it exists. Returns true if it was created.
+/// Creates one of the cluster's built-in objects unless it already exists. Returns true if the object was created.
 pub(crate) async fn ensure(
     caller: &Caller<'_>,
     kind: &Kind,

@@ -46,7 +46,7 @@ pub(crate) async fn remove(
     outcome(target, changed, feedback)
 }
 
-/// Decides whether the current object is removed or marked for deletion.
+/// Runs admission for a delete request, and decides whether to remove the object now or only mark it for deletion.
 pub(crate) fn propose(
     write: &Write<'_>,
     options: &DeleteOptions,
@@ -116,7 +116,8 @@ fn set_propagation(object: &mut Value, propagation: Option<Propagation>) {
     meta::set_finalizers(object, &finalizers);
 }
 
-/// Returns the grace period. It is nonzero only for pods that are bound to a node and have not finished.
+/// Returns the grace period of a delete request, in seconds. It is nonzero only for pods that are bound to a node and
+/// have not finished.
 fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
     if *kind != *kinds::POD {
         return 0;

@@ -20,26 +20,26 @@ use crate::storage::store::Stored;
 pub(crate) enum Proposal {
     /// The write is a no-op.
     Unchanged,
-    /// Store the object. `txn` holds additional preconditions and writes.
+    /// Store the new object. `txn` holds additional preconditions and writes to commit in the same transaction.
     Put { object: Value, txn: Txn },
     /// Delete the object. `last` is the final state that the client and watchers see.
     Delete { last: Value, txn: Txn },
 }
 
-/// The result of a guaranteed update.
+/// The object that results from an optimistic read-modify-write (`guaranteed_update`).
 #[derive(Debug)]
 pub(crate) enum UpdateResult {
     /// The stored bytes, whether newly written or unchanged.
     Stored(Stored),
-    /// A decoded object: either the object in its working version, if the working version differs from the storage
-    /// version, or the result of a dry run.
+    /// A decoded object, returned instead of the stored bytes in two cases. Either the write was a dry run, or the API
+    /// version in which the server processes the kind differs from the storage version.
     Decoded(Value),
     Deleted(Value),
 }
 
-/// Updates or deletes an existing object, retrying on conflict. `decide` is called on every attempt with the current
-/// object, converted to its working version and including its resourceVersion. Returns the result together with the
-/// admission feedback of the final attempt.
+/// Updates or deletes an existing object, and retries on conflict. Each attempt calls `decide` with the current object
+/// to compute the change. That object includes its resourceVersion, and is in the API version in which the server
+/// processes the kind. Returns the result and the admission feedback, such as warnings, from the final attempt.
 pub(crate) async fn guaranteed_update(
     registry: &Registry,
     write: &Write<'_>,
@@ -48,7 +48,8 @@ pub(crate) async fn guaranteed_update(
     let kind = &write.kind;
     let store = &registry.store;
     let converts = conversion::is_needed(kind);
-    // A binding does not change the metadata, so most of the metadata need not be decoded or re-encoded.
+    // Binding a pod to a node does not change the pod's metadata, so most of the metadata need not be decoded or
+    // re-encoded.
     let content_only = write.target.subresource_name() == "binding";
     let key = write.target.key();
     let mut attempts = Attempts::begin(write.context).await?;
@@ -90,8 +91,8 @@ pub(crate) async fn guaranteed_update(
             }
         };
         let (stored, proposal, feedback) = match decided {
-            // The write appears to change nothing, but this server may have read a stale object. As for a rejected
-            // write, catch up with the leader and try again.
+            // The write appears to change nothing, but this server may have compared it with a stale object. Catch up
+            // with the leader and try again.
             Ok((_, Proposal::Unchanged, _)) if !attempts.fresh => {
                 attempts.refresh(store).await?;
                 continue;
@@ -170,8 +171,8 @@ pub(crate) async fn guaranteed_update(
             };
             return Ok((changed, feedback));
         }
-        // By the time the transaction fails, this server has applied the log up to that transaction, so the next read
-        // sees the conflicting write.
+        // The transaction failed because of a conflicting write. This server has already applied the Raft log up to the
+        // failed transaction, so the next attempt reads the result of that write.
         if !attempts.on_conflict().await {
             return Err(Status::modified(&write.target.kind, &write.target.name));
         }

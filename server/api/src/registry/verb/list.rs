@@ -113,11 +113,12 @@ impl Listing {
     }
 }
 
-/// A continue token: the revision and key at which a paginated list resumes.
+/// The decoded `continue` token of a paginated list. It holds the revision and key at which the next page starts.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Continue {
     v: String,
-    /// The list's revision. 0 means the latest revision, and is used after the original revision has been compacted.
+    /// The revision at which the next page is read. The value 0 selects the latest revision, and is used after the
+    /// revision of the first page has been compacted.
     rv: Revision,
     start: String,
     /// The number of remaining objects, if known, so that they need not be counted again.
@@ -192,10 +193,11 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
     let mut start = Bytes::from(plan.start.clone().into_bytes());
     let mut items = Vec::new();
     let mut bytes = 0;
-    // Counts all objects read, including those that the selectors filter out.
+    // The number and total size of all objects read from the store, including those that the selectors filter out.
     let (mut scanned, mut scanned_bytes) = (0, 0);
     let selects_everything = request.selection.is_everything();
-    // With selectors, the number of remaining matches cannot be known without reading the rest of the collection.
+    // Compute `remainingItemCount` only for a list without selectors and without a page size limit in bytes. With
+    // selectors, counting the remaining matches would require reading the rest of the collection.
     let counted = selects_everything && request.limit_bytes == 0;
     loop {
         let page_remaining = if request.limit == 0 {
@@ -330,7 +332,8 @@ fn expired_token(start: &str) -> Status {
     }
 }
 
-/// The revision and start key of a list.
+/// How a list request reads the store: the required freshness, the exact revision if there is one, and the key to start
+/// at.
 struct Plan {
     freshness: Freshness,
     exact: Option<Revision>,

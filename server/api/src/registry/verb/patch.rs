@@ -53,7 +53,8 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
     if patch_type == PatchType::Strategic && target.kind.is_from_crd() {
         return Err(Status::unsupported_media_type(CUSTOM_RESOURCE_PATCH_TYPES));
     }
-    // A few `copy` operations can make a small object large.
+    // A few JSON Patch `copy` operations can make a small object large, so run a patch that contains one off the async
+    // runtime.
     let operations = patch.as_array().map(Vec::as_slice).unwrap_or_default();
     if operations.iter().any(|operation| operation["op"] == "copy") {
         offload::leave_runtime().await;
@@ -223,8 +224,8 @@ pub(crate) async fn server_side(
     Err(Status::modified(&target.kind, &target.name))
 }
 
-/// Applies a Scale as a server-side apply of the parent object's replicas field, so that the apply conflicts with the
-/// other managers of that field.
+/// Handles a server-side apply to the `scale` subresource. The request is applied to the replicas field of the scaled
+/// object, so that it conflicts with other field managers of that field.
 async fn apply_scale(
     caller: &Caller<'_>,
     target: &Target,

@@ -74,7 +74,8 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
         }
         caller.authorize("create", &target, None).await?;
         edit.check_identity(&mut object)?;
-        // As in Kubernetes, a UID prevents create-on-update, but a resourceVersion does not.
+        // As in Kubernetes, an update cannot create a missing object if the request specifies a UID. A resourceVersion
+        // in the request is ignored.
         let placeholder = serde_json::json!({ "metadata": { "name": target.name } });
         check_preconditions(&target.kind, &placeholder, meta::uid(&object), "")?;
         let mut new = object.clone();
@@ -185,15 +186,17 @@ pub(crate) fn scale_outcome(
     })
 }
 
-/// Turns a desired object into a [`Proposal`]. The object must be in its working version and have passed the schema
-/// check.
+/// The shared logic of update and patch requests. It turns the desired object into a [`Proposal`], the change to
+/// commit. The object must have passed the schema check, and must be in the API version in which the server processes
+/// its kind.
 pub(crate) struct Edit<'a> {
     pub write: Write<'a>,
     track: bool,
 }
 
 impl<'a> Edit<'a> {
-    /// Creates an edit. `track` is false if server-side apply has already updated `managedFields`.
+    /// Prepares an update of `target`. `track` selects whether the update is recorded in `managedFields`. Pass false if
+    /// server-side apply has already recorded it.
     pub fn new(
         caller: &Caller<'a>,
         target: &'a Target,
@@ -300,7 +303,8 @@ fn proposal(target: &Target, current: &Value, new: Value, txn: Txn) -> Proposal 
     if !deletion_complete(target, &new) {
         return Proposal::Put { object: new, txn };
     }
-    // Discard the IP and port allocations of this write, since the object is being deleted.
+    // The object is being deleted, so discard any Service IP and node port allocations that this update made, and
+    // release the existing ones.
     let mut txn = Txn::default();
     service::release_allocations(&target.kind.stored(), current, &mut txn);
     Proposal::Delete { last: new, txn }

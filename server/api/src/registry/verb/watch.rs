@@ -31,9 +31,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between bookmarks on an idle watch. With kube-apiserver's interval of one minute, the revision of a
 /// client's last bookmark could be compacted before the client resumes from it. A bookmark costs only about 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval at which an idle watch checks that this server still has contact with the quorum. Each check restarts the
-/// watch's wait for the replica's next progress report, so this interval must be longer than the interval between
-/// progress reports.
+/// Interval at which an idle watch checks that this server still has contact with the quorum. Between checks, the watch
+/// waits for a progress report from the local store replica, and each check restarts that wait. This interval must
+/// therefore be longer than the interval between progress reports.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of items per batch, which bounds the memory used by a large initial list.
 const MAX_BATCH: usize = 256;
@@ -71,7 +71,8 @@ pub(crate) struct Watcher {
     pub kind: Kind,
     selection: Selection,
     initial: VecDeque<Document>,
-    /// True if an initial-events-end bookmark must follow `initial`.
+    /// True if the watch must send an `initial-events-end` bookmark after it has sent the objects that existed at its
+    /// start.
     mark_initial_end: bool,
     source: Option<Watch>,
     failure: Option<Status>,
@@ -125,7 +126,8 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
     let (start, end) = prefix_range(&kind.prefix(request.target.namespace.as_deref()));
     let source = match store.replica().watch(start, end, after) {
         Ok(source) => Some(source),
-        // As in kube-apiserver, errors after validation are sent as watch events.
+        // As in kube-apiserver, an error that occurs after the request has been validated is sent as an `ERROR` watch
+        // event instead of an HTTP error.
         Err(error) => {
             failure = Some(range_error(error));
             None
@@ -206,7 +208,8 @@ impl Watcher {
                 () = self.registry.closing.cancelled() => return None,
             };
             if self.kind.is_from_crd() {
-                // The CRD may have changed. If it was deleted, the watch ends.
+                // Look up the custom resource's kind again, because its CRD may have changed during the watch. If the
+                // CRD was deleted, end the watch.
                 let (kinds, old) = (self.registry.crds.kinds(), &self.kind);
                 let now = kinds.find(old.group(), old.version(), old.plural())?;
                 self.kind = now.clone();

@@ -19,7 +19,7 @@ const DETAILS: &[&str] = &[
     "name", "group", "kind", "uid", "causes", "reason", "message",
 ];
 
-/// Serializes a value with the given fields first.
+/// A JSON value that serializes the listed field names first, in the listed order, followed by its other fields.
 struct Ordered<'a>(&'a Value, &'static [&'static str]);
 
 impl Serialize for Ordered<'_> {
@@ -67,7 +67,7 @@ pub(crate) fn kind_first(json: &mut [u8]) {
             b',' if depth == 1 && json[at..].starts_with(KIND) => {
                 if let Some(name) = json[at + KIND.len()..].iter().position(|it| *it == b'"') {
                     let length = KIND.len() + name + 1;
-                    // Move the comma from before the field to after it.
+                    // Turn `,"kind":"…"` into `"kind":"…",`, and then rotate that text to just after the opening brace.
                     json[at..at + length].rotate_left(1);
                     json[1..at + length].rotate_right(length);
                 }

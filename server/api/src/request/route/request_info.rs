@@ -122,7 +122,8 @@ impl<'a> RequestInfo<'a> {
         }
     }
 
-    /// Returns the target for FlowSchema matching.
+    /// Returns the request's resource or non-resource path, in the form that API Priority and Fairness matches against
+    /// FlowSchemas.
     pub fn flow_target(&self) -> trireme_flowcontrol::Target<'a> {
         match self.resource {
             "" => trireme_flowcontrol::Target::Path(self.path),

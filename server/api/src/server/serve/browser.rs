@@ -48,8 +48,8 @@ pub(super) fn check_site<B>(request: &Request<B>) -> Result<(), Status> {
     ))
 }
 
-/// Sandboxes a response in an opaque origin, so that its scripts can use neither the dashboard's token nor the client
-/// certificate.
+/// Adds a Content Security Policy that makes the browser sandbox a response in an opaque origin. Scripts in the
+/// response can then use neither the dashboard's token nor the user's client certificate.
 pub(super) fn isolate(headers: &mut HeaderMap) {
     let sandbox = HeaderValue::from_static("sandbox allow-scripts allow-forms allow-downloads");
     headers.append(header::CONTENT_SECURITY_POLICY, sandbox);

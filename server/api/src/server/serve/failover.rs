@@ -29,7 +29,8 @@ const XDS_SERVICE: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryServic
 /// Request header set by clients that fail over from an isolated server on their own.
 const CLIENT_FAILOVER: &str = "trireme-client-failover";
 
-/// The failover state of one connection.
+/// The state that decides when to close one client connection after this server has lost quorum, so that the client
+/// fails over to another server.
 pub(super) struct Failover {
     /// Returns true if this server has lost contact with the quorum.
     has_lost_quorum: Box<dyn Fn() -> bool + Send + Sync>,
@@ -47,7 +48,8 @@ impl Failover {
         })
     }
 
-    /// Returns true if the request opens an xDS stream whose client depends on the server for failover.
+    /// Returns true if the request opens an xDS stream and the client does not fail over on its own. The server must
+    /// end such a stream when it loses quorum.
     pub fn is_passive_xds<B>(request: &Request<B>) -> bool {
         request.uri().path().starts_with(XDS_SERVICE)
             && !request.headers().contains_key(CLIENT_FAILOVER)
@@ -136,7 +138,8 @@ mod tests {
         assert_eq!(frame.into_trailers().unwrap()["grpc-status"], "14");
         assert!(body.frame().await.is_none() && first.close.is_cancelled());
 
-        // A client that reconnects to the isolated server has found no better server, so its new stream stays open.
+        // A client that reconnects to a server that has already lost quorum has found no better server, so its new xDS
+        // stream stays open.
         let mut body = connection(&lost)
             .apply(true, response(StatusCode::OK))
             .into_body();

@@ -19,8 +19,8 @@ pub(crate) trait WatchCache: Send + 'static {
     /// Rebuilds the cache from the current objects and returns the revision of the read.
     fn reload(&mut self, store: &Store) -> Result<Revision, String>;
 
-    /// Applies the events up to `revision`. `events` may be empty. A cache that holds only a few rarely changing
-    /// objects can implement this method by reloading.
+    /// Updates the cache with a batch of watch events, which brings it up to `revision`. `events` may be empty. A cache
+    /// that holds only a few rarely changing objects can simply reload all of them.
     fn apply_events(
         &mut self,
         store: &Store,
@@ -77,5 +77,5 @@ async fn run_watch(
             return error;
         }
     }
-    "the replica has stopped".to_owned()
+    "the local Raft replica has stopped".to_owned()
 }

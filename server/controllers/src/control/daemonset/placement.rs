@@ -19,7 +19,8 @@ pub(super) struct NodePlacement<'v> {
     /// True if a daemon pod that is already on the node may keep running.
     pub should_continue_running: bool,
     pub pods: Vec<&'v Arc<Pod>>,
-    /// The pods that use the current template. The others are in `outdated`.
+    /// The pods on this node that use the DaemonSet's current pod template. The node's other daemon pods are in
+    /// `outdated`.
     pub updated: Vec<&'v Arc<Pod>>,
     pub outdated: Vec<&'v Arc<Pod>>,
 }

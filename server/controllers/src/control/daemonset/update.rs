@@ -19,7 +19,7 @@ const FAILED_POD_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Steps<'v> {
-    /// Nodes on which to create a pod.
+    /// The nodes on which to create a daemon pod.
     pub created: Vec<&'v str>,
     /// Pods to delete, each with a reason.
     pub deleted: Vec<(&'v Arc<Pod>, &'static str)>,
@@ -123,7 +123,8 @@ impl Bounds {
         let surge = amount(rolling.and_then(|it| it.max_surge.as_ref()));
         let unavailable = amount(rolling.and_then(|it| it.max_unavailable.as_ref()));
         Bounds {
-            // If `maxSurge` and `maxUnavailable` were both 0, the update could never progress.
+            // Without surge, allow at least one unavailable pod, because a rolling update could never progress if
+            // `maxSurge` and `maxUnavailable` were both 0.
             unavailable: if surge == 0 { unavailable.max(1) } else { 0 },
             surge,
         }
@@ -144,7 +145,8 @@ impl Bounds {
         let mut next = Vec::new();
         for placement in placements {
             match (alive(&placement.outdated), alive(&placement.updated)) {
-                // The node's pod is terminating, and a replacement pod will be created afterwards.
+                // The node has neither a live old pod nor a live new pod. Its update counts as in progress, because a
+                // replacement is created once the terminating pod is gone.
                 (None, None) => in_progress += 1,
                 (None, Some(new)) => in_progress += usize::from(!is_available(new)),
                 (Some(old), Some(new)) if is_available(new) => steps.deleted.push((old, reason)),

@@ -54,7 +54,8 @@ impl Bounds {
     pub fn of(deployment: &Deployment) -> Bounds {
         let replicas = desired_replicas(deployment);
         if is_recreate(deployment) {
-            // `Recreate` never surges, and may take all pods down at once.
+            // The `Recreate` strategy never surges and does not use `maxUnavailable`, because it takes all old pods
+            // down at once.
             return Bounds {
                 replicas,
                 max_surge: 0,
@@ -91,9 +92,10 @@ impl Bounds {
     }
 }
 
-/// Returns a ReplicaSet's size after proportional scaling. `to_add` is the total change in replicas, of which `added`
-/// has already been assigned to other ReplicaSets. `max_total_before` is the Deployment's replicas plus surge when this
-/// ReplicaSet was last scaled.
+/// Returns a ReplicaSet's new size when a Deployment is scaled during a rollout and the change is spread proportionally
+/// over its ReplicaSets. `to_add` is the total change in replicas. `added` is the part of it that other ReplicaSets
+/// have already received. `max_total_before` is the Deployment's replicas plus surge when this ReplicaSet was last
+/// scaled.
 pub(super) fn proportional_size(
     size: i32,
     bounds: &Bounds,
@@ -109,7 +111,8 @@ pub(super) fn proportional_size(
     }
     let scaled = i64::from(size) * i64::from(bounds.max_total());
     let before = i64::from(max_total_before.max(1));
-    // Round half up. All operands are positive.
+    // Compute the ReplicaSet's proportional size as `scaled / before`, rounded half up, and subtract its current size.
+    // The rounding formula relies on positive operands.
     let share = (2 * scaled + before) / (2 * before) - i64::from(size);
     let share = i32::try_from(share).unwrap_or(i32::MAX);
     let allowed = to_add - added;
@@ -152,7 +155,8 @@ mod tests {
 
     #[test]
     fn scales_replica_sets_proportionally() {
-        // Scale from 10 replicas + 3 surge (8 old and 5 new pods) to 20 + 5.
+        // A Deployment with 10 replicas and a surge of 3 has 8 old and 5 new pods. It is scaled to 20 replicas with a
+        // surge of 5, which adds 12 pods.
         let bounds = Bounds {
             replicas: 20,
             max_surge: 5,

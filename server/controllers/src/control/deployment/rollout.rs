@@ -10,14 +10,14 @@ use super::revision::{
     DESIRED_REPLICAS, MAX_REPLICAS, integer_annotation, set_replicas_annotations,
 };
 
-/// The working copy of one ReplicaSet in a rollout.
+/// One of a Deployment's ReplicaSets during a reconciliation. `set` is a working copy that the rollout logic modifies.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub set: ReplicaSet,
-    /// The unmodified ReplicaSet from the view.
+    /// The ReplicaSet as it was read from the controllers' cache, before this reconciliation changed it.
     pub original: ReplicaSet,
-    /// Number of available pods: the minimum of `status.availableReplicas`, `spec.replicas` and the count of available
-    /// pods in the view.
+    /// Number of available pods of the ReplicaSet. It is the smallest of three values: `status.availableReplicas`,
+    /// `spec.replicas`, and the number of available pods in the controllers' cache.
     pub available: i32,
     /// Number of pods that are neither finished nor terminating. Exceeds `spec.replicas` until the ReplicaSet
     /// controller has scaled down.
@@ -81,7 +81,8 @@ impl Rollout {
         })
     }
 
-    /// Returns the size that the new ReplicaSet may have at this step.
+    /// Returns the replica count that the Deployment's new ReplicaSet may have at this step of the rollout without
+    /// exceeding `maxSurge`. `current` is its present replica count.
     pub fn newest_size(&self, current: i32) -> i32 {
         let desired = self.bounds.replicas;
         if current >= desired || self.recreate {
@@ -131,8 +132,9 @@ impl Rollout {
             }
         }
         let available: i32 = self.members().map(|it| it.available).sum();
-        // A ReplicaSet's available count never exceeds its replica count, so removing `spare` pods also stays within
-        // `limit`.
+        // `spare` is the number of available pods that may be removed without violating `maxUnavailable`. It needs no
+        // separate check against the overall scale-down `limit`, because a ReplicaSet's available count never exceeds
+        // its replica count.
         let mut spare = available - min_available;
         for member in &mut self.old {
             let reduction = member.size().min(spare);
@@ -202,7 +204,8 @@ impl Rollout {
             .chain(self.old.iter_mut().rev())
             .filter(|member| member.size() > 0)
             .collect();
-        // Sort largest first. Ties favor the newer ReplicaSet when scaling up and the older one when scaling down.
+        // Sort the ReplicaSets by size, largest first. Among ReplicaSets of equal size, the newer one comes first when
+        // scaling up, and the older one when scaling down.
         if to_add < 0 {
             members.reverse();
         }

@@ -29,7 +29,7 @@ pub(super) enum Newest {
 
 pub(super) struct Outcome {
     pub status: DeploymentStatus,
-    /// Time until the progress deadline expires.
+    /// Time until the Deployment's progress deadline expires, at which point the Deployment must be reconciled again.
     pub requeue_after: Option<SignedDuration>,
 }
 
@@ -87,8 +87,8 @@ fn sum(rollout: &Rollout, count: impl Fn(&ReplicaSet) -> Option<i32>) -> i32 {
         .sum()
 }
 
-/// Computes the Deployment's status from the ReplicaSets in the view. `collisions` is the `collisionCount`: how often a
-/// ReplicaSet name was already taken by another template.
+/// Computes a Deployment's status from its ReplicaSets. `collisions` is the value for `status.collisionCount`, which
+/// counts how often a generated ReplicaSet name was already taken by another template.
 pub(super) fn status(
     deployment: &Deployment,
     rollout: &Rollout,
@@ -203,7 +203,7 @@ fn report_new_replica_set(
     }
 }
 
-/// The ReplicaSet or Deployment that `Progressing` messages refer to.
+/// The ReplicaSet or Deployment that is named in the message of a Deployment's `Progressing` condition.
 struct Subject {
     text: String,
     generation: i64,
@@ -282,7 +282,8 @@ fn sync_progress_condition(
         set_condition(conditions, PROGRESSING, "False", TIMED_OUT, message, now);
         return None;
     }
-    // Add a second so that the deadline has certainly expired at the next reconciliation.
+    // Requeue the Deployment one second after its progress deadline, so that the deadline has certainly expired at that
+    // reconciliation.
     Some(expires.duration_since(now) + SignedDuration::from_secs(1))
 }
 

@@ -20,7 +20,8 @@ fn normalized(template: &PodTemplateSpec) -> PodTemplateSpec {
     template
 }
 
-/// Returns true if two templates are equal apart from the hash label, which only the ReplicaSet's copy has.
+/// Returns true if two pod templates are equal apart from the `pod-template-hash` label. A ReplicaSet's template has
+/// that label, but its Deployment's template does not.
 pub(super) fn equal_ignore_hash(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     normalized(one) == normalized(other)
 }

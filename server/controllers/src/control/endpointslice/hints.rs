@@ -29,7 +29,8 @@ const CONTROL_PLANE_LABELS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
     "node-role.kubernetes.io/master",
 ];
-/// Fraction by which an endpoint's traffic may exceed an even share.
+/// The maximum overload that topology hints may cause, as a fraction. An endpoint may receive this much more traffic
+/// than if traffic were spread evenly over all endpoints.
 const OVERLOAD_THRESHOLD: f64 = 0.2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +98,8 @@ fn zone_hint(name: &str) -> Option<Vec<ForZone>> {
     }])
 }
 
-/// Sets the hints on the endpoints of one IP family. Returns an event if proportional hints were enabled or disabled.
+/// Sets the topology hints on a Service's endpoints of one IP family. Returns a Kubernetes Event if this call enables
+/// or disables Topology Aware Routing hints.
 pub(super) fn set_hints(
     view: &View,
     service: &Service,
@@ -177,7 +179,7 @@ fn set_proportional_hints(
     Ok(())
 }
 
-/// The desired, minimum and maximum number of endpoints for a zone.
+/// The desired, minimum and maximum number of a Service's endpoints that topology hints assign to one zone.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct ZoneAllocation {
     desired: f64,
@@ -247,7 +249,8 @@ fn assign_zones(
         return retained;
     }
     let mut zones = home_zones.clone();
-    // Each zone's surplus of endpoints. A negative value is a deficit.
+    // For each zone, the number of endpoints located in it minus the number that it should be assigned. A negative
+    // value means that the zone needs endpoints from other zones.
     let mut surplus: BTreeMap<&str, f64> = BTreeMap::new();
     for (zone, share) in shares {
         surplus.insert(zone, in_zone(home_zones, zone) as f64 - share.desired);
@@ -326,7 +329,8 @@ mod tests {
         let chosen = assign_zones(&shares, &uneven, &none);
         assert_eq!(counts(&chosen), [("a", 4), ("b", 4)]);
         assert_eq!(chosen["b-00"], "b");
-        // The allocation is stable, even when one endpoint is replaced.
+        // The assignment of endpoints to zones is stable. Recomputing it changes nothing, and replacing one endpoint
+        // changes only that endpoint's hint.
         assert_eq!(assign_zones(&shares, &uneven, &chosen), chosen);
         let mut others = uneven.clone();
         others.remove("a-06");

@@ -8,9 +8,9 @@ use k8s_openapi::api::autoscaling::v2::{
 
 use crate::view::ScalingHistory;
 
-/// Default stabilization window for scaling down.
+/// The default length of an HPA's stabilization window for scaling down, in seconds.
 const SCALE_DOWN_WINDOW_SECONDS: i32 = 300;
-/// Period of the default scaling policies.
+/// The `periodSeconds` of the scaling policies that apply when an HPA specifies none.
 const PERIOD_SECONDS: i32 = 15;
 const PODS_IN_PERIOD: i32 = 4;
 
@@ -60,8 +60,9 @@ impl ScaleLimiter<'_> {
         self.now - SignedDuration::from_secs(seconds.into())
     }
 
-    /// Applies the stabilization windows: scales up only to the lowest recent recommendation, and down only to the
-    /// highest.
+    /// Applies the HPA's stabilization windows to the `desired` replica count. A scale-up goes no higher than the
+    /// lowest recommendation in the scale-up window. A scale-down goes no lower than the highest recommendation in the
+    /// scale-down window.
     pub fn stabilize(&self, desired: i32) -> Recommendation {
         let window = |up: bool, default_seconds: i32| {
             let configured = self.rules(up).stabilization_window_seconds;

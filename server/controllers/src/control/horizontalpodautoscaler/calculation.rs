@@ -18,17 +18,18 @@ use crate::key::ObjectKey;
 use crate::pod::{condition, is_terminating, phase_of};
 use crate::view::PodUsage;
 
-/// For this long after a pod starts, its CPU usage counts only if it was ready for the whole sample window
-/// (`--horizontal-pod-autoscaler-cpu-initialization-period`).
+/// During this period after a pod starts, the HPA uses a CPU sample only if the pod was ready for the whole sample
+/// window. This matches `--horizontal-pod-autoscaler-cpu-initialization-period` in Kubernetes.
 const CPU_INITIALIZATION_PERIOD: SignedDuration = SignedDuration::from_mins(5);
 /// A pod that became unready within this time after its start is treated as never having been ready
 /// (`--horizontal-pod-autoscaler-initial-readiness-delay`).
 const INITIAL_READINESS_DELAY: SignedDuration = SignedDuration::from_secs(30);
-/// Default tolerance: how far the usage ratio may differ from 1 without scaling.
+/// The HPA's default tolerance. The HPA does not scale while the ratio of current to target usage differs from 1 by no
+/// more than this value.
 const DEFAULT_TOLERANCE: f64 = 0.1;
 
 type Pods = BTreeMap<ObjectKey, PodUsage>;
-/// Values in milli-units, by pod name.
+/// Metric values or resource requests in milli-units, keyed by pod name.
 pub(super) type PodValues = BTreeMap<String, i64>;
 
 /// The inputs for evaluating a metric, other than the metric's spec.
@@ -131,15 +132,17 @@ impl Calculation {
 
 /// The target value of a per-pod metric.
 pub(super) enum UsageTarget {
-    /// A percentage of the pods' requests.
+    /// A target utilization. `percent` is the target usage as a percentage of the pods' resource requests, which are
+    /// given in `requests`.
     Utilization { percent: i32, requests: PodValues },
     /// An average value per pod.
     Average(i64),
 }
 
 impl UsageTarget {
-    /// Returns the ratio of current to target usage, the utilization in percent of requests, and the average usage per
-    /// pod.
+    /// Returns three values for the pod usage in `used`. The first is the ratio of current to target usage. The second
+    /// is the utilization as a percentage of requests, for a utilization target only. The third is the average usage
+    /// per pod.
     fn ratio(&self, used: &PodValues) -> Result<(f64, Option<i32>, i64), String> {
         let total: i64 = used.values().sum();
         let average = total / i64::try_from(used.len()).unwrap_or(i64::MAX).max(1);
@@ -207,7 +210,8 @@ pub(super) struct PodGroups {
     pub missing: BTreeSet<String>,
 }
 
-/// Returns the resource usage of the ready pods, and the groups of pods whose usage is unknown.
+/// Returns the resource usage of the HPA target's ready pods. Also returns the pods whose usage is unknown, grouped
+/// into unready pods and pods without metrics.
 fn group_pods(
     context: &MetricContext<'_>,
     resource: &str,
@@ -278,7 +282,8 @@ fn is_cpu_sample_usable(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
         return false;
     };
     if started.0 + CPU_INITIALIZATION_PERIOD > now {
-        // Truncate to whole seconds, the precision of object timestamps.
+        // Truncate the length of the CPU sample window to whole seconds, because the pod's condition timestamps have
+        // only that precision.
         let window = SignedDuration::from_secs(usage.window.as_secs());
         return ready.status != "False" && usage.until >= changed.0 + window;
     }
@@ -342,9 +347,10 @@ pub(super) fn within_tolerance(
     (1.0 - below..=1.0 + above).contains(&ratio)
 }
 
-/// Returns the replica count that brings the usage ratio of `pods` pods to 1.
+/// Returns the replica count at which usage would equal the target. `ratio` is the current usage divided by the target
+/// usage, measured over `pods` pods.
 pub(super) fn replicas_for_ratio(ratio: f64, pods: usize) -> i32 {
-    // The cast from float to integer saturates.
+    // Round up. The cast to `i32` saturates, so a very large ratio cannot overflow.
     (ratio * pods as f64).ceil() as i32
 }
 
@@ -398,7 +404,9 @@ pub(super) fn calculate_replicas(
 mod tests {
     use super::*;
 
-    /// Returns the replica count for the usage in `used`, with a request of 100 per pod and a target of 50%.
+    /// Returns the replica count that the HPA calculates if each pod requests 100 units and the target utilization is
+    /// 50%. `used` holds the usage of each ready pod. `missing` and `unready` are the numbers of pods without metrics
+    /// and of unready pods.
     fn replicas_for(used: &[i64], missing: usize, unready: usize, replicas: i32) -> i32 {
         let name = |index: usize| format!("pod-{index}");
         let all = used.len() + missing + unready;

@@ -1,5 +1,6 @@
 //! Custom and external metrics for the HPA: the `Pods`, `Object` and `External` metric sources, which metrics adapters
-//! serve. The server sends the queries from [`metric_queries`] to the adapters and stores the responses in the view.
+//! serve. The server sends the queries from [`metric_queries`] to the adapters, and stores the responses in the
+//! controllers' cache for this module to read.
 
 use std::collections::BTreeSet;
 

@@ -38,7 +38,8 @@ pub(super) fn order(pod: &Pod) -> (i32, Option<Timestamp>) {
     (failures(pod) + ignored(pod), finished_at(pod))
 }
 
-/// Returns the remaining backoff after `count` consecutive failures, the latest of which occurred at `last`.
+/// Returns how much longer a Job must wait before it replaces a failed pod, or `None` if it need not wait. `count` is
+/// the number of consecutive failures, and `last` is the time of the latest one.
 pub(super) fn remaining(
     count: i32,
     last: Option<Timestamp>,

@@ -33,7 +33,8 @@ pub(super) fn manage(
     let surplus = excess_pods(view, parent, spec, tally, active.saturating_sub(desired));
     if !surplus.is_empty() {
         for pod in surplus.into_iter().take(BURST_REPLICAS) {
-            // Remove the finalizer first, so that an excess pod is not counted as a failure.
+            // Remove the Job's tracking finalizer from an excess pod before deleting the pod, so that the deletion is
+            // not counted as a failure.
             let delete_reason = "the Job has too many active pods".to_owned();
             if is_tracked(&pod.metadata) {
                 plan.push(
@@ -128,7 +129,8 @@ fn excess_pods<'v>(
     surplus
 }
 
-/// Returns the lowest indexes that need a pod: those that are not running, not finished and not in backoff.
+/// Returns up to `count` completion indexes of an Indexed Job that need a pod, lowest first. An index needs a pod if it
+/// is not running, not finished and not in backoff.
 fn pending_indexes(
     view: &View,
     spec: &JobSpec,

@@ -1,4 +1,4 @@
-//! Job pod accounting: counts the active pods, and the terminated pods that are not in the status yet.
+//! Counts a Job's pods for its status: the active pods, and the terminated pods that the status does not include yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use super::policy::{self, Action};
 use super::{backoff, is_condition_true, is_tracked};
 use crate::pod::{is_active, is_finished, is_ready, is_terminating, phase_of};
 
-/// Maximum number of UIDs in `uncountedTerminatedPods`, about 20 KB in total. Further terminated pods are added to the
-/// list after the listed pods have been counted.
+/// Maximum number of pod UIDs in a Job's `status.uncountedTerminatedPods`, which is about 20 KB. Further terminated
+/// pods are added to the list after the listed pods have been counted.
 const MAX_UNCOUNTED_PODS: usize = 500;
 
 pub(super) const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
@@ -42,7 +42,8 @@ pub(super) fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode.as_deref() == Some("Indexed")
 }
 
-/// Returns true if a terminating pod is replaced only after it has reached a terminal phase.
+/// Returns true if the Job creates a replacement for a terminating pod only after that pod has reached a terminal
+/// phase.
 pub(super) fn replaces_failed_only(spec: &JobSpec) -> bool {
     spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
 }
@@ -156,8 +157,8 @@ impl<'v> Tally<'v> {
         }
         let (action, message) = policy::evaluate(spec, pod);
         self.fatal = self.fatal.take().or(message);
-        // Keep the last failed pod of a completion index, because the replacement pod inherits the failure count from
-        // that pod.
+        // Do not count the most recently failed pod of a completion index yet, so that it keeps its finalizer and is
+        // not deleted. Its replacement pod must first inherit the index's failure count from it.
         let waits = index.and_then(|index| self.last_failures.get(&index));
         if !is_finishing && waits.is_some_and(|last| uid(last) == uid(pod)) {
             return;
@@ -207,7 +208,8 @@ impl<'v> Tally<'v> {
         self.failed_indexes = Some(failed_indexes);
     }
 
-    /// Returns the number of succeeded pods, including uncounted ones.
+    /// Returns the number of the Job's succeeded pods, including those that are still listed in
+    /// `uncountedTerminatedPods`. For an Indexed Job, returns the number of succeeded indexes.
     pub fn succeeded(&self) -> i64 {
         if self.is_indexed {
             return self.succeeded_indexes.count();
@@ -219,7 +221,8 @@ impl<'v> Tally<'v> {
         i64::from(self.failed) + self.uncounted_failed.len() as i64
     }
 
-    /// Returns true if no pod is active, terminating or waiting to be counted.
+    /// Returns true if the Job has no pod that is active, terminating, or terminated but not yet counted in the Job's
+    /// status.
     pub fn is_settled(&self) -> bool {
         let uncounted_count = self.uncounted_succeeded.len() + self.uncounted_failed.len();
         let open = self.active.len() + self.terminating.len() + self.counted.len();

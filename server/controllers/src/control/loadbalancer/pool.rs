@@ -1,9 +1,9 @@
 //! Allocates a `LoadBalancer` Service's IP from the address pools.
 //!
-//! Services that are pending at the same time each pick a different IP, so they need not wait for each other. A stale
-//! view can still make two Services pick the same IP, but the API server then accepts only one of the two status
-//! updates. To enforce this, the API server stores each allocated IP under a separate key, and writes that key in the
-//! same transaction as the Service status that lists the IP.
+//! Services that are pending at the same time each pick a different IP, so they need not wait for each other. If the
+//! controllers' cache is stale, two Services can still pick the same IP. The API server then accepts only one of the
+//! two status updates. To enforce this, it stores each allocated IP under a separate key, which it writes in the same
+//! transaction as the Service's status.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,7 +27,7 @@ pub(super) enum Allocation {
     Failed(String),
 }
 
-/// Returns the pools that may serve a Service, in priority order.
+/// Returns the address pools from which the Service may be allocated a load balancer IP, in priority order.
 fn pools<'a>(view: &'a View, service: &Service) -> Vec<&'a IpAddressPool> {
     let metadata = &service.metadata;
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
@@ -164,7 +164,8 @@ fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
     in_use
 }
 
-/// Returns the number of older Services that are also waiting for an IP.
+/// Returns the number of `LoadBalancer` Services that are older than this one and are also waiting for an IP from an
+/// address pool.
 fn waiting_before(view: &View, key: &ObjectKey, service: &Service) -> usize {
     let age = |key: &ObjectKey, service: &Service| {
         let created = service.metadata.creation_timestamp.as_ref();

@@ -1,6 +1,6 @@
-//! Port conflicts between `LoadBalancer` Services. All Services without a pool IP share the node IPs, so each port can
-//! route to only one of those Services. In a conflict, the Service that already has ingress IPs gets the port. If
-//! several or none of the conflicting Services have ingress IPs, the oldest Service gets the port.
+//! Port conflicts between `LoadBalancer` Services. Services that do not get their own IP from an address pool all share
+//! the node IPs, so each port can route to only one of them. In a conflict, the Service that already has ingress IPs
+//! gets the port. If several or none of the conflicting Services have ingress IPs, the oldest Service gets the port.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +11,16 @@ use super::{has_other_class, ingress_ips, is_load_balancer, pool};
 use crate::key::ObjectKey;
 use crate::view::View;
 
-/// The ports that a Service needs on the node IPs, and whether it is already exposed there.
+/// The ports that a `LoadBalancer` Service needs on the shared node IPs. `has_addresses` is true if the Service is
+/// already exposed on those IPs.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PortClaim {
     ports: BTreeSet<(i32, String)>,
     has_addresses: bool,
 }
 
-/// Returns the Service's port claim, or `None` if it does not use the node IPs.
+/// Returns the ports that a `LoadBalancer` Service needs on the shared node IPs, or `None` if the Service does not use
+/// the node IPs.
 pub(super) fn claim(view: &View, service: &Service) -> Option<PortClaim> {
     let terminating = service.metadata.deletion_timestamp.is_some();
     if terminating

@@ -9,8 +9,8 @@ use trireme_model::kinds::Kind;
 
 use crate::control::truncate_to_seconds;
 
-/// Minimum interval between condition updates, regardless of how often the namespace's content changes. Most namespaces
-/// are deleted before the first update is due.
+/// Minimum interval between updates of a terminating namespace's status conditions, however often its content changes.
+/// Most namespaces are gone before the first update is due.
 const UPDATE_INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 
 /// The resources and finalizers that remain in a namespace.
@@ -33,9 +33,9 @@ impl RemainingContent {
         self.resources.is_empty()
     }
 
-    /// Returns `None` if the existing conditions are up to date. Otherwise returns `Some(Ok(..))` with the conditions
-    /// to write, or `Some(Err(..))` with the remaining delay if the next update is not due yet. `since` is the
-    /// namespace's deletion timestamp.
+    /// Computes the status conditions of a terminating namespace. Returns `None` if the conditions in `old` are up to
+    /// date. Returns `Some(Ok(..))` with the conditions to write if an update is due. Otherwise, returns
+    /// `Some(Err(..))` with the time until it is due. `since` is the namespace's deletion timestamp.
     pub fn conditions(
         &self,
         old: &[NamespaceCondition],

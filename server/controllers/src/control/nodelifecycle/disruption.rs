@@ -8,23 +8,26 @@ use k8s_openapi::api::core::v1::Node;
 use super::{NODE_MONITOR_GRACE_PERIOD, heartbeat_age, no_execute_taint, ready_status};
 use crate::view::View;
 
-/// A node whose last heartbeat is younger than this value is certainly alive. The value is half the grace period, so
-/// that a simultaneous loss of all heartbeats is detected before the first node's grace period expires.
+/// A node is considered certainly alive if its last heartbeat is more recent than this. The value is half of the grace
+/// period after which a silent node becomes unreachable. If all heartbeats stop at once, that is therefore detected
+/// before any node is marked unreachable.
 const RECENT_HEARTBEAT: SignedDuration =
     SignedDuration::from_secs(NODE_MONITOR_GRACE_PERIOD.as_secs() / 2);
 /// A zone is partially disrupted if more than this many of its nodes are unhealthy, and those nodes make up at least
 /// `UNHEALTHY_PERCENT` percent of the zone.
 const MAX_UNHEALTHY_NODES: usize = 2;
 const UNHEALTHY_PERCENT: usize = 55;
-/// Evictions stop in a disrupted zone of up to this many nodes. In a larger zone, they continue at a reduced rate.
+/// Maximum number of nodes in a small zone. When most nodes of a zone are unhealthy, pod evictions stop if the zone is
+/// small, and continue at a reduced rate otherwise.
 const SMALL_ZONE_NODES: usize = 50;
-/// Within a zone, pod eviction starts on one node per interval. Because of this spacing, a node that recovers while it
-/// waits for its turn keeps its pods.
+/// Minimum time between the start of pod evictions on two unhealthy nodes in the same zone. A node that recovers while
+/// it waits for its turn keeps its pods.
 const EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
-/// Interval between node evictions in a large zone that is partially disrupted.
+/// Minimum time between the start of pod evictions on two unhealthy nodes in a large zone in which most nodes are
+/// unhealthy.
 const SECONDARY_EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(100);
-/// A node far back in the eviction queue is rechecked after at most this many eviction intervals, because nodes ahead
-/// of it in the queue may have recovered.
+/// Maximum number of eviction intervals before an unhealthy node that waits for its pods to be evicted is checked
+/// again. Its turn may come earlier than computed, because the nodes ahead of it may recover.
 const MAX_QUEUE_INTERVALS: i32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,15 +54,16 @@ impl Disruption {
         eviction_delay: SignedDuration::ZERO,
         zone_disrupted: false,
     };
-    /// The state in which no node sends heartbeats. Zones are irrelevant in this state.
+    /// A full disruption, in which no node in the cluster sends heartbeats. The health of individual zones is
+    /// irrelevant in this state.
     const FULL: Disruption = Disruption {
         full_disruption: true,
         ..Disruption::NONE
     };
 
     pub fn of(view: &View, node: &Node) -> Disruption {
-        // Fast path for a full disruption. In that state every node is reconciled each second, so avoid scanning all
-        // other nodes in each reconciliation.
+        // Fast path for the case in which no node has a recent heartbeat. Every node is then reconciled each second, so
+        // avoid scanning all other nodes each time.
         let has_heartbeat = |at| view.now().duration_since(at) < RECENT_HEARTBEAT;
         if !view.heartbeats.latest().is_some_and(has_heartbeat) {
             return Disruption::FULL;
@@ -77,7 +81,8 @@ impl Disruption {
                 healthy_in_zone += usize::from(healthy);
                 if let Some(taint) = no_execute_taint(other) {
                     let added = taint.time_added.as_ref().map(|at| at.0);
-                    // Ignore future timestamps, because a previous leader's clock may have been ahead.
+                    // Find the time of the latest eviction in the zone from the `NoExecute` taints. Ignore timestamps
+                    // in the future, because a previous leader's clock may have been ahead.
                     last_eviction = last_eviction.max(added.filter(|at| *at <= view.now()));
                 } else if !healthy && ready_status(other).is_some() {
                     ahead += i32::from(other.metadata.name < node.metadata.name);

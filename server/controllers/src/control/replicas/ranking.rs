@@ -41,7 +41,8 @@ fn most_restarts(pod: &Pod) -> i32 {
         .unwrap_or(0)
 }
 
-/// Returns the base-2 logarithm of an age in nanoseconds. An unknown time counts as the newest.
+/// Returns the base-2 logarithm of the nanoseconds from `since` to `now`, so that pods of similar age rank equally.
+/// Returns 0, the youngest rank, if `since` is unknown.
 fn age_magnitude(since: Option<Timestamp>, now: Timestamp) -> u32 {
     let Some(since) = since else {
         return 0;
@@ -53,7 +54,8 @@ fn age_magnitude(since: Option<Timestamp>, now: Timestamp) -> u32 {
         .unwrap_or(0)
 }
 
-/// A pod's sort key. The fields are compared in order, and lower values are deleted first.
+/// The sort key that decides which pods are deleted first on scale-down. The fields are compared in order, and the pod
+/// with the lower key is deleted first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct DeletionRank {
     assigned: bool,
@@ -108,8 +110,8 @@ pub(in crate::control) fn pods_to_delete<'a>(
     ranked.into_iter().map(|(_, pod)| pod).collect()
 }
 
-/// Counts the active pods per node across all ReplicaSets of the same owner, so that old and new pods are spread
-/// together during a rollout.
+/// Counts a workload's active pods on each node. For a ReplicaSet of a Deployment, the pods of all the Deployment's
+/// ReplicaSets are counted, so that old and new pods together stay evenly spread during a rollout.
 fn pods_per_node<'a>(view: &'a View, workload: &ObjectMeta) -> BTreeMap<&'a str, usize> {
     let mut sets: Vec<String> = vec![workload.uid.clone().unwrap_or_default()];
     if let Some(owner) = controller_of(workload) {

@@ -15,7 +15,8 @@ pub(super) fn ordinal_of(set: &str, pod: &Pod) -> Option<i32> {
     let name = pod.metadata.name.as_deref()?;
     let index = name.strip_prefix(set)?.strip_prefix('-')?;
     let number: i32 = index.parse().ok()?;
-    // Reject non-canonical suffixes such as `-+1` and `-01`.
+    // Accept only the canonical form of the ordinal, so that pod names ending in `-+1` or `-01` do not count as
+    // ordinal 1.
     (number.to_string() == index).then_some(number)
 }
 

@@ -59,8 +59,9 @@ pub(super) fn sets_for_claim(
         .collect()
 }
 
-/// Returns true if a PVC of this ordinal is terminating, or is owned by the previous pod of that name and will be
-/// garbage collected. A pod created now would wait for that PVC forever.
+/// Returns true if a PVC of the StatefulSet pod with ordinal `index` is about to disappear. That is the case if the PVC
+/// is terminating, or if it is owned by the previous pod of that name and will be garbage collected. A pod created now
+/// would wait for that PVC forever.
 pub(super) fn has_stale_claim(
     view: &View,
     parent: &Parent<'_>,
@@ -82,7 +83,7 @@ pub(super) fn has_stale_claim(
     })
 }
 
-/// Returns the intents that create a pod's missing PVCs.
+/// Returns the planned writes (intents) that create the missing PVCs of the StatefulSet pod with ordinal `index`.
 pub(super) fn create_missing_claims(
     view: &View,
     parent: &Parent<'_>,
@@ -135,7 +136,8 @@ pub(super) fn create_missing_claims(
     writes
 }
 
-/// Returns whether the retention policy is `Delete` for `whenDeleted` and for `whenScaled`.
+/// Returns two flags from a StatefulSet's PVC retention policy. The first is true if `whenDeleted` is `Delete`, and the
+/// second is true if `whenScaled` is `Delete`.
 fn deletion_policy(spec: &StatefulSetSpec) -> (bool, bool) {
     let policy = spec.persistent_volume_claim_retention_policy.as_ref();
     let deletes = |when: Option<&String>| when.is_some_and(|it| it == "Delete");
@@ -155,8 +157,9 @@ fn owner(kind: &kinds::Kind, of: &ObjectMeta) -> OwnerReference {
     }
 }
 
-/// Returns the intents that set the owner of a pod's PVCs according to the retention policy. The owner is the
-/// StatefulSet, or the pod if a scale-down is removing that pod.
+/// Returns the planned writes (intents) that set the owner of a pod's PVCs according to the StatefulSet's retention
+/// policy. The pod becomes the owner if a scale-down is removing it and `whenScaled` is `Delete`. Otherwise, the
+/// StatefulSet becomes the owner if `whenDeleted` is `Delete`.
 pub(super) fn update_claim_owners(
     view: &View,
     parent: &Parent<'_>,

@@ -1,4 +1,5 @@
-//! The PVC side of volume binding.
+//! Reconciles PersistentVolumeClaims for the PersistentVolume controller. It binds unbound PVCs to PVs, and keeps the
+//! status of bound PVCs up to date.
 
 use std::sync::Arc;
 
@@ -20,7 +21,8 @@ use crate::storage::{
 };
 use crate::view::View;
 
-/// Annotation on an expanded PV that records the size of its file system, which has not been resized yet.
+/// The annotation on an expanded PV that records its capacity before the expansion. That value is still the size of the
+/// volume's file system, until the file system is resized too.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 pub(super) fn reconcile(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {

@@ -70,7 +70,8 @@ pub(super) fn provision(
     let node = view.node(selected);
     let directory = node.and_then(|node| annotation(&node.metadata, DIRECTORY));
     let Some((node, directory)) = node.zip(directory) else {
-        // Clear the selected node annotation so that the scheduler picks another node.
+        // The selected node cannot host a local-path volume. Remove the PVC's selected-node annotation, so that the
+        // scheduler picks another node.
         let without = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
         let cause = format!("node {selected} does not exist or has no local-path directory");
         return plan.push(Intent::new(NAME, cause, patch(claim, without)));
@@ -114,7 +115,8 @@ fn local_path_volume(
     let metadata = &claim.metadata;
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let name = format!("pvc-{}", text(&metadata.uid));
-    // Include the PVC's namespace and name so that administrators can identify the directory.
+    // Include the PVC's namespace and name in the name of the volume's directory, so that administrators can identify
+    // it on the node.
     let directory = format!(
         "{}/{name}_{}_{}",
         base.trim_end_matches('/'),

@@ -25,8 +25,8 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
         .filter(|claim| claim.metadata.uid.as_deref() == Some(uid));
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let Some(claim) = claim else {
-        // The PVC may exist even though the view does not contain it yet. Reclaiming is irreversible, so make the PVC's
-        // absence a precondition.
+        // The PV's PVC is missing from the controllers' cache, but the cache may be stale. Reclaiming the PV is
+        // irreversible, so do it only on the precondition that the PVC does not exist in the API server.
         let absent = Absent {
             kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
             namespace: key.namespace,
@@ -37,7 +37,8 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
         return finalize_if_node_deleted(view, volume, plan);
     };
     match volume_name(claim) {
-        // The PVC does not reference this PV yet. The PVC's own reconciliation completes the binding.
+        // The PV is reserved for the PVC, but the PVC does not reference it yet. Do nothing here, because the PVC's own
+        // reconciliation completes the binding.
         "" => {}
         bound_name if bound_name == name => set_phase(view, volume, "Bound", None, plan),
         _ => unbind(view, volume, plan),
@@ -118,14 +119,14 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
                 namespace: String::new(),
                 name: name.to_owned(),
                 uid: volume.metadata.uid.clone().unwrap_or_default(),
-                // Use the resource version as a precondition, because the policy may just have been changed to
-                // `Retain`.
+                // Use the PV's resource version as a precondition of the deletion, because its reclaim policy may just
+                // have been changed to `Retain`.
                 resource_version: volume.metadata.resource_version.clone(),
                 grace_seconds: None,
                 propagation: Propagation::Background,
             },
         )),
-        // The external provisioner deletes the volume.
+        // An external provisioner created this PV and is responsible for deleting it, so there is nothing to do here.
         ("Delete", Some(_)) => {}
         ("Delete", None) => {
             let message = format!(
@@ -150,7 +151,8 @@ fn unbind(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     if annotation(metadata, PROVISIONED_BY).is_some() && reclaim_policy(volume) == "Delete" {
         return release(view, volume, None, plan);
     }
-    // Keep the `claimRef` of a PV that a user pre-bound, and clear only its UID.
+    // If the controller set the PV's `claimRef`, remove it. If a user set it to pre-bind the PV, keep it and clear only
+    // its UID.
     let patch = match annotation(metadata, BOUND_BY_CONTROLLER) {
         Some(_) => json!({
             "metadata": {"annotations": {BOUND_BY_CONTROLLER: null}},
@@ -158,7 +160,12 @@ fn unbind(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
         }),
         None => json!({"spec": {"claimRef": {"uid": null}}}),
     };
-    write(volume, "the PVC is bound to another PV", patch, plan);
+    write(
+        volume,
+        "the PVC that this PV is reserved for is bound to another PV",
+        patch,
+        plan,
+    );
 }
 
 fn write(volume: &PersistentVolume, reason: &str, mut patch: serde_json::Value, plan: &mut Plan) {

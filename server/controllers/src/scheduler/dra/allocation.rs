@@ -27,24 +27,25 @@ use crate::scheduler::SCHEDULER_NAME;
 use crate::scheduler::cluster::Cluster;
 use crate::view::View;
 
-/// A device pick with its indexes resolved to the request and the device.
+/// A device that the allocator picked, together with references to the device request that it satisfies and to its
+/// inventory entry.
 struct ResolvedPick<'a> {
     pick: &'a Pick,
     request: &'a Alternative,
     device: &'a DeviceEntry,
 }
 
-/// Allocates the pod's devices on a node and reserves them for the rest of the plan. Returns `None` if the pod's claims
-/// are ready. Otherwise returns the writes needed before the pod can be bound, which are empty while the pod waits for
-/// a driver.
+/// Allocates the pod's DRA devices on a node, and reserves them for the rest of the scheduling pass. Returns `None` if
+/// the pod's ResourceClaims are ready for the pod to be bound. Otherwise, returns the writes that must happen first.
+/// That list is empty if the pod is only waiting for a driver.
 pub(in crate::scheduler) fn allocate(
     cluster: &mut Cluster<'_>,
     pod: &Pod,
     node: usize,
 ) -> Option<Vec<Intent>> {
     let mut claims = Claims::of(cluster, pod)?;
-    // The device search for this pod and node has already succeeded during filtering. Reset the budget so that the
-    // repeated search cannot run out of steps.
+    // The search for devices for this pod and node already succeeded during filtering, and is now repeated. Give it a
+    // fresh step budget so that it cannot fail by running out of steps.
     claims.budget = SearchBudget::within(Rc::default());
     let (view, state) = (cluster.view, &cluster.nodes[node]);
     let Ok((pod_requests, picks)) = claims.allocate_on(state) else {
@@ -108,12 +109,14 @@ pub(in crate::scheduler) fn allocate(
         };
         intents.push(Intent::new(
             SCHEDULER_NAME,
-            "the pod's extended resource claim must be recorded in its status for the node",
+            "the pod's status must record the ResourceClaim for its extended resources, so that the node can find \
+             the claim",
             action,
         ));
         waits = true;
     }
-    // Drop this reference first, or `Rc::make_mut` would clone the whole state.
+    // Drop this `Rc` to the device availability first. Otherwise, `Rc::make_mut` below would see a second reference and
+    // clone the whole state.
     drop(claims.availability);
     for (device, result) in allocated {
         Rc::make_mut(&mut cluster.devices.availability).record_allocation(
@@ -125,8 +128,8 @@ pub(in crate::scheduler) fn allocate(
     waits.then_some(intents)
 }
 
-/// Returns the next write that is needed to turn the stored claim into `planned`. `before` is the stored claim plus the
-/// changes that this plan has already made for earlier pods.
+/// Returns the next write that is needed to bring a stored ResourceClaim to the state `planned`. `before` is the stored
+/// claim plus the changes that the current scheduling pass has made for earlier pods.
 fn next_write(
     view: &View,
     before: &ResourceClaim,
@@ -149,7 +152,7 @@ fn next_write(
                     kinds::POD,
                     &pod.metadata,
                     "BindingConditionsPending",
-                    format!("waiting for {condition} on node {node}"),
+                    format!("waiting for device binding condition {condition} on node {node}"),
                 )
             });
             dra::write_status(planned)
@@ -191,8 +194,9 @@ pub(in crate::scheduler) fn release_claims(view: &View, pod: &Pod) -> Vec<Intent
         .collect()
 }
 
-/// Keeps only the last status write to each claim. All writes to a claim have the same resource version precondition,
-/// so only one of them could succeed. The last write includes the reservations of the earlier writes.
+/// Removes all but the last planned status write to each ResourceClaim from `intents`. All writes to a claim have the
+/// same resource version precondition, so only one of them could succeed. The last write includes the pod reservations
+/// of the earlier writes.
 pub(in crate::scheduler) fn keep_last_writes(intents: &mut Vec<Intent>) {
     let mut seen = BTreeSet::new();
     for index in (0..intents.len()).rev() {

@@ -78,7 +78,8 @@ pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
     })
 }
 
-/// Returns the earliest future binding deadline among the pod's claims.
+/// Returns the earliest future time at which one of the pod's ResourceClaims times out waiting for its devices' binding
+/// conditions.
 pub(in crate::scheduler) fn deadline(view: &View, pod: &Pod) -> Option<Timestamp> {
     let ends = view
         .claims_reserved_for(pod)

@@ -62,8 +62,8 @@ pub(super) fn status_of(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
     pod.status.as_ref()?.extended_resource_claim_status.as_ref()
 }
 
-/// Builds the ResourceClaim for these resources and the mapping of its requests to containers. Returns `None` if there
-/// are no resources.
+/// Builds a ResourceClaim that provides the pod's extended resources named in `resources` through DRA. Also returns the
+/// pod status that maps the claim's requests to containers. Returns `None` if `resources` is empty.
 pub(super) fn claim(
     pod: &Pod,
     classes: &Classes,
@@ -113,7 +113,8 @@ pub(super) fn claim(
                     resource_name: resource.clone(),
                 }
             }));
-            // The devices of a regular init container can be reused by later containers.
+            // A container that keeps running needs its devices exclusively, so later containers must use other
+            // requests. The devices of a regular init container, which exits, can be reused.
             if keeps_running {
                 first_free = end;
             }

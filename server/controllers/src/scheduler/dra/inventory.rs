@@ -1,7 +1,9 @@
-//! DRA device inventory: all allocatable devices, indexed by number, and their remaining capacity.
+//! The inventory of allocatable DRA devices, and their remaining capacity. Each device is identified by its index in
+//! the inventory.
 //!
-//! Each shared counter of a pool and each capacity of a shareable device is modelled as an account: a remaining amount
-//! from which allocations subtract what they consume.
+//! Devices consume two kinds of limited amount: the shared counters of a pool, and the capacities of a shareable
+//! device. Both are tracked in one list of remaining amounts. Each entry of that list is called an account, and
+//! allocations subtract what they consume from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +17,8 @@ use trireme_model::quantity::Quantity;
 use crate::scheduler::nodeaffinity::selector_matches;
 use crate::view::{Pool, Slice, View};
 
-/// An account index and the amount consumed from it.
+/// An amount that a device allocation consumes from a shared counter or a device capacity. The `usize` is the index of
+/// that counter or capacity in `Availability::remaining`.
 pub(super) type Consumption = (usize, Quantity);
 
 /// Parses a quantity. The API server has validated it, so this does not fail in practice.
@@ -28,7 +31,8 @@ pub(super) struct DeviceEntry {
     index: usize,
     /// The amounts that the device consumes from its pool's counters while it is allocated.
     pub counters: Vec<Consumption>,
-    /// Account index of the device's first capacity. Its other capacities follow consecutively.
+    /// The index in `Availability::remaining` that tracks the first entry of the device's `capacity` map. The device's
+    /// other capacities use the following indexes.
     first_account: usize,
 }
 
@@ -45,7 +49,8 @@ impl DeviceEntry {
         self.device().allow_multiple_allocations == Some(true)
     }
 
-    /// Returns the device's capacities, each with its account index.
+    /// Returns each entry of the device's `capacity` map, with the index in `Availability::remaining` that tracks how
+    /// much of it is left.
     pub fn capacities(&self) -> impl Iterator<Item = (usize, (&String, &DeviceCapacity))> {
         (self.first_account..).zip(self.device().capacity.iter().flatten())
     }
@@ -78,7 +83,8 @@ pub(super) enum AllocationState {
 pub(super) struct Availability {
     /// Allocation state of each device.
     pub states: Vec<AllocationState>,
-    /// Remaining amount of each account, in nano-units.
+    /// The unallocated amount of every shared counter and device capacity, in nano-units. Each entry is called an
+    /// account.
     pub remaining: Vec<i128>,
 }
 
@@ -118,7 +124,8 @@ impl Availability {
 pub(super) struct Inventory {
     pub pool_devices: Vec<DeviceEntry>,
     by_node: BTreeMap<String, Vec<usize>>,
-    /// Devices that are not local to a single node.
+    /// The indexes of the devices that are not tied to one named node, and may therefore be accessible from several
+    /// nodes.
     pub remote: Vec<usize>,
     /// The ResourceSlices of incomplete or invalid pools, each with its pool's error. No device is allocated from these
     /// slices.
@@ -214,7 +221,8 @@ impl Inventory {
     }
 }
 
-/// Returns the devices of one pool and creates their accounts, or an error if the pool is incomplete or invalid.
+/// Returns the devices in the ResourceSlices of one pool, or an error if the pool is incomplete or invalid. Appends the
+/// total amount of each of the pool's shared counters and device capacities to `accounts`.
 fn pool_devices(
     slices: &[&Arc<Slice>],
     accounts: &mut Vec<i128>,
@@ -223,12 +231,15 @@ fn pool_devices(
     for slice in slices {
         let announced = slice.spec.pool.resource_slice_count;
         if usize::try_from(announced) != Ok(slices.len()) {
-            return Err(format!("has {} of {announced} slices", slices.len()));
+            return Err(format!(
+                "is incomplete: {} of its {announced} ResourceSlices exist",
+                slices.len()
+            ));
         }
         for set in slice.spec.shared_counters.iter().flatten() {
             for (name, counter) in &set.counters {
                 if counters.insert((&set.name, name), accounts.len()).is_some() {
-                    return Err(format!("has a duplicate counter set {}", set.name));
+                    return Err(format!("defines counter set {} more than once", set.name));
                 }
                 accounts.push(amount(&counter.value).nanos());
             }
@@ -238,7 +249,7 @@ fn pool_devices(
     for slice in slices {
         for (index, device) in slice.devices().iter().enumerate() {
             if !names.insert(&device.name) {
-                return Err(format!("has a duplicate device {}", device.name));
+                return Err(format!("defines device {} more than once", device.name));
             }
             let mut entry = DeviceEntry {
                 slice: Arc::clone(slice),
@@ -250,7 +261,7 @@ fn pool_devices(
                 for (name, counter) in &used.counters {
                     let account = counters.get(&(&used.counter_set, name));
                     let account = account.ok_or_else(|| {
-                        format!("has no counter {name} in counter set {}", used.counter_set)
+                        format!("is invalid: a device consumes counter {name}, which is not defined in counter set {}", used.counter_set)
                     })?;
                     entry.counters.push((*account, amount(&counter.value)));
                 }

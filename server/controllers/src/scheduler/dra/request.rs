@@ -21,19 +21,21 @@ use crate::dra::toleration_expiry;
 use crate::key::ObjectKey;
 use crate::view::View;
 
-/// Cache of the CEL selectors compiled during one plan, by expression.
+/// The CEL device selectors that have been compiled during one scheduling pass, keyed by their source expression.
 pub(super) type Selectors = RefCell<BTreeMap<String, Rc<Compiled>>>;
 
 pub(super) struct Compiled {
     selector: Result<Selector, SelectorError>,
-    /// The cached selector result for each device. The size of this cache is bounded by the plan's [`SearchBudget`].
+    /// Whether this CEL selector matches each device evaluated so far, by device index. The step limit of the device
+    /// search, [`SearchBudget`], bounds the size of this cache.
     results: RefCell<BTreeMap<usize, bool>>,
 }
 
 pub(super) struct Request {
     /// Index of the request's claim among the pod's claims.
     pub claim: usize,
-    /// The alternatives in order of preference. Any one of them satisfies the request.
+    /// The ways in which this device request can be satisfied, in order of preference. A `firstAvailable` request has
+    /// one per subrequest.
     pub alternatives: Vec<Alternative>,
 }
 
@@ -213,8 +215,8 @@ impl Alternative {
         taints.all(|taint| toleration_expiry(taint, tolerations).is_none_or(|from| from > self.now))
     }
 
-    /// Returns the amount that the request would consume from each capacity of a shareable device, or `None` if a
-    /// capacity's `requestPolicy` does not allow the requested amount.
+    /// Returns the amount that this device request would consume from each capacity of a shareable device. Returns
+    /// `None` if a capacity's `requestPolicy` does not allow the requested amount.
     pub fn share(&self, entry: &DeviceEntry) -> Option<Vec<Consumption>> {
         let capacities = entry.capacities().filter(|_| entry.is_shared());
         let consumption = capacities.map(|(account, (name, capacity))| {

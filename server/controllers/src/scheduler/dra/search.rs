@@ -12,13 +12,13 @@ use super::AllocationFailure;
 use super::inventory::{AllocationState, Availability, Consumption, Inventory};
 use super::request::{Alternative, Request};
 
-/// Maximum number of search steps per node. This is several times the number of steps needed to try every combination
-/// of 8 out of 16 devices.
+/// Maximum number of steps in the backtracking search for a pod's devices on one node. This is several times the number
+/// needed to try every combination of 8 out of 16 devices.
 const MAX_STEPS_PER_NODE: u64 = 500_000;
 /// Maximum search steps per pod: enough to evaluate a selector against 20 devices on each of 5,000 nodes.
 const MAX_STEPS_PER_POD: u64 = 2_000_000;
-/// Once a plan has used this many search steps, it starts no further device search, because long searches delay the
-/// other controllers and the scheduling of pods without claims.
+/// Maximum number of device search steps in one scheduling pass. Beyond it, the pass starts no further search, because
+/// long searches delay the other controllers and the scheduling of pods without ResourceClaims.
 const MAX_STEPS_PER_PLAN: u64 = 10 * MAX_STEPS_PER_POD;
 /// Maximum number of devices allocated to one pod at once, which bounds the search depth.
 const MAX_PICKS: usize = 8 * MAX_ALLOCATION_RESULTS;
@@ -26,7 +26,8 @@ const MAX_PICKS: usize = 8 * MAX_ALLOCATION_RESULTS;
 /// The kube-scheduler message for a failed allocation.
 const CANNOT_ALLOCATE: &str = "cannot allocate all claims";
 
-/// The search budget of one pod. A step is one device examined, or one unit of CEL cost.
+/// Limits the work that the scheduler spends searching for one pod's DRA devices. Work is counted in steps. Examining
+/// one device costs one step, and so does each unit of CEL evaluation cost.
 pub(super) struct SearchBudget {
     plan_steps: Rc<Cell<u64>>,
     initial_steps: u64,
@@ -48,12 +49,13 @@ impl SearchBudget {
     pub fn spend(&self, steps: u64) -> Result<(), AllocationFailure> {
         if self.initial_steps > MAX_STEPS_PER_PLAN {
             return Err(AllocationFailure::general(
-                "device allocation is deferred because earlier pods used up the search budget",
+                "device allocation for this pod is deferred because other pods used up the scheduler's limit on \
+                 search steps for this round",
             ));
         }
         if self.spent() > MAX_STEPS_PER_POD {
             return Err(AllocationFailure::general(
-                "device allocation exceeded its search budget; use simpler selectors or fewer constraints",
+                "device allocation exceeded the limit on search steps for one pod; use simpler selectors or fewer constraints",
             ));
         }
         self.plan_steps
@@ -62,7 +64,8 @@ impl SearchBudget {
     }
 }
 
-/// A device chosen for one alternative of a request.
+/// A device that the allocator has picked for a device request. The fields are the indexes of the request, of the
+/// request's chosen alternative (subrequest) and of the device.
 #[derive(Clone)]
 pub(super) struct Pick {
     pub request: usize,
@@ -85,7 +88,8 @@ struct Search<'a> {
     budget: &'a SearchBudget,
     steps: u64,
     picks: Vec<Pick>,
-    /// The amounts that the current picks consume from each account.
+    /// The total amount that the devices picked so far consume from each shared counter or device capacity. The key is
+    /// the index in `Availability::remaining`.
     consumed: BTreeMap<usize, i128>,
 }
 
@@ -267,8 +271,8 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    /// Charges one attempted pick to the budget. The cost grows with the number of earlier picks, because the new pick
-    /// is checked against each of them.
+    /// Charges the attempt to pick one more device to the search's step budget. The cost grows with the number of
+    /// devices already picked, because the new device is checked against each of them.
     fn step(&mut self, pick: &Pick) -> Result<(), AllocationFailure> {
         let accounts = pick.share.len() + self.inventory.pool_devices[pick.device].counters.len();
         let steps =
@@ -296,7 +300,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns what an additional pick would consume from each account, or `None` if the device is unavailable.
+    /// Returns the amounts of shared counters and device capacities that picking this device would consume, given the
+    /// devices already picked. Returns `None` if the device is unavailable.
     fn consumption_of(&self, pick: &Pick) -> Option<Vec<Consumption>> {
         let entry = &self.inventory.pool_devices[pick.device];
         let mut same = self.picks.iter().filter(|it| it.device == pick.device);

@@ -32,7 +32,8 @@ fn hashed_name(name: &str) -> String {
     format!("gw-{:.40}-{}", name.replace('.', "-"), digest(name))
 }
 
-/// Returns the key of the generated objects. As in Istio, the name is `NAME-CLASS`.
+/// Returns the namespace and name of the ServiceAccount, Deployment and Service that are generated for a Gateway. As in
+/// Istio, the name is `NAME-CLASS`: the Gateway's name followed by its GatewayClass name.
 pub fn key(gateway: &Gateway) -> ObjectKey {
     let name = format!("{}-{}", gateway.name(), gateway.spec.gateway_class_name);
     let fits =
@@ -80,8 +81,8 @@ fn is_owned_by(part: &Value, gateway: &ManagedGateway<'_>) -> bool {
     part["metadata"]["ownerReferences"][0]["uid"].as_str() == gateway.object.metadata.uid.as_deref()
 }
 
-/// Returns the kind of an existing object that has the generated name but is not owned by this Gateway. Such objects
-/// are neither modified nor used.
+/// Checks whether the name for a Gateway's generated ServiceAccount, Deployment or Service is already taken by an
+/// object that the Gateway does not own. Returns the kind of that object. Such objects are neither modified nor used.
 fn conflicting_kind(view: &View, gateway: &ManagedGateway<'_>) -> Option<&'static Kind> {
     MANAGED_KINDS.into_iter().find(|kind| {
         existing_object(view, gateway, kind)
@@ -208,8 +209,8 @@ pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
     each.collect()
 }
 
-/// Returns delete actions for generated objects that are no longer needed, because their Gateway still exists but is
-/// now served by other proxies.
+/// Returns actions that delete the ServiceAccount, Deployment and Service that were generated for a Gateway, if the
+/// Gateway still exists but is now served by other proxies.
 pub fn unused_object_deletions(view: &View) -> impl Iterator<Item = Action> {
     view.api
         .objects

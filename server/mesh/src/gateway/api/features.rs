@@ -41,7 +41,8 @@ const COMMON_FEATURES: [&str; 34] = [
     "TLSRouteModeMixed",
     "TLSRouteModeTerminate",
 ];
-/// Features that require a dedicated Service and proxies.
+/// Gateway API conformance features that are only supported for a Gateway that has its own Service and proxy
+/// Deployment.
 const DEDICATED_FEATURES: [&str; 3] = [
     "GatewayInfrastructurePropagation",
     "GatewayPort8080",

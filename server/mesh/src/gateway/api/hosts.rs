@@ -66,8 +66,8 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     found.map(|it| it.host).collect()
 }
 
-/// For each hostname of `servers`, returns the routes in precedence order, and the namespaces that define those routes.
-/// All of `servers` must share one route configuration.
+/// Builds the Envoy routes for Gateway API listeners, keyed by hostname. Each value holds the routes in precedence
+/// order, and the namespaces that define those routes. All of `servers` must share one route configuration.
 pub fn hosts(
     view: &View,
     scope: &Scope,
@@ -95,8 +95,9 @@ pub fn hosts(
         for other in
             hostnames_on_port(gateway, listener).filter(|it| tls && *it != hostname(listener))
         {
-            // A request that matches this virtual host comes from a client that reused a connection opened for another
-            // hostname. Status 421 (Misdirected Request) makes the client open a new connection.
+            // This hostname belongs to another TLS listener on the same port. A request for it can only arrive here if
+            // the client reused a connection that it opened for this listener. Return 421 (Misdirected Request), which
+            // makes the client open a new connection.
             let misdirected = pb::Route {
                 r#match: Some(match_any()),
                 ..respond_with(421)

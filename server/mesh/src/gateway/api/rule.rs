@@ -23,7 +23,8 @@ pub type Rank = [usize; 5];
 
 const EXPRESSION: &str = "RegularExpression";
 
-/// Returns a placeholder destination that receives the traffic share of an invalid backend.
+/// Returns a placeholder destination for a `backendRef` that cannot be resolved. The placeholder keeps that backend's
+/// share of the traffic, so those requests fail instead of going to other backends.
 pub fn invalid_backend() -> Destination {
     Destination {
         host: "backend.invalid".to_owned(),
@@ -223,7 +224,8 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             .iter()
             .all(|it| it.destination == invalid_backend());
     if has_no_valid_backend || unsupported_filter(rule).is_some() {
-        // gRPC maps 503 to `UNAVAILABLE`.
+        // A rule that cannot be served responds with 500. For a GRPCRoute, use 503 instead, which gRPC clients report
+        // as `UNAVAILABLE`.
         let status = if route.kind == kinds::GRPC_ROUTE {
             503
         } else {

@@ -22,10 +22,12 @@ use crate::{ObjectKey, validate};
 const MANAGER: &str = "gateway-controller";
 /// The Gateway API's limit on `status.addresses`.
 const MAX_ADDRESSES: usize = 16;
-/// Condition types that are present only while they are true.
+/// Gateway API condition types that are removed from the status when they no longer apply, instead of being set to
+/// `False`.
 const TRANSIENT_CONDITIONS: [&str; 2] = ["Conflicted", "PartiallyInvalid"];
 
-/// A condition's type, status, and reason with message.
+/// A status condition to write, as a tuple: the condition type, whether its status is `True`, and its reason and
+/// message.
 type Condition = (&'static str, bool, ConditionError);
 
 /// Returns the writes needed to reconcile Gateway API objects. Empty if everything is up to date.
@@ -125,8 +127,9 @@ impl<S: Default> Writer<'_, S> {
         self.object.status.as_ref().unwrap_or(&Value::Null)
     }
 
-    /// Returns this controller's conditions, followed by any conditions that other controllers wrote to the existing
-    /// status `holder`.
+    /// Returns a new `conditions` list: the conditions in `managed`, which this controller sets, followed by any
+    /// existing conditions from other controllers. `holder` is the JSON object in the current status that contains the
+    /// existing `conditions` list.
     fn conditions(&self, holder: Option<&Value>, managed: Vec<Condition>) -> Vec<Value> {
         let before = holder.map_or(&[][..], |it| list(&it["conditions"]));
         let written = managed.iter().map(|(name, is_true, (reason, message))| {
@@ -153,7 +156,8 @@ impl<S: Default> Writer<'_, S> {
         written.chain(others.cloned()).collect()
     }
 
-    /// Returns a status patch with these fields, or `None` if none of them has changed.
+    /// Returns a planned write (intent) that patches the object's status with the fields in `status`. Returns `None` if
+    /// all of those fields already have these values.
     fn write(&self, kind: &Kind, status: Value) -> Option<Intent> {
         if status
             .as_object()?
@@ -283,14 +287,14 @@ fn programming_error(
         Some((
             "AddressNotUsable",
             format!(
-                "Service {service} was not assigned {missing}; the Service gets a single address, which must \
-                 belong to an IPAddressPool"
+                "Service {service} was not assigned the requested address {missing}; a Service can have only one \
+                 address, which must belong to an IPAddressPool"
             ),
         ))
     } else {
         let message = format!(
-            "Service {service} has no address; check its events. Without an IPAddressPool, ports 80 and 443 belong \
-             to the ingress gateway, which serves GatewayClass trireme"
+            "Service {service} has no address; check the Service's events. Without an IPAddressPool, ports 80 and \
+             443 on the nodes are used by the shared ingress gateway, which serves GatewayClass trireme"
         );
         addresses
             .is_empty()
@@ -298,8 +302,8 @@ fn programming_error(
     }
 }
 
-/// Returns a listener's conditions. `is_served` is whether the Gateway's proxies receive the listener, or `None` if the
-/// Gateway has no proxies.
+/// Returns the status conditions of one Gateway listener. `is_served` is true if the listener is part of the
+/// configuration that the Gateway's proxies receive. It is `None` if the Gateway has no proxies.
 fn listener_conditions(
     view: &View,
     gateway: &ManagedGateway<'_>,
@@ -380,7 +384,7 @@ fn not_owned(
     let is_denied = |host: &String| !owners.permits(view, route.object.namespace(), host, 0);
     (!hosts.is_empty() && hosts.iter().all(is_denied)).then(|| {
         let message =
-            "The route's hostnames belong to other namespaces; see its events for the owners";
+            "The route's hostnames belong to other namespaces; the route's events name the owners";
         ("HostNotOwned", message.to_owned())
     })
 }

@@ -21,13 +21,14 @@ use crate::service::{Port, Resolution, Service};
 use pb::route::Action;
 use pb::route_match::PathSpecifier;
 
-/// The routes of one host.
+/// The Envoy routes that are generated for one hostname from all Ingresses that have rules for it.
 pub struct Host {
     /// Routes for names that are more than one label below a wildcard host, such as `a.b.example.com` for
     /// `*.example.com`. An Ingress wildcard must not match such names, so these routes are evaluated first.
     pub deep_subdomain_routes: Vec<pb::Route>,
     pub routes: Vec<pb::Route>,
-    /// The number of routes at the start of `routes`, up to and including the last route that blocks a path with 403.
+    /// The length of the prefix of `routes` that ends with the last blocking route. A blocking route returns 403 for a
+    /// path of an Ingress whose access-control annotations are not supported.
     pub blocking_len: usize,
     /// The namespaces whose backends receive requests for this host.
     pub namespaces: BTreeSet<String>,
@@ -97,9 +98,10 @@ fn literal_prefix(path: &str) -> &str {
 }
 
 impl<'a> PathRule<'a> {
-    /// Returns the path rules that block a rule's path with 403. The rules match at least every request that the
-    /// Ingress's original controller would have protected, including variants of the path with repeated slashes, path
-    /// parameters or different case. If the path is a pattern, everything under its literal prefix is blocked.
+    /// Returns path rules that respond with 403 for one path of an Ingress whose access-control annotations are not
+    /// supported. The rules match at least every request that the annotations would have protected under the Ingress's
+    /// original controller. This includes variants of the path with repeated slashes, path parameters or different
+    /// case. If the path is a pattern, everything under its literal prefix is blocked.
     fn blocking(
         ingress: &'a Ingress<'a>,
         rule: &'a networking::HTTPIngressPath,
@@ -135,8 +137,8 @@ impl<'a> PathRule<'a> {
         paths.map(path_rule).collect()
     }
 
-    /// Returns true if this blocking rule must be placed before the non-blocking rule `open`, because `open` would
-    /// otherwise serve some of the blocked paths.
+    /// `self` is a rule that blocks an Ingress path with 403, and `open` is a rule that forwards requests. Returns true
+    /// if `self` must be placed first, because `open` would otherwise serve some of the blocked paths.
     fn must_precede(&self, open: &PathRule<'_>) -> bool {
         let length = match &open.path {
             Path::Expression(expression) => {
@@ -234,9 +236,9 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
     let (others, namespaces) = others.unwrap_or_default();
     for (host, built) in &mut routed {
         if let Some(parent) = host.strip_prefix("*.") {
-            // An Ingress wildcard matches only one DNS label, so deeper subdomains fall back to the routes for
-            // unmatched hosts. However, the namespace that owns the wildcard host also owns those subdomains. Use the
-            // fallback routes only if every namespace that defines a fallback route is permitted to use the wildcard
+            // An Ingress wildcard host matches only one DNS label, so deeper subdomains normally use the routes for
+            // unmatched hosts (`others`). However, the namespace that owns the wildcard host also owns those
+            // subdomains. Use `others` only if every namespace that defines one of those routes may use the wildcard
             // host.
             let is_permitted = namespaces
                 .iter()
@@ -286,7 +288,8 @@ fn route(context: &Context<'_>, host: &str, path_rule: &PathRule<'_>) -> pb::Rou
     route
 }
 
-/// Resolves a backend. Returns `None` if it is not a Service, or if the Service or port does not exist.
+/// Resolves an Ingress backend to a Service and port. Returns `None` if the backend is not a Service, or if the Service
+/// or port does not exist.
 fn destination<'a>(
     scope: &'a Scope,
     namespace: &str,

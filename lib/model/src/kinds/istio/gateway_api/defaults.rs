@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use crate::istio::gateway_api::GROUP;
 
-/// Fills in the missing fields of every object at `path` with the values in `defaults`. If a segment of the path is a
-/// list, the rest of the path is followed in every item of that list.
+/// Adds the fields of `defaults` to the object at the dot-separated `path` in `value`, unless they are already set. If
+/// the path leads through a list, this is done for every item of the list.
 fn set_defaults(value: &mut Value, path: &str, defaults: &Value) {
     match value {
         Value::Array(items) => items

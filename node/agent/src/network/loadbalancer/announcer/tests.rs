@@ -48,7 +48,8 @@ impl Topology {
         run_in(&self.path(name), work).unwrap()
     }
 
-    /// Returns an ARP socket on a machine's link, and the link index.
+    /// Opens an ARP socket in the network namespace of the test host `name`. Returns the socket and the index of its
+    /// network interface.
     fn listen(&self, name: &str) -> (ArpSocket, u32) {
         self.run(name, || {
             let link = segment::links_to([BALANCER]).unwrap()[&BALANCER];
@@ -120,7 +121,7 @@ fn arp_responders(client: &ArpSocket) -> BTreeSet<MacAddress> {
     found
 }
 
-/// Waits until only `node` replies, and returns the elapsed time.
+/// Waits until `node` is the only host that replies to ARP requests for the load balancer IP. Returns the elapsed time.
 fn wait_for_owner(client: &ArpSocket, node: MacAddress) -> Duration {
     let started = Instant::now();
     while arp_responders(client) != BTreeSet::from([node]) {
@@ -150,7 +151,8 @@ fn fails_over_within_a_second_and_fails_back() {
         predecessors,
         links: vec![link],
     };
-    // The future standby node starts as the only candidate. A node with a higher rank is added afterwards.
+    // Start node `two` as the only candidate for the load balancer IP. It becomes the standby when node `one`, which
+    // has priority, is added later.
     let sole_assignment = assignment(0, Vec::new(), link_two);
     let mut standby = Node::start(&runtime, &lab.path("two"), two, sole_assignment);
     wait_for_owner(&client, mac_two);

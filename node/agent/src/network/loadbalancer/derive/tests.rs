@@ -6,7 +6,8 @@ use trireme_client::Change;
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 200);
 
-/// Nodes n1 to n9 at 192.0.2.1 to 192.0.2.9, each in its own rack. n9 is on a different network.
+/// A test cluster with the nodes n1 to n9 at 192.0.2.1 to 192.0.2.9. Each node has its own `rack` label. n9 is treated
+/// as being on a different network from the others.
 struct Cluster {
     services: Services,
     candidates: Candidates,
@@ -90,7 +91,8 @@ impl Cluster {
         assigned.remove(&address)
     }
 
-    /// Returns the nodes assigned to the address, in rank order.
+    /// Returns the names of the nodes that can announce the load balancer IP `ADDRESS`, with the preferred announcer
+    /// first.
     fn ranking(&self) -> Vec<String> {
         let mut found: Vec<(u8, String)> = Vec::new();
         for name in self.candidates.keys() {
@@ -139,7 +141,8 @@ fn addresses_spread_over_the_nodes() {
         }
     }
     assert_eq!(primaries.values().sum::<usize>(), count);
-    // The average is seven addresses per node.
+    // The load balancer IPs must be spread over eight nodes. The average is seven per node, and no node may get more
+    // than 16.
     assert_eq!(primaries.len(), 8, "{primaries:?}");
     assert!(
         primaries.values().all(|node_name| *node_name <= 16),

@@ -11,7 +11,7 @@ use super::policy::{Level, Standard};
 /// version `latest` resolves to this value.
 const LATEST_MINOR: u32 = 36;
 
-/// A pod or pod template.
+/// The metadata and spec of the pod or pod template that a Pod Security check examines.
 #[derive(Clone, Copy)]
 pub(super) struct Subject<'a> {
     pub metadata: &'a Value,
@@ -29,7 +29,8 @@ struct Check {
     level: Level,
     /// The Kubernetes minor version that introduced the check.
     since: u32,
-    /// The name of the baseline check that this check overrides.
+    /// For a check of the `restricted` level, the name of the weaker `baseline` check that it replaces. Empty if it
+    /// replaces none.
     overrides: &'static str,
     run: fn(Subject<'_>, u32) -> Option<Violation>,
 }
@@ -139,8 +140,9 @@ fn containers(names: &[&str]) -> String {
     format!("{noun} {}", quoted(names))
 }
 
-/// Formats the places where a field is set, such as `pod and container "a"`. Returns `None` if the field is not set
-/// anywhere.
+/// Names the parts of a pod that set a forbidden field, for a violation message such as `pod and container "a"`. `pod`
+/// is true if the pod itself sets the field, and `names` lists the containers that do. Returns `None` if nothing sets
+/// the field.
 fn setters(pod: bool, names: &[&str]) -> Option<String> {
     let mut all = Vec::new();
     if pod {
@@ -706,7 +708,8 @@ mod tests {
                 "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]}}}],
         });
         assert_eq!(messages(Level::Restricted, None, confined.clone()), [""; 0]);
-        // This sysctl is considered safe only as of v1.32.
+        // The pod sets the sysctl `net.ipv4.tcp_rmem`, which the Pod Security Standards allow only since v1.32. The
+        // check at v1.31 must therefore report it.
         assert_eq!(
             messages(Level::Restricted, Some(31), confined),
             ["forbidden sysctls (net.ipv4.tcp_rmem)"]

@@ -108,7 +108,7 @@ impl Policy {
         let (enforce, _, _, is_valid) = read("enforce", Level::Restricted);
         let (audit, ..) = read("audit", Level::Privileged);
         let (mut warn, has_level, has_version, _) = read("warn", Level::Privileged);
-        // The warn level defaults to the enforce level.
+        // If the namespace has no `warn` label, warn at the level of its `enforce` label.
         if !has_level && is_valid && enforce.level > warn.level {
             warn.level = enforce.level;
             if !has_version {

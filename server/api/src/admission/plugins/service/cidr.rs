@@ -26,7 +26,8 @@ fn ranges_of(object: &Value) -> Vec<IpRange> {
     cidrs.iter().filter_map(|it| it.parse().ok()).collect()
 }
 
-/// Returns the available ranges in allocation order.
+/// Returns the IP ranges from which ClusterIPs can be allocated, in order of preference: first the server's configured
+/// Service CIDRs, then those of ServiceCIDR objects.
 pub(super) fn available_ranges(context: &AdmissionContext) -> Result<Vec<AvailableRange>, Status> {
     let configured = context.service_network.ranges();
     let mut ranges: Vec<AvailableRange> = configured
@@ -49,8 +50,9 @@ pub(super) fn available_ranges(context: &AdmissionContext) -> Result<Vec<Availab
     Ok(ranges)
 }
 
-/// Returns true if an IPAddress object reserves its IP. The IPAddress objects that the allocator manages are not
-/// reservations. They only mirror the IPs of existing Services, and are updated shortly after the Services change.
+/// Returns true if an IPAddress object keeps its IP from being allocated to a Service. This is false for the IPAddress
+/// objects that the cluster creates itself, which have the allocator's `managed-by` label. Those only reflect the IPs
+/// of existing Services, and are updated shortly after the Services change.
 fn is_reservation(address: &Value) -> bool {
     meta::label(address, MANAGED_BY_LABEL) != Some(ALLOCATOR)
 }
@@ -147,7 +149,8 @@ pub(super) fn admit_service_cidr(review: &Review<'_>) -> Result<(), Status> {
     let diverges =
         review.operation() == Operation::Delete || added.iter().any(|it| !configured.contains(it));
     if name == DEFAULT_SERVICE_CIDR && diverges {
-        let message = "the default ServiceCIDR mirrors the servers' --service-cidr; create another ServiceCIDR to add addresses";
+        let message = "the default ServiceCIDR must match the servers' --service-cidr flag; create another ServiceCIDR to \
+             add addresses";
         return Err(Status::forbidden(SERVICE_CIDR, name, message));
     }
     let is_served = |range: &&IpRange| configured.iter().any(|it| it.family() == range.family());

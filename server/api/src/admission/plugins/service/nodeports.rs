@@ -33,7 +33,8 @@ pub(super) fn node_ports(
         .map(node_port)
         .filter(|port| *port > 0)
         .collect();
-    // TCP and UDP entries with the same Service port share one node port.
+    // Pairs of a Service port number and the node port chosen for it. TCP and UDP entries with the same Service port
+    // share one node port.
     let mut chosen: Vec<(i64, i64)> = Vec::new();
     let Some(list) = service
         .get_mut("spec")

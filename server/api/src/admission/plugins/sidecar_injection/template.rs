@@ -1,8 +1,11 @@
-//! The injection template: the proxy's container and volumes, for sidecars and gateways.
+//! The template for proxy injection: the `istio-proxy` container and its volumes, for sidecars and gateways.
 //!
-//! The proxy gets its role from the command-line arguments, and its identity from environment variables that have the
-//! same names as in Istio. It reads the pod's labels and annotations from [`PODINFO_PATH`], a service account token for
-//! the control plane from [`TOKEN_PATH`], and the cluster CA from [`CA_PATH`].
+//! The proxy's command-line arguments tell it whether it is a sidecar or a gateway. It gets its identity from
+//! environment variables that have the same names as in Istio. It also reads these mounted files:
+//!
+//! - The pod's labels and annotations, from [`PODINFO_PATH`].
+//! - A service account token for authenticating to the control plane, from [`TOKEN_PATH`].
+//! - The cluster's CA certificate, from [`CA_PATH`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,9 +25,11 @@ const METRICS_PORT: u16 = 15090;
 pub(crate) const AGENT_PORT: &str = "15020";
 /// Mount path of the downward API files `labels` and `annotations`.
 pub(crate) const PODINFO_PATH: &str = "/etc/istio/pod";
-/// Mount path of `istio-token`, which has the audience [`TOKEN_AUDIENCE`].
+/// Directory in the proxy container that holds `istio-token`, the service account token with which the proxy
+/// authenticates to the control plane. The token has the audience [`TOKEN_AUDIENCE`].
 pub(crate) const TOKEN_PATH: &str = "/var/run/secrets/tokens";
-/// Mount path of `root-cert.pem`, the CA that signs the servers' certificates.
+/// Directory in the proxy container that holds `root-cert.pem`, the CA certificate with which the proxy verifies the
+/// control plane servers.
 pub(crate) const CA_PATH: &str = "/var/run/secrets/istio";
 /// The directory to which the proxy writes `cert-chain.pem` and `root-cert.pem` for inspection. In the proxy image,
 /// `/etc/certs` contains symlinks to these files. The files are not written to an emptyDir volume, because `kubectl
@@ -34,7 +39,8 @@ const CERTIFICATES_PATH: &str = "/dev/shm";
 /// that volume.
 pub(crate) const WORKLOAD_SOCKET: &str = "workload-socket";
 pub(crate) const WORKLOAD_SOCKET_PATH: &str = "/var/run/secrets/workload-spiffe-uds";
-/// Token lifetime: 12 hours, as in Istio. The node renews the token well before it expires.
+/// Lifetime of the proxy's projected service account token: 12 hours, as in Istio. The node agent renews the token well
+/// before it expires.
 const TOKEN_SECONDS: i64 = 43_200;
 const API_PORT: u16 = 443;
 
@@ -76,7 +82,8 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
     let ready = json!({ "path": "/healthz/ready", "port": STATUS_PORT, "scheme": "HTTP" });
     let mut args = vec!["proxy".to_owned(), role.to_owned()];
     if proxy.api_address.is_ipv6() {
-        // Probes and Prometheus connect to the pod's primary IP.
+        // The cluster's primary IP family is IPv6, so bind the proxy's status and metrics ports to IPv6. Probes and
+        // Prometheus connect to the pod's primary IP.
         args.extend([
             format!("--status=[::]:{STATUS_PORT}"),
             format!("--metrics=[::]:{METRICS_PORT}"),

@@ -9,7 +9,7 @@ use trireme_model::status::FieldError;
 const VOLUMES: &str = "sidecar.istio.io/userVolume";
 const MOUNTS: &str = "sidecar.istio.io/userVolumeMount";
 
-/// The parsed values of both annotations.
+/// The parsed values of a pod's `sidecar.istio.io/userVolume` and `sidecar.istio.io/userVolumeMount` annotations.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct UserVolumes {
     /// Volumes to add to the pod.
@@ -18,7 +18,8 @@ pub(super) struct UserVolumes {
     pub mounts: Vec<Value>,
 }
 
-/// Parses both annotations. Like Istio, accepts a map keyed by name or a list of named items.
+/// Parses a pod's `sidecar.istio.io/userVolume` and `sidecar.istio.io/userVolumeMount` annotations. As in Istio, each
+/// may be a JSON map keyed by name, or a JSON list of items that have a name.
 pub(super) fn read(annotations: &BTreeMap<String, String>) -> Result<UserVolumes, Vec<FieldError>> {
     let mut errors = Vec::new();
     let mut list = |annotation: &str| {

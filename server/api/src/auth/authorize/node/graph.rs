@@ -1,7 +1,8 @@
-//! The Node authorizer's graph: the objects that each node's pods reference and the volumes that those pods mount.
+//! An index that tells the Node authorizer which objects each node may read. It records the objects that each node's
+//! pods reference and the volumes that those pods mount. Kubernetes calls this index the graph.
 //!
-//! The graph watches the local replica of the store and applies pending events on each query. Results are therefore as
-//! fresh as the replica, and a query does not need to list objects or wait.
+//! The index watches this server's local replica of the store, and applies pending watch events at the start of each
+//! query. Results are therefore as fresh as the replica, and a query does not need to list objects or wait.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,7 +26,7 @@ pub(super) enum ReferenceKind {
     ResourceClaim,
 }
 
-/// A reference to an object in the referencing pod's namespace.
+/// Identifies an object that a pod references, such as a Secret or ConfigMap. The object is in the pod's namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Reference {
     kind: ReferenceKind,
@@ -67,8 +68,8 @@ impl Graph {
         }
     }
 
-    /// Runs a query against the up-to-date graph. Returns false if the graph cannot be loaded. Requires a Tokio
-    /// runtime.
+    /// Evaluates `predicate` on the index of which nodes' pods reference which objects, after bringing the index up to
+    /// date with the store. Returns false if the index cannot be loaded. Must be called within a Tokio runtime.
     pub(super) fn query(&self, predicate: impl FnOnce(&Index) -> bool) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((watch, index)) = state.as_mut()
@@ -393,7 +394,8 @@ mod tests {
         index.remove(&pods[1].0);
         assert_eq!(sees(&index, "a"), [false; 3]);
         assert_eq!(sees(&index, "b"), [true; 3]);
-        // The pod moves to another node.
+        // Store pod `r` again with node `c`. Its previous node, `b`, must lose access to the objects that the pod
+        // references.
         let (key, value) = pod("r", "c");
         index.put(&key, &value);
         assert_eq!(sees(&index, "b"), [false; 3]);

@@ -30,7 +30,7 @@ pub(super) async fn bind(
     })
 }
 
-/// Applies one binding. Returns its error Status, or an empty object on success.
+/// Binds one pod to its node. Returns an empty object on success, or the Kubernetes Status of the error.
 async fn bind_one(call: &Call, options: &WriteOptions, binding: v1::Binding) -> v1::Object {
     match assign(call, options, &binding).await {
         Ok(_) => v1::Object::default(),

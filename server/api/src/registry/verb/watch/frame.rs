@@ -15,8 +15,8 @@ use crate::egress::Egress;
 use crate::storage::document::Document;
 use crate::storage::store::Stored;
 
-/// Maximum number of cached events, about one second's worth in the busiest cluster. A watcher that lags further behind
-/// encodes the events itself, without the cache.
+/// Maximum number of watch events in the cache of encoded events. This is about one second of events in the busiest
+/// cluster. A watcher that lags further behind encodes the events itself.
 const MAX_EVENTS: usize = 2048;
 /// Maximum total size of the cached objects, in stored bytes. The parsed and encoded forms of the objects take about
 /// four times as much memory.
@@ -39,7 +39,8 @@ impl EventType {
     }
 }
 
-/// An event in one API version, with its lazily parsed and encoded forms.
+/// A watch event that all watchers of one API version share. It caches the parsed objects and the encoded JSON, each
+/// computed on first use.
 pub(crate) struct SharedEvent {
     kind: Kind,
     event: Arc<Event>,
@@ -115,7 +116,7 @@ impl SharedEvent {
         Ok(slot.get_or_init(|| frame).clone())
     }
 
-    /// Returns the encoded object without the event envelope.
+    /// Returns the JSON of the event's object, without the surrounding `{"type":…,"object":…}` of the watch event.
     pub fn object(&self, event_type: EventType) -> Result<Bytes, Status> {
         let frame = self.frame(event_type)?;
         Ok(frame.slice(head(event_type.name()).len()..frame.len() - TAIL.len()))
@@ -158,7 +159,7 @@ pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Res
     }
     let values = conversion::values(egress, &first.kind, &stored).await?;
     for (slot, value) in slots.into_iter().zip(values) {
-        // Another watcher may already have stored the same value.
+        // If another watcher has already cached the converted object for this event, keep that copy.
         slot.get_or_init(|| value);
     }
     Ok(())
@@ -206,7 +207,8 @@ fn parsed<'a>(
     Ok(slot.get())
 }
 
-/// The cache key: revision, storage key, and the kind, which distinguishes API versions of the same stored object.
+/// The key of a cached watch event: its revision, its storage key and the watched kind. The kind distinguishes API
+/// versions of the same stored object.
 type EventKey = (Revision, Bytes, Kind);
 
 #[derive(Default)]
@@ -344,7 +346,8 @@ mod tests {
             .map(|shared| size(shared.event()))
             .sum();
         assert_eq!(cache.cached.lock().unwrap().bytes, bytes);
-        // A lagging watcher still gets its event, without caching.
+        // An event that is older than everything in the full cache is still returned to a lagging watcher, but is not
+        // cached.
         assert!(!Arc::ptr_eq(
             &cache.share(kinds::POD, &first),
             &cache.share(kinds::POD, &first)
