@@ -216,7 +216,7 @@ fn a_thousand_operations_by_ten_clients_need_few_configurations() {
 
 #[test]
 fn one_wrong_response_among_a_thousand_operations_is_found() {
-    // Do not test histories that have both few distinct values and lost responses. Almost any such history is
+    // This test skips histories that have both few distinct values and lost responses. Almost any such history is
     // linearizable, even with a corrupted read. The test that uses uncorrupted histories covers that combination.
     for seed in 0..10 {
         for (values, lost_percent) in [(0, 0), (0, 5), (0, 20), (5, 0)] {

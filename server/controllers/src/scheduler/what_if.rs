@@ -57,7 +57,7 @@ pub struct Outcome {
     pub kind: String,
     /// The object's `namespace/name`.
     pub object: String,
-    /// All of the object's pods at the end of the simulation, including existing ones.
+    /// All pods of the simulated workload at the end of the simulation, including the pods that existed before it.
     pub pods: Vec<PodOutcome>,
     /// Why the first pending pod is unschedulable.
     pub obstacle: Option<Explanation>,

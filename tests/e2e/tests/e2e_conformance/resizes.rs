@@ -155,8 +155,9 @@ fn check_cgroups(context: &CaseContext, sizes: &[Size]) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the pod's container statuses report the requests and limits in `sizes` in `resources`, and the same
-/// requests in `allocatedResources`. Also checks that no container has restarted.
+/// Checks that the pod's container statuses match the expected `sizes`. The `resources` field must have the expected
+/// requests and limits, and `allocatedResources` must have the expected requests. Also checks that no container has
+/// restarted.
 fn check_statuses(pod: &Value, sizes: &[Size]) -> Result<()> {
     let statuses = &pod["status"]["containerStatuses"];
     expect_resources(statuses, sizes)?;
