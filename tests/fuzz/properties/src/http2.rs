@@ -139,11 +139,11 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
             .filter(|frame| frame.kind == SETTINGS && frame.flags & ACK == ack)
             .count()
     };
-    let (peer_settings, acknowledged) = (settings(theirs, 0), settings(ours, ACK));
-    assert!(acknowledged <= peer_settings);
+    let (peer_settings, settings_acks) = (settings(theirs, 0), settings(ours, ACK));
+    assert!(settings_acks <= peer_settings);
     if !broken {
         assert_eq!(acknowledged.len(), sent.len());
-        assert_eq!(acknowledged, peer_settings);
+        assert_eq!(settings_acks, peer_settings);
     }
     let used: usize = theirs
         .iter()
