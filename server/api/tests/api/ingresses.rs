@@ -130,7 +130,7 @@ async fn a_deleted_class_of_another_controller_is_recorded() {
         .await;
     let actual = warnings(&created).concat();
     assert!(
-        actual.contains("belonged to controller k8s.io/ingress-nginx"),
+        actual.contains("controller k8s.io/ingress-nginx previously served it"),
         "{actual}"
     );
 

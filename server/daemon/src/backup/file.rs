@@ -273,7 +273,7 @@ mod tests {
         for (text, expected) in [
             ("", "not a Trireme backup"),
             ("apiVersion: v1\n", "not a Trireme backup"),
-            ("trireme backup 9\n{}\n", "of format 9"),
+            ("trireme backup 9\n{}\n", "has format version 9"),
         ] {
             std::fs::write(&path, text).unwrap();
             let error = Backup::open(&path).err().unwrap().to_string();
