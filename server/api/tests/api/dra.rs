@@ -382,7 +382,7 @@ async fn only_one_racing_claim_gets_the_device() {
     assert_eq!(won.len(), 1);
     let (winner, next) = (won[0].0, lost[0].0);
     for (_, response) in lost {
-        response.assert_error(409, "Conflict", "device example.com/n/d is allocated");
+        response.assert_error(409, "Conflict", "example.com/n/d is already allocated");
     }
     status(&cluster, winner, json!({"allocation": {"devices": null}}))
         .await
