@@ -188,9 +188,9 @@ fn every_variable_that_the_product_reads_by_name_is_listed() {
                     .split(call)
                     .skip(1)
                     .filter_map(|rest| rest.split('"').next());
-                // Skip `UPDATE_GOLDEN`. Only tests read that variable, so the reference page does not list it.
-                for name in
-                    names.filter(|name| *name == name.to_uppercase() && *name != "UPDATE_GOLDEN")
+                // Only tests read these variables, so the reference page does not list them.
+                let is_for_tests = |name: &str| ["UPDATE_GOLDEN", "TRIREME_RECORD"].contains(&name);
+                for name in names.filter(|name| *name == name.to_uppercase() && !is_for_tests(name))
                 {
                     assert!(
                         page.contains(&format!("`{name}`")),

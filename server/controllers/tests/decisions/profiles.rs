@@ -71,7 +71,7 @@ fn each_profile_has_its_own_scoring_strategy() {
         message,
         "the pod requests scheduler packed, which is not a built-in scheduler profile"
     );
-    assert!(explanation.help[0].ends_with("known: default-scheduler"));
+    assert!(explanation.help[0].ends_with("existing profiles: default-scheduler"));
     configure(
         &mut cluster,
         "
