@@ -1,7 +1,9 @@
 //! `trireme server`: flags and startup of a server.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -9,7 +11,7 @@ use clap::Args;
 use tokio_util::sync::CancellationToken;
 use trireme_identity::CERTIFICATE_LIFETIME;
 use trireme_server::backup::Schedule;
-use trireme_server::{HEARTBEAT_MIN_MS, ServerOptions, Start, Timing};
+use trireme_server::{HEARTBEAT_MIN_MS, RestartToRepair, ServerOptions, Start, Timing};
 
 use crate::audit::Audit;
 use crate::notify;
@@ -151,7 +153,24 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         audit: options.audit.into_options(),
         version: crate::version::semver(),
     };
-    trireme_server::run(options, notify::ready(), shutdown).await
+    match trireme_server::run(options, notify::ready(), shutdown).await {
+        Err(error) if error.is::<RestartToRepair>() => {
+            tracing::error!(%error, "restarting");
+            Err(error.context(format!("failed to restart the server: {}", restart())))
+        }
+        result => result,
+    }
+}
+
+/// Replaces this process with a new run of the same command. The process ID stays the same, so the restart works with
+/// any supervisor and without one. Returns only if it fails.
+fn restart() -> std::io::Error {
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    // After a package upgrade, the path of the running binary no longer exists, but `/proc/self/exe` still opens it.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let program = program.unwrap_or_else(|| "/proc/self/exe".into());
+    Command::new(program).arg0(name).args(arguments).exec()
 }
 
 /// Parses `HOST:PORT`, `HOST` or an IP address. The port defaults to 6443.

@@ -609,6 +609,14 @@ impl Engine for SimulatedEngine {
         done(Ok(()));
     }
 
+    fn scrub(&self, done: Done) {
+        done(Ok(()));
+    }
+
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
     fn free_bytes(&self) -> io::Result<u64> {
         Ok(self.disk.inner().free_bytes())
     }

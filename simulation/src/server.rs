@@ -92,7 +92,7 @@ pub async fn supervise(
     let disk = disk.ok_or("the machine has no disk")?;
     let failed_writes = disk.failed_writes();
     let reason = match startup.await {
-        Ok(replica) => replica.failed().await,
+        Ok(replica) => replica.failed().await.to_string(),
         Err(error) => {
             if let Some(EngineOpenError::Newer(version)) = error.downcast_ref() {
                 return handle_late_rollback(server, *version).await;

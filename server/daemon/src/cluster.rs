@@ -131,10 +131,9 @@ impl Cluster for ClusterService {
                 let secrets_key =
                     secrets_key.map_err(|error| Status::internal(error.to_string()))?;
                 reply.secrets_key = secrets_key.unwrap_or_default();
-                // Give every joining server a new random Raft ID. A server whose data was wiped must not reuse its old
-                // ID, because it has lost the record of its Raft votes. With 48 bits, the ID is short enough to read
-                // and collisions are unlikely.
-                reply.server_id = rand::random::<u64>() >> 16 | 1;
+                // A server whose data was wiped must rejoin under a new ID, because it has lost the record of its Raft
+                // votes.
+                reply.server_id = trireme_raft::repair::new_server_id();
             }
             join_request::Role::Unspecified => {
                 return Err(Status::invalid_argument(
@@ -162,7 +161,7 @@ impl Cluster for ClusterService {
             let reply = self.peers.add_server(&leader, server).await?;
             return Ok(Response::new(reply));
         }
-        self.remove_previous_incarnation(&server).await?;
+        self.check_server_name_available(&server)?;
         let member = Member {
             name: server.name.clone(),
             peer_address: server.peer_address.clone(),
@@ -439,21 +438,19 @@ impl ClusterService {
         Ok(Some(member.api_address.clone()))
     }
 
-    /// Removes the old Raft member when a server whose data was wiped rejoins with the same name and address but a new
-    /// ID. Returns an error if a member with the same name has a different address.
-    async fn remove_previous_incarnation(&self, server: &Server) -> Result<(), Status> {
-        let status = self.replica.status();
-        for (id, member) in &status.members {
-            if *id == server.id || member.name != server.name {
-                continue;
-            }
-            if member.peer_address != server.peer_address {
+    /// Rejects a server whose name is used by a member at another address. A member with the same name and address is an
+    /// earlier ID of the same server, whose store was wiped or damaged. Promoting the new ID removes the earlier one.
+    fn check_server_name_available(&self, server: &Server) -> Result<(), Status> {
+        for (id, member) in &self.replica.status().members {
+            if *id != server.id
+                && member.name == server.name
+                && member.peer_address != server.peer_address
+            {
                 return Err(Status::already_exists(format!(
                     "a server named {} exists at {}; choose another name, or remove it first with `trireme member remove {}`",
                     server.name, member.peer_address, server.name
                 )));
             }
-            self.replica.remove(*id).await.map_err(membership_status)?;
         }
         Ok(())
     }

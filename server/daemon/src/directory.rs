@@ -5,6 +5,8 @@
 //! DIR/tls/             the CAs (certificate and key), this server's serving and peer certificates,
 //!                      and the Secret encryption key of the backup that the cluster was restored from
 //! DIR/token            the join token, readable by root only
+//! DIR/members.json     the last known Raft members, which a server with a damaged store asks for an intact copy
+//! DIR/repair.json      the last damage to the store, if there has been any
 //! DIR/store/           RocksDB
 //! ```
 

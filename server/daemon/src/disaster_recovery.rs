@@ -69,5 +69,6 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivo
     identity.member = true;
     identity.others.clear();
     directory.write_identity(&identity)?;
+    crate::repair::reset(&directory)?;
     Ok((identity, found))
 }

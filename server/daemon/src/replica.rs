@@ -1,49 +1,131 @@
-//! Opens this server's Raft replica. The replica stores its data in RocksDB in the data directory, and uses mTLS for
-//! all connections with the other servers.
+//! Opens this server's Raft replica: RocksDB in the data directory, and mTLS to and from its peers.
+//!
+//! The replica and its peer connections run on a thread of their own, so that no API request can delay a heartbeat.
 
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use trireme_identity::{ReloadableCertificate, TrustStore, certificates};
-use trireme_raft::{Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_listener};
+use trireme_raft::repair::rejection_service;
+use trireme_raft::{
+    Dial, PeerService, Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_listener,
+};
 
 use crate::credentials::Credentials;
 use crate::directory::Identity;
+use crate::repair::{self, RepairRecord};
 
 /// Number of digest bytes in a cluster ID: enough to avoid collisions, and few enough for humans to compare.
 const CLUSTER_ID_BYTES: usize = 8;
 
-/// Opens the replica and serves its peers until shutdown.
+/// The Raft thread, the Raft port and the connections to peers. Dropping this value stops the thread.
+pub struct PeerTransport {
+    pub dial: Arc<dyn Dial>,
+    pub timing: Timing,
+    listener: std::net::TcpListener,
+    tls: Arc<rustls::ServerConfig>,
+    runtime: Handle,
+    _stop_thread: tokio_util::sync::DropGuard,
+}
+
+/// A service that is being served on the Raft port.
+pub struct PeerServer {
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+impl PeerServer {
+    /// Closes all connections from peers.
+    pub async fn stop(self) {
+        self.stop.cancel();
+        // The panic hook has already reported any panic.
+        let _ = self.task.await;
+    }
+}
+
+impl PeerTransport {
+    pub fn start(
+        credentials: &Credentials,
+        timing: Timing,
+        listener: std::net::TcpListener,
+    ) -> Result<PeerTransport> {
+        let ca_pem = credentials.peer_ca.certificate_pem();
+        let dial = trireme_client::live_config(TrustStore::of(ca_pem)?, credentials.peer.clone())?;
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().build()?;
+        let stop = CancellationToken::new();
+        let transport = PeerTransport {
+            dial: Arc::new(TlsDial::new(Arc::new(dial), None)),
+            timing,
+            listener,
+            tls: Arc::new(peer_tls(credentials.peer.clone(), ca_pem)?),
+            runtime: runtime.handle().clone(),
+            _stop_thread: stop.clone().drop_guard(),
+        };
+        std::thread::Builder::new()
+            .name("raft".into())
+            .spawn(move || runtime.block_on(stop.cancelled()))?;
+        Ok(transport)
+    }
+
+    async fn serve(&self, service: impl PeerService) -> Result<PeerServer> {
+        let listener = self.listener.try_clone()?;
+        let registering = async { tokio::net::TcpListener::from_std(listener) };
+        let listener = self.runtime.spawn(registering).await??;
+        let stop = CancellationToken::new();
+        let serving = serve_listener(service, listener, Some(self.tls.clone()), stop.clone());
+        let task = self.runtime.spawn(serving);
+        Ok(PeerServer { stop, task })
+    }
+
+    /// Responds to all peers that this server's store is damaged.
+    pub async fn reject_peers(&self) -> Result<PeerServer> {
+        self.serve(rejection_service()).await
+    }
+}
+
+/// Opens the replica and serves its peers. A damaged store is first replaced by an empty one, which gives the server a
+/// new ID.
 pub async fn open(
     credentials: &Credentials,
-    identity: &Identity,
-    timing: Timing,
-    listener: TcpListener,
-    shutdown: CancellationToken,
-) -> Result<(Arc<Replica>, JoinHandle<()>)> {
-    let ca_pem = credentials.peer_ca.certificate_pem();
-    let dial = trireme_client::live_config(TrustStore::of(ca_pem)?, credentials.peer.clone())?;
-    let replica = Replica::open(ReplicaConfig {
-        id: identity.id,
-        storage: Storage::Directory(credentials.directory.store()),
-        dial: Arc::new(TlsDial::new(Arc::new(dial), None)),
-        timing,
-        free_space: None,
-        cluster: Some(cluster(ca_pem)?),
-        member: identity.member,
-    })
-    .await
-    .with_context(|| format!("failed to open {}", credentials.directory.store().display()))?;
-    let tls = Arc::new(peer_tls(credentials.peer.clone(), ca_pem)?);
-    let server = tokio::spawn(serve_listener(
-        replica.service(),
-        listener,
-        Some(tls),
-        shutdown,
-    ));
+    identity: &mut Identity,
+    transport: &PeerTransport,
+    shutdown: &CancellationToken,
+) -> Result<(Arc<Replica>, PeerServer)> {
+    let directory = &credentials.directory;
+    let cluster = cluster(credentials.peer_ca.certificate_pem())?;
+    let failed = || format!("failed to open {}", directory.store().display());
+    let open = |identity: &Identity| {
+        transport.runtime.spawn(Replica::open(ReplicaConfig {
+            id: identity.id,
+            storage: Storage::Directory(directory.store()),
+            dial: transport.dial.clone(),
+            timing: transport.timing.clone(),
+            free_space: None,
+            cluster: Some(cluster.clone()),
+            member: identity.member,
+        }))
+    };
+    let opened = match RepairRecord::read(directory)?.damage(identity) {
+        Some(cause) => Err(cause.to_owned()),
+        None => match open(identity).await? {
+            Ok(replica) => Ok(replica),
+            Err(error) => Err(error.damage().ok_or(error).with_context(failed)?),
+        },
+    };
+    let replica = match opened {
+        Ok(replica) => replica,
+        Err(cause) => {
+            let replacing = repair::replace_store(directory, identity, &cause, transport, shutdown);
+            replacing.await.with_context(failed)?;
+            open(identity).await?.with_context(failed)?
+        }
+    };
+    replica.require_recipient(RepairRecord::read(directory)?.is_refilling(identity));
+    let server = transport.serve(replica.service()).await?;
     Ok((replica, server))
 }
 

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use tokio::net::TcpListener;
+use anyhow::{Context, Result, anyhow, bail};
+use tokio::net::TcpSocket;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +18,7 @@ use trireme_identity::{CertificateAuthority, OptionalClientAuth, ReloadableCerti
 use trireme_proto::v1::Server;
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::mesh_server::MeshServer;
-use trireme_raft::{Replica, Timing};
+use trireme_raft::{Failure, Replica, Timing};
 use trireme_state::RangeRequest;
 use trireme_xds_server::{MeshSource, Registry};
 
@@ -34,6 +34,8 @@ use crate::join::join;
 use crate::mesh_service::MeshService;
 use crate::peers::Peers;
 use crate::removal_detection::wait_until_removed;
+use crate::repair::{self, RepairRecord};
+use crate::replica::PeerTransport;
 use crate::secrets::{Keyring, root};
 use crate::token::TokenRestrictions;
 use crate::{authentication, conditions, control_loop, dual_stack_cidr, token};
@@ -47,6 +49,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// How often a restarting server checks whether its Raft replica has loaded the member list from the Raft log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Length of the queue of connections that have not been accepted yet. All nodes reconnect at once after a restart.
+const LISTEN_BACKLOG: u32 = 4096;
 /// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 /// Timeout for a new cluster to elect its first leader.
@@ -163,22 +167,37 @@ pub async fn run(
     let trust = credentials.trust.clone();
     let client_tls = trireme_client::live_config(trust.clone(), credentials.server.clone())?;
     let client_auth = OptionalClientAuth::new(trust);
-    let listen_all = |port| SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, port));
-    let api_listener = bind(listen_all(port_of(&identity.api_address)?)).await?;
-    let peer_listener = bind(listen_all(port_of(&identity.peer_address)?)).await?;
-
-    // Shutdown order: the API keeps serving clients until leadership has been transferred. The Raft port keeps serving
-    // peers until the last client request has completed, because completing a request may require communication with
-    // the leader.
-    let stop_peers = CancellationToken::new();
-    let (replica, peer_server) = crate::replica::open(
+    // The API port is reserved now, but refuses connections until this server can serve requests, so that clients move
+    // on to another server.
+    let api_socket = bind(port_of(&identity.api_address)?)?;
+    let peer_listener = bind(port_of(&identity.peer_address)?)?.listen(LISTEN_BACKLOG)?;
+    let transport = PeerTransport::start(
         &credentials,
-        &identity,
         options.timing.clone(),
-        peer_listener,
-        stop_peers.clone(),
-    )
-    .await?;
+        peer_listener.into_std()?,
+    )?;
+    let (replica, peer_server) =
+        crate::replica::open(&credentials, &mut identity, &transport, &shutdown).await?;
+    tokio::spawn(repair::save_membership_changes(
+        directory.clone(),
+        replica.clone(),
+    ));
+    // Nodes and proxies already know the address of a server that is being repaired, and must not read its empty store.
+    if RepairRecord::read(&directory)?.is_refilling(&identity) {
+        let failure = tokio::select! {
+            joined = become_member(&directory, &mut identity, &replica, &client_tls, &shutdown) => joined.map(|()| None)?,
+            failure = replica.failed() => Some(failure),
+        };
+        if let Some(failure) = failure {
+            return Err(store_error(&directory, &identity, failure));
+        }
+        replica.require_recipient(false);
+        tracing::info!(
+            id = identity.id,
+            "repaired the store; this server is a voter again"
+        );
+    }
+    let api_listener = api_socket.listen(LISTEN_BACKLOG)?;
     let keyring = Keyring::attach(&replica, &root::of(&directory)?)?;
     let service_account_key_pem = directory
         .read("tls/service-account-key.pem")?
@@ -289,10 +308,8 @@ pub async fn run(
         () = supervise_leader_tasks(
             &directory, &identity, &replica, &api, &credentials, &client_tls, &mesh_inputs, &shutdown,
         ) => None,
-        // Exit if the replica's storage has failed, because the replica must not continue. The process supervisor then
-        // restarts the server.
-        failure = replica.failed() => Some(format!("the store has failed: {failure}")),
-        () = wait_until_removed(&identity, &replica, &client_tls) => Some(format!(
+        failure = replica.failed() => Some(store_error(&directory, &identity, failure)),
+        () = wait_until_removed(&identity, &replica, &client_tls) => Some(anyhow!(
             "server {} (id {}) was removed from the cluster; to rejoin, empty {} and start with --join",
             identity.name,
             identity.id,
@@ -300,22 +317,32 @@ pub async fn run(
         )),
     };
     if let Some(failure) = failure {
-        bail!(failure);
+        return Err(failure);
     }
+    // Shutdown order: the API keeps serving clients until leadership has been transferred. The Raft port keeps serving
+    // peers until the last client request has completed, because completing a request may require communication with
+    // the leader.
     transfer_leadership(&replica).await;
     stop.cancel();
     // The panic hook has already reported any panic in these tasks, and the server is stopping anyway.
     let _ = api_server.await;
     let _ = compaction_task.await;
     let _ = informer_task.await;
-    stop_peers.cancel();
+    peer_server.stop().await;
     replica.shutdown().await;
-    let _ = peer_server.await;
     if let Some(audit_backend) = audit_backend {
         audit_backend.flush().await;
     }
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Returns the error with which the server exits after its replica has stopped.
+fn store_error(directory: &Directory, identity: &Identity, failure: Failure) -> anyhow::Error {
+    match failure {
+        Failure::Damaged(cause) => repair::stop_for_repair(directory, identity, cause),
+        Failure::Stopped(reason) => anyhow!("the store has failed: {reason}"),
+    }
 }
 
 /// Loads the identity from the data directory, or creates one by bootstrapping or joining.
@@ -713,13 +740,13 @@ fn node_tls(mut tls: rustls::ClientConfig) -> rustls::ClientConfig {
     tls
 }
 
-async fn bind(address: SocketAddr) -> Result<TcpListener> {
-    TcpListener::bind(address).await.with_context(|| {
-        format!(
-            "failed to listen on port {} (is it in use?)",
-            address.port()
-        )
-    })
+/// Binds a socket to a port on all addresses.
+fn bind(port: u16) -> Result<TcpSocket> {
+    let socket = TcpSocket::new_v6()?;
+    socket.set_reuseaddr(true)?;
+    let bound = socket.bind((std::net::Ipv6Addr::UNSPECIFIED, port).into());
+    bound.with_context(|| format!("failed to listen on port {port} (is it in use?)"))?;
+    Ok(socket)
 }
 
 fn port_of(address: &str) -> Result<u16> {

@@ -99,6 +99,13 @@ pub trait Engine: Send + Sync + 'static {
     /// opening reports that data is missing.
     fn close(&self, done: Done);
 
+    /// Verifies the checksums of everything that the store has on disk. Damage is reported as a
+    /// [`damaged`](crate::damage::damaged) error.
+    fn scrub(&self, done: Done);
+
+    /// Returns the cause of the damage if a read has found the store to be damaged.
+    fn damage(&self) -> Option<String>;
+
     /// Returns the free disk space in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
 }

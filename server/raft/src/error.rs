@@ -110,3 +110,13 @@ pub enum OpenError {
     #[error("failed to start Raft: {0}")]
     Raft(String),
 }
+
+impl OpenError {
+    /// Returns the cause of the damage if the replica failed to open because its store is damaged.
+    pub fn damage(&self) -> Option<String> {
+        match self {
+            OpenError::Storage(error) => crate::damage::damage_of(error),
+            OpenError::Config(_) | OpenError::Raft(_) => None,
+        }
+    }
+}

@@ -9,6 +9,7 @@ use std::io;
 use trireme_state::ClusterVersion;
 
 use crate::codec::{Codec, decode};
+use crate::damage::damaged;
 use crate::engine::{Column, Engine};
 use crate::entry::{LogId, StoredMembership, Vote};
 use crate::log::{END, PURGED, VOTE, key};
@@ -34,12 +35,7 @@ fn read_record<T: Codec>(engine: &dyn Engine, key: &'static [u8]) -> io::Result<
     })
 }
 
-fn damaged(message: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message)
-}
-
-/// Checks that a Raft store has lost no data, and returns its log positions and cluster version. If data is missing,
-/// the error describes which.
+/// Checks the integrity of a store and returns its bounds. The error describes what is missing.
 pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
     let vote: Option<Vote> = read_record(engine, VOTE)?;
     let purged: Option<LogId> = read_record(engine, PURGED)?;
@@ -69,7 +65,7 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
     // initial membership, and is written before any vote.
     if vote.is_none() && last.max(applied) > Some(0) {
         return Err(damaged(
-            "the Raft store has log entries but no persisted vote".to_owned(),
+            "the Raft store has log entries but no persisted vote",
         ));
     }
     if applied < purged {

@@ -9,6 +9,7 @@
 //! - Any error other than [`Unknown`](ProposeError::Unknown) means that the command had no effect.
 //! - A watch has no gaps or duplicates, even when it resumes on another replica.
 //! - When the disk is almost full, writes are rejected before any data can be damaged. Reads continue.
+//! - A replica whose store is found to be damaged or to differ from a quorum stops, and can then be [`repair`]ed.
 //! - Values that an [`Encryption`] encrypts on write are stored encrypted on every replica, and decrypted on read.
 //!
 //! Storage is an [`Engine`](engine::Engine): either [`RocksEngine`](rocks::RocksEngine) or the simulator's engine.
@@ -19,18 +20,22 @@
 
 #![forbid(unsafe_code)]
 
+pub mod damage;
 pub mod dial;
 pub mod disk_space;
 pub mod engine;
 mod quorum_health;
+pub mod repair;
 pub mod rocks;
 
+mod alarm;
 mod applied;
 mod batch_delay;
 mod cluster_version;
 mod codec;
 #[cfg(test)]
 mod conformance;
+mod consistency;
 mod describe;
 mod encryption_at_rest;
 mod entry;
@@ -48,30 +53,36 @@ mod log;
 #[cfg(test)]
 mod log_buffer;
 mod log_size;
+mod measurements;
 mod member;
 mod membership;
 mod message;
 mod network;
 mod proposal_queue;
 mod propose;
+mod quarantine;
 mod quorum_check;
 mod read_cache;
 mod read_index;
 mod replica;
 mod service;
 mod state_machine;
+mod status;
 mod timer;
 mod timing;
 mod watch;
 
+pub use alarm::Alarm;
 #[doc(hidden)]
 pub use cluster_version::Release;
+pub use damage::Failure;
 pub use dial::{Dial, NoDial, PeerStream, TcpDial, TlsDial};
 pub use encryption_at_rest::Encryption;
 pub use error::{MembershipError, OpenError, ProposeError, ReadError, WatchError};
+pub use measurements::{ElectionCause, Measurements, SYNC_BUCKETS_MS};
 pub use member::{Finalization, Leadership, Member, ReplicaStatus, Role};
 pub use propose::MAX_COMMAND_BYTES;
 pub use replica::{Replica, ReplicaConfig, Storage};
-pub use service::{RaftService, serve_connection, serve_listener};
+pub use service::{PeerService, RaftService, serve_connection, serve_listener};
 pub use timing::{HEARTBEAT_MIN_MS, Timing};
 pub use watch::{Watch, WatchBatch};

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -82,6 +83,7 @@ pub fn not_sent(status: &tonic::Status) -> bool {
 /// This server's HTTP/2 connections (links) to its Raft peers, keyed by server ID and by whether they carry log entries
 /// or snapshots.
 pub struct Links {
+    runtime: Handle,
     dial: Arc<dyn Dial>,
     timing: Timing,
     links: Mutex<BTreeMap<(u64, Purpose), Arc<Link>>>,
@@ -97,6 +99,7 @@ pub enum Purpose {
 impl Links {
     pub fn new(dial: Arc<dyn Dial>, timing: Timing) -> Links {
         Links {
+            runtime: Handle::current(),
             dial,
             timing,
             links: Mutex::default(),
@@ -130,6 +133,7 @@ impl Links {
     fn link(&self, id: u64, member: &Member) -> Arc<Link> {
         Arc::new(Link {
             id,
+            runtime: self.runtime.clone(),
             dial: self.dial.clone(),
             timing: self.timing.clone(),
             state: Mutex::new(State::of(member)),
@@ -143,6 +147,9 @@ type DialResult = Option<Result<Sender, NotSent>>;
 
 pub struct Link {
     id: u64,
+    /// The runtime that drives the connection: the one on which the replica was opened. A request from another runtime
+    /// must not move the connection there, because heartbeats share the connection.
+    runtime: Handle,
     dial: Arc<dyn Dial>,
     timing: Timing,
     state: Mutex<State>,
@@ -220,7 +227,7 @@ impl Link {
                     }
                     let (result_sender, dialing) = watch::channel(None);
                     state.dialing = Some(dialing.clone());
-                    tokio::spawn(self.clone().connect(result_sender));
+                    self.runtime.spawn(self.clone().connect(result_sender));
                     dialing
                 }
             }

@@ -181,6 +181,15 @@ impl LogStore {
         )
     }
 
+    /// Returns the term of the stored vote and the index of the last entry.
+    pub fn position(&self) -> (u64, u64) {
+        let shared = self.shared();
+        (
+            shared.vote.map_or(0, |vote| vote.leader_id.term),
+            shared.last.map_or(0, |last| last.index),
+        )
+    }
+
     /// Returns the ID of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.shared().purged

@@ -91,6 +91,14 @@ impl Engine for SlowEngine {
         self.disk.close(done);
     }
 
+    fn scrub(&self, done: Done) {
+        done(Ok(()));
+    }
+
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
     fn free_bytes(&self) -> io::Result<u64> {
         self.disk.free_bytes()
     }

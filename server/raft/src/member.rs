@@ -6,6 +6,8 @@ use std::fmt;
 use tokio::time::Instant;
 use trireme_state::{ClusterVersion, Revision};
 
+use crate::alarm::Alarm;
+
 /// A server as recorded in the Raft membership. A server ID identifies a disk, together with the votes and entries
 /// stored on that disk. A server whose disk was wiped must be removed and added under a new ID, whereas a server that
 /// only changed its address keeps its ID.
@@ -69,6 +71,8 @@ pub struct ReplicaStatus {
     pub watchers: usize,
     /// True if this replica rejects proposals because it is short of disk space.
     pub disk_full: bool,
+    /// The alarms that are raised on this replica.
+    pub alarms: Vec<Alarm>,
     /// The finalized cluster version, as of the last entry that this replica has applied.
     pub cluster_version: ClusterVersion,
     /// The highest cluster version that this replica supports.

@@ -136,8 +136,7 @@ impl Core {
                     if let Err(failure) = self.wait_until_caught_up(id).await {
                         return failure;
                     }
-                    let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-                    change_response(self.raft.change_membership(voters, true).await)
+                    self.promote_as_leader(id).await
                 }
                 ChangeMessage::Remove { id } => self.remove_as_leader(id).await,
                 ChangeMessage::TransferLeader { to } => self.transfer_as_leader(to).await,
@@ -149,6 +148,29 @@ impl Core {
                 after_ms: CHANGE_TIMEOUT.as_millis() as u64,
             },
         }
+    }
+
+    /// Makes a learner a voter, and removes the earlier IDs of the same server. An earlier voter is swapped for the new
+    /// voter in one change, so that the quorum size never changes.
+    async fn promote_as_leader(&self, id: u64) -> ChangeResponse {
+        let status = self.status();
+        let promoted = status.members.get(&id);
+        let is_same_server = |member: &Member| {
+            promoted.is_some_and(|it| {
+                (&it.name, &it.peer_address) == (&member.name, &member.peer_address)
+            })
+        };
+        let earlier = status.members.iter();
+        let earlier = earlier.filter(|(other, member)| **other != id && is_same_server(member));
+        let (voters, learners): (BTreeSet<u64>, _) = earlier
+            .map(|(other, _)| *other)
+            .partition(|other| status.voters.contains(other));
+        let change = ChangeMembers::Batch(vec![
+            ChangeMembers::RemoveNodes(learners),
+            ChangeMembers::AddVoterIds(BTreeSet::from([id])),
+            ChangeMembers::RemoveVoters(voters),
+        ]);
+        change_response(self.raft.change_membership(change, false).await)
     }
 
     /// Updates the address or name of an existing member.

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Config, Raft, ServerState, SnapshotPolicy};
+use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +19,9 @@ use trireme_state::{
     ClusterVersion, Command, RangeError, RangeReply, RangeRequest, Reply, Revision,
 };
 
+use crate::alarm::Alarms;
 use crate::applied::Applied;
+use crate::damage::Failure;
 use crate::dial::{Dial, NoDial};
 use crate::disk_space::{DiskMonitor, FreeSpace};
 use crate::encryption_at_rest::{Encryption, decrypt_all, decrypt_reply};
@@ -29,7 +32,8 @@ use crate::forward::ForwardQueue;
 use crate::integrity::check_integrity;
 use crate::link::Links;
 use crate::log::LogStore;
-use crate::member::{Finalization, Leadership, Member, ReplicaStatus, Role};
+use crate::measurements::{Measurements, Recorder};
+use crate::member::{Finalization, Leadership, Member, ReplicaStatus};
 use crate::network::Network;
 use crate::proposal_queue::ProposalQueue;
 use crate::quorum_health::LeaderContact;
@@ -93,6 +97,7 @@ pub(crate) struct Core {
     pub id: u64,
     pub raft: Raft<Types, StateMachine>,
     pub engine: Arc<dyn Engine>,
+    pub log: LogStore,
     pub applied: Arc<Applied>,
     pub proposals: ProposalQueue,
     pub forward_queue: ForwardQueue,
@@ -109,6 +114,12 @@ pub(crate) struct Core {
     /// leader.
     pub finalization: watch::Sender<Option<Finalization>>,
     pub leadership: watch::Receiver<Leadership>,
+    pub alarms: Arc<Alarms>,
+    pub measurements: Arc<Recorder>,
+    /// The reason why this replica has been quarantined, if it has.
+    pub damage: watch::Sender<Option<String>>,
+    /// True while requests that do not name their recipient are rejected.
+    pub requires_recipient: AtomicBool,
     pub tasks: TaskTracker,
     pub stop: CancellationToken,
 }
@@ -169,6 +180,8 @@ impl Replica {
                     engine
                 }
             };
+            let alarms = Arc::new(Alarms::default());
+            let measurements = Arc::new(Recorder::default());
             let log = LogStore::open(engine.clone(), timing.log_bytes)?;
             let machine = StateMachine::open(
                 engine.clone(),
@@ -196,6 +209,7 @@ impl Replica {
                 id,
                 raft,
                 engine,
+                log: log.clone(),
                 applied,
                 proposals: proposal_queue,
                 forward_queue,
@@ -208,6 +222,10 @@ impl Replica {
                 version_lock: tokio::sync::Mutex::default(),
                 finalization: watch::Sender::default(),
                 leadership,
+                alarms,
+                measurements,
+                damage: watch::Sender::default(),
+                requires_recipient: AtomicBool::new(false),
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
             });
@@ -225,6 +243,8 @@ impl Replica {
             core.tasks
                 .spawn(forward_worker.run(core.timing.propose(), core.stop.clone()));
             core.tasks.spawn(core.clone().limit_log_size(log));
+            core.tasks.spawn(core.clone().stop_when_damaged());
+            core.tasks.spawn(core.clone().compare_replicas());
             core.tasks.spawn(core.clone().run_version_finalizer());
             core.tasks.spawn(core.clone().complete_joint_consensus());
             core.tasks.spawn(core.clone().transfer_when_disk_full());
@@ -301,14 +321,7 @@ impl Replica {
 
     /// Reads a [range](Self::range) with the values as stored, without decrypting them.
     pub fn range_raw(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
-        let mut reply = Err(RangeError::Storage(
-            "failed to read the Raft state machine: the storage engine returned no view of it"
-                .into(),
-        ));
-        self.core
-            .engine
-            .with_state(&mut |view| reply = trireme_state::range(view, request));
-        reply
+        self.core.read_range(request)
     }
 
     /// Returns the latest revision that this replica has applied.
@@ -378,6 +391,38 @@ impl Replica {
         self.core.status()
     }
 
+    pub fn measurements(&self) -> Measurements {
+        self.core.measurements.lock().clone()
+    }
+
+    /// Sets whether requests that do not name their recipient are rejected. A server that is being
+    /// [repaired](crate::repair) must enable this before it serves peers, and keep it enabled until its old ID has been
+    /// removed. Trireme's first release names no recipient, so it would mistake this server for the old one.
+    pub fn require_recipient(&self, is_required: bool) {
+        self.core
+            .requires_recipient
+            .store(is_required, Ordering::Release);
+    }
+
+    /// Waits until the members differ from `known`, and returns them. Returns `None` if the replica stops first.
+    pub fn members_changed<'a>(
+        &'a self,
+        known: &'a BTreeMap<u64, Member>,
+    ) -> BoxFuture<'a, Option<BTreeMap<u64, Member>>> {
+        Box::pin(async move {
+            let mut metrics = self.core.raft.server_metrics();
+            loop {
+                let config = metrics.borrow_and_update().membership_config.clone();
+                let members = config.nodes().map(|(id, member)| (*id, member.clone()));
+                let members: BTreeMap<u64, Member> = members.collect();
+                if members != *known && !members.is_empty() {
+                    return Some(members);
+                }
+                metrics.changed().await.ok()?;
+            }
+        })
+    }
+
     /// Returns the finalized cluster version, as of the last entry that this replica has applied.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.core.cluster_version()
@@ -435,7 +480,8 @@ impl Replica {
         Box::pin(self.core.add_learner(id, member))
     }
 
-    /// Waits until a learner has caught up, then makes it a voter.
+    /// Waits until a learner has caught up, then makes it a voter. Members with the same name and peer address are
+    /// earlier IDs of the same server, and are removed in the same change.
     pub fn promote(&self, id: u64) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(self.core.promote(id))
     }
@@ -465,21 +511,9 @@ impl Replica {
         })
     }
 
-    /// Waits until the replica stops working because its storage has failed, and returns the reason.
-    pub fn failed(&self) -> BoxFuture<'_, String> {
-        Box::pin(async move {
-            // Wait for Raft to stop by watching openraft's `server_metrics()`, which rarely change and whose channel
-            // closes when Raft stops. The full `metrics()` contain the failure reason, but they change with every
-            // heartbeat, so watching them would cause constant wakeups.
-            let mut server_metrics = self.core.raft.server_metrics();
-            while server_metrics.changed().await.is_ok() {
-                server_metrics.borrow_and_update();
-            }
-            match &self.core.raft.metrics().borrow_watched().running_state {
-                Err(fatal) => fatal.to_string(),
-                Ok(()) => "stopped".into(),
-            }
-        })
+    /// Waits until the replica stops working because its store has failed or is damaged, and returns the reason.
+    pub fn failed(&self) -> BoxFuture<'_, Failure> {
+        Box::pin(self.core.failed())
     }
 
     /// Stops Raft and all background tasks, and terminates all watches. Acknowledged writes are already durable.
@@ -508,6 +542,17 @@ impl Drop for Replica {
 }
 
 impl Core {
+    /// Reads a key range from the local store, with the values as stored.
+    pub fn read_range(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
+        let mut reply = Err(RangeError::Storage(
+            "failed to read the Raft state machine: the storage engine returned no view of it"
+                .into(),
+        ));
+        self.engine
+            .with_state(&mut |view| reply = trireme_state::range(view, request));
+        reply
+    }
+
     pub fn member(&self, id: u64) -> Option<Member> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -545,44 +590,6 @@ impl Core {
         }
     }
 
-    pub fn status(&self) -> ReplicaStatus {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let progress = self.applied.progress();
-        let membership = metrics.membership_config.membership();
-        let index = |id: &Option<crate::entry::LogId>| id.map_or(0, |id| id.index);
-        let matched = metrics.replication.iter().flatten();
-        ReplicaStatus {
-            id: self.id,
-            role: role(metrics.state),
-            term: metrics.current_term,
-            leader: metrics.current_leader,
-            last_log_index: metrics.last_log_index.unwrap_or(0),
-            applied_index: progress.index,
-            snapshot_index: index(&metrics.snapshot),
-            purged_index: index(&metrics.purged),
-            revision: progress.revision,
-            compacted: progress.compacted,
-            members: membership
-                .nodes()
-                .map(|(id, member)| (*id, member.clone()))
-                .collect(),
-            voters: membership.voter_ids().collect(),
-            in_joint_consensus: membership.get_joint_config().len() > 1,
-            learners: membership.learner_ids().collect(),
-            watchers: self.applied.watchers(),
-            disk_full: self.space.low(),
-            cluster_version: progress.cluster_version,
-            max_cluster_version: self.timing.release.max_cluster_version(),
-            finalization: self
-                .finalization
-                .borrow()
-                .filter(|finalization| finalization.version > progress.cluster_version),
-            unresponsive: self.unresponsive_peers(metrics.heartbeat.iter().flatten()),
-            matched: matched.map(|(id, matched)| (*id, index(matched))).collect(),
-        }
-    }
-
     /// Triggers snapshots and log purges based on the log's size in bytes. openraft's own policy only considers the
     /// number of entries.
     async fn limit_log_size(self: Arc<Self>, log: LogStore) {
@@ -609,38 +616,5 @@ impl Core {
                 return;
             }
         }
-    }
-
-    async fn publish_leadership(self: Arc<Self>, sender: watch::Sender<Leadership>) {
-        let mut metrics = self.raft.server_metrics();
-        loop {
-            let now = {
-                let metrics = metrics.borrow_and_update();
-                Leadership {
-                    leader: metrics.current_leader,
-                    term: metrics.vote.leader_id.term,
-                    is_leader: metrics.state == ServerState::Leader,
-                }
-            };
-            sender.send_if_modified(|published| {
-                let changed = *published != now;
-                *published = now;
-                changed
-            });
-            tokio::select! {
-                () = self.stop.cancelled() => break,
-                changed = metrics.changed() => if changed.is_err() { break },
-            }
-        }
-    }
-}
-
-fn role(state: ServerState) -> Role {
-    match state {
-        ServerState::Leader => Role::Leader,
-        ServerState::Follower => Role::Follower,
-        ServerState::Candidate => Role::Candidate,
-        ServerState::Learner => Role::Learner,
-        ServerState::Shutdown => Role::Stopped,
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! Durable writes are queued for a writer thread, which writes everything pending as one batch and syncs the WAL once
 //! (group commit). The state machine writes on its own task without syncing, so applying continues while the next
-//! entries are being synced. A second thread creates and imports checkpoints.
+//! entries are being synced. A second thread creates and imports checkpoints, and a third one scrubs the store.
 
 mod lock;
+mod open;
 mod open_rollback;
 mod options;
 mod reclaim;
+mod scrub;
 mod snapshot_install;
 mod store_metadata;
 mod sync_marker;
@@ -24,17 +26,13 @@ use bytes::Bytes;
 use rocksdb::{ColumnFamilyDescriptor, DBWithThreadMode, MultiThreaded, ReadOptions, WriteBatch};
 use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, View};
 
+use crate::damage::damaged;
 use crate::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
-use crate::integrity::{StoreBounds, check_integrity};
-use crate::state_machine::{APPLIED, snapshot};
 use lock::Lock;
-use open_rollback::OpenRollback;
-use options::{
-    disable_perf_counters, family_options, options, version_marker_options, write_buffer_bytes,
-};
+use options::{disable_perf_counters, family_options, version_marker_options};
 use snapshot_install::RocksCheckpoint;
-use store_metadata::{RECOVERY_HINT, ShutdownState, StoreMetadata};
-use sync_marker::{COUNTER_KEY, MarkerContent, SyncMarker};
+use store_metadata::{ShutdownState, StoreMetadata};
+use sync_marker::{COUNTER_KEY, SyncMarker};
 use threads::{Worker, Writer};
 use view::{RocksView, Unreadable};
 
@@ -53,15 +51,13 @@ const STATE_PREFIX: &str = "state-";
 /// name states the store's cluster version.
 const VERSION_FAMILY_PREFIX: &str = "level-";
 
-/// Minimum free disk space required to open a store.
-const MIN_FREE_BYTES_TO_OPEN: u64 = 1 << 20;
-
 /// A storage engine backed by RocksDB in a directory.
 #[derive(Clone)]
 pub struct RocksEngine {
     inner: Arc<Inner>,
     writer: Arc<Writer>,
     worker: Arc<Worker>,
+    scrubber: Arc<Worker>,
 }
 
 pub(crate) struct Inner {
@@ -77,6 +73,8 @@ pub(crate) struct Inner {
     /// The reason why the store no longer accepts writes. Once it is set, all writes fail with this reason, because a
     /// successful write after a failed write would leave a gap in the stored data.
     closed: RwLock<Option<String>>,
+    /// The cause of the first damage that a read or a compaction has found.
+    damage: OnceLock<String>,
     owner: Owner,
     state_family: RwLock<String>,
     write_buffer_bytes: usize,
@@ -111,178 +109,9 @@ impl Owner {
     }
 }
 
-/// Builds the error for a damaged store from its cause and the recovery instructions.
-fn damaged(cause: impl std::fmt::Display) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("{cause}: {RECOVERY_HINT}"),
-    )
-}
-
-/// Checks that there is enough free space to open the store. RocksDB creates files when it opens, and crashes if the
-/// disk is full.
-fn check_free_space(directory: &Path) -> io::Result<()> {
-    let free = free_bytes(directory)?;
-    if free >= MIN_FREE_BYTES_TO_OPEN {
-        return Ok(());
-    }
-    let reason = format!(
-        "the disk is full: {} KiB is free, but opening the store requires {} KiB; free up disk space",
-        free >> 10,
-        MIN_FREE_BYTES_TO_OPEN >> 10
-    );
-    Err(io::Error::new(io::ErrorKind::StorageFull, reason))
-}
-
 fn free_bytes(directory: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(directory)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
-}
-
-/// Returns true if there is no database yet, apart from leftovers of an interrupted creation.
-fn is_new(database: &Path) -> io::Result<bool> {
-    if database.join("CURRENT").exists() {
-        return Ok(false);
-    }
-    for entry in std::fs::read_dir(database)? {
-        let name = entry?.file_name();
-        if name.as_encoded_bytes().ends_with(b".log") || name.as_encoded_bytes().ends_with(b".sst")
-        {
-            return Err(damaged("db/CURRENT is missing"));
-        }
-    }
-    Ok(true)
-}
-
-impl RocksEngine {
-    /// Opens or creates the store in `directory`. A store that belongs to another server or cluster, was written by a
-    /// later release, or is damaged is rejected with a specific error and left unchanged.
-    pub fn open(directory: &Path, owner: &Owner) -> io::Result<RocksEngine> {
-        let path = directory.join("db");
-        std::fs::create_dir_all(&path)?;
-        check_free_space(directory)?;
-        let metadata = StoreMetadata::read(directory)?;
-        if let Some(metadata) = &metadata {
-            metadata.validate(owner, &path)?;
-        }
-        // RocksDB locks the database only while it is open. Hold a separate lock, so that no other process can open the
-        // database while a failed open is being rolled back.
-        let lock = Arc::new(Lock::acquire(&path)?);
-        let new = is_new(&path)?;
-        if new && (owner.member || metadata.is_some()) {
-            return Err(damaged(
-                "this server is a cluster member, but its store is empty",
-            ));
-        }
-        let synced = match owner.accept_data_loss {
-            true => MarkerContent::default(),
-            false => MarkerContent::read(directory)?,
-        };
-        if !new && !owner.accept_data_loss {
-            verify::verify_files(&path, &synced)?;
-        }
-        let rollback = match new {
-            true => None,
-            false => Some(OpenRollback::prepare(directory, &path)?),
-        };
-        let opened =
-            RocksEngine::recover(directory, &path, owner, metadata.is_some(), lock.clone());
-        let opened = opened.and_then(|(engine, bounds)| {
-            verify::verify_content(&engine.inner, &synced)?;
-            Ok((engine, bounds))
-        });
-        let (engine, bounds) = match (opened, rollback) {
-            (Ok(opened), rollback) => {
-                rollback.map_or(Ok(()), OpenRollback::commit)?;
-                opened
-            }
-            (Err(error), rollback) => {
-                rollback.map_or(Ok(()), OpenRollback::roll_back)?;
-                return Err(error);
-            }
-        };
-        let inner = &engine.inner;
-        let marker = SyncMarker::start(directory, &path, inner.stored_sync_counter()?)?;
-        inner.sync_marker.get_or_init(|| marker);
-        *locked(&inner.current) = newest_checkpoint(directory, bounds.purged)?;
-        inner.require_cluster_version(bounds.cluster_version)?;
-        if let Some(purged) = bounds.purged {
-            // Delete SST files that contain only purged Raft log entries. An earlier release or a crash may have left
-            // such files behind.
-            inner.delete_purged_files(&(purged + 1).to_be_bytes())?;
-        }
-        Ok(engine)
-    }
-
-    /// Opens the database, which replays the WAL, and checks the integrity of the result.
-    fn recover(
-        directory: &Path,
-        path: &Path,
-        owner: &Owner,
-        has_metadata: bool,
-        lock: Arc<Lock>,
-    ) -> io::Result<(RocksEngine, StoreBounds)> {
-        let write_buffer_bytes = write_buffer_bytes(owner.server);
-        let mut options = options();
-        options.create_if_missing(true);
-        options.create_missing_column_families(true);
-        let mut names: Vec<String> = match path.join("CURRENT").exists() {
-            true => Database::list_cf(&options, path).map_err(open_error)?,
-            false => Vec::new(),
-        };
-        for name in ["default", LOG, META] {
-            if !names.iter().any(|present| present == name) {
-                if has_data(path)? {
-                    return Err(damaged(format!("column family {name} is missing")));
-                }
-                names.push(name.to_owned());
-            }
-        }
-        let families = descriptors(&names, write_buffer_bytes);
-        let database =
-            Database::open_cf_descriptors(&options, path, families).map_err(open_error)?;
-        let state_family = choose_state_family(&database, &names, write_buffer_bytes)?;
-        let never_installed = state_family == format!("{STATE_PREFIX}0");
-        let inner = Arc::new(Inner {
-            directory: directory.to_owned(),
-            sync_marker: OnceLock::new(),
-            database,
-            _lock: lock,
-            closed: RwLock::default(),
-            owner: owner.clone(),
-            state_family: RwLock::new(state_family),
-            write_buffer_bytes,
-            current: Mutex::default(),
-        });
-        let engine = RocksEngine {
-            writer: Arc::new(Writer::start(inner.clone())?),
-            worker: Arc::new(Worker::start()?),
-            inner,
-        };
-        let bounds = check_integrity(&engine).map_err(damaged)?;
-        // The applied index can be beyond the end of the log only after a snapshot has been installed. Otherwise the
-        // store is damaged. Stores without a metadata file are exempt from this check: they come from Trireme's first
-        // release, which could apply entries before writing them to the log.
-        if has_metadata && never_installed && bounds.applied > bounds.last {
-            return Err(damaged("the Raft log ends before the last applied entry"));
-        }
-        if owner.member && bounds.last.max(bounds.applied).is_none() {
-            return Err(damaged(
-                "this server is a cluster member, but its store is empty",
-            ));
-        }
-        if bounds.cluster_version > owner.max_cluster_version {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!(
-                    "the store was written by a newer release (cluster version {}; this binary supports up to {}): \
-                     start the release that the other servers run",
-                    bounds.cluster_version, owner.max_cluster_version
-                ),
-            ));
-        }
-        Ok((engine, bounds))
-    }
 }
 
 fn descriptors(names: &[String], write_buffer_bytes: usize) -> Vec<ColumnFamilyDescriptor> {
@@ -296,89 +125,19 @@ fn descriptors(names: &[String], write_buffer_bytes: usize) -> Vec<ColumnFamilyD
     names.iter().map(descriptor).collect()
 }
 
-/// Returns the newest RocksDB checkpoint in `directory`, which is the current Raft snapshot. A damaged checkpoint is
-/// discarded, and a new one is later created from the state machine's data.
-fn newest_checkpoint(
-    directory: &Path,
-    purged: Option<u64>,
-) -> io::Result<Option<Arc<RocksCheckpoint>>> {
-    let Some(newest) = RocksCheckpoint::newest(directory)? else {
-        return Ok(None);
-    };
-    let reason = match snapshot(newest.clone()) {
-        Ok(found) if found.meta.last_log_id.map(|id| id.index) >= purged => {
-            return Ok(Some(newest));
-        }
-        Ok(_) => "the snapshot ends before the first retained log entry".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    tracing::warn!(
-        reason,
-        "discarding a damaged Raft snapshot; it will be rebuilt"
-    );
-    newest.discard();
-    Ok(None)
-}
-
-/// Returns true if the files of a database show that it has ever been written to.
-fn has_data(path: &Path) -> io::Result<bool> {
-    for entry in std::fs::read_dir(path)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let name = name.as_encoded_bytes();
-        if name.ends_with(b".sst") || (name.ends_with(b".log") && entry.metadata()?.len() > 0) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
 /// Converts an error from opening the database. RocksDB's message names the affected file.
 fn open_error(error: rocksdb::Error) -> io::Error {
-    match error.kind() {
-        rocksdb::ErrorKind::Corruption => damaged(error),
-        _ => to_io_error(error),
+    let is_missing = error.as_ref().contains("No such file or directory");
+    match is_damage(&error) || is_missing {
+        true => damaged(error),
+        false => to_io_error(error),
     }
 }
 
-/// Returns the name of the column family that holds the state machine's data, as recorded in the `meta` column family.
-/// Also drops all other `state-*` column families, which are leftovers of an interrupted snapshot install.
-fn choose_state_family(
-    database: &Database,
-    names: &[String],
-    write_buffer_bytes: usize,
-) -> io::Result<String> {
-    let meta = database.cf_handle(META).ok_or_else(|| missing(META))?;
-    let stored_name = database
-        .get_cf(&meta, STATE_FAMILY_KEY)
-        .map_err(to_io_error)?;
-    let chosen = match stored_name {
-        Some(name) => String::from_utf8(name).map_err(|_| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the name of the state column family is not valid UTF-8",
-            )
-        })?,
-        None => format!("{STATE_PREFIX}0"),
-    };
-    for name in names {
-        if name.starts_with(STATE_PREFIX) && *name != chosen {
-            database.drop_cf(name).map_err(to_io_error)?;
-        }
-    }
-    if !names.contains(&chosen) {
-        if database
-            .get_cf(&meta, APPLIED)
-            .map_err(to_io_error)?
-            .is_some()
-        {
-            return Err(damaged(format!("column family {chosen} is missing")));
-        }
-        database
-            .create_cf(&chosen, &family_options(Column::State, write_buffer_bytes))
-            .map_err(to_io_error)?;
-    }
-    Ok(chosen)
+/// Returns true if the error of a read is a checksum mismatch or an unreadable sector. RocksDB reports the latter only
+/// in the error's text.
+fn is_damage(error: &rocksdb::Error) -> bool {
+    error.kind() == rocksdb::ErrorKind::Corruption || error.as_ref().contains("Input/output error")
 }
 
 /// Maps a RocksDB column family name to the logical `Column` that it stores. Any name other than `LOG` and `META` maps
@@ -460,10 +219,30 @@ impl Inner {
             let closed = self.closed.read().unwrap_or_else(|p| p.into_inner());
             match &*closed {
                 Some(reason) => return Err(io::Error::other(reason.clone())),
-                None => self.database.write(batch).map_err(to_io_error),
+                None => self
+                    .database
+                    .write(batch)
+                    .map_err(|error| self.write_failed(error)),
             }
         };
         self.close_on_error(written)
+    }
+
+    /// Converts the error of a failed write. After a compaction has found a corrupt file, RocksDB fails all writes with
+    /// that error.
+    fn write_failed(&self, error: rocksdb::Error) -> io::Error {
+        if error.kind() == rocksdb::ErrorKind::Corruption {
+            self.damage.get_or_init(|| error.to_string());
+        }
+        to_io_error(error)
+    }
+
+    /// Returns an error if the store no longer accepts writes.
+    fn check_open(&self) -> io::Result<()> {
+        match &*self.closed.read().unwrap_or_else(|p| p.into_inner()) {
+            Some(reason) => Err(io::Error::other(reason.clone())),
+            None => Ok(()),
+        }
     }
 
     fn close_on_error(&self, written: io::Result<()>) -> io::Result<()> {
@@ -477,7 +256,8 @@ impl Inner {
     /// Converts the error of a failed read. If the error is a checksum mismatch, also makes all later writes fail,
     /// which stops the replica. A replica whose store has lost data must not vote or acknowledge entries.
     fn read_failed(&self, error: rocksdb::Error) -> io::Error {
-        if error.kind() == rocksdb::ErrorKind::Corruption {
+        if is_damage(&error) {
+            self.damage.get_or_init(|| error.to_string());
             let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
             closed.get_or_insert_with(|| damaged(&error).to_string());
         }
@@ -733,6 +513,15 @@ impl Engine for RocksEngine {
     fn close(&self, done: Done) {
         let inner = self.inner.clone();
         self.worker.run(Box::new(move || done(inner.close())));
+    }
+
+    fn scrub(&self, done: Done) {
+        let inner = self.inner.clone();
+        self.scrubber.run(Box::new(move || done(inner.scrub())));
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.inner.damage.get().cloned()
     }
 
     fn free_bytes(&self) -> io::Result<u64> {

@@ -10,7 +10,10 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use trireme_proto::raft::raft_server::{Raft, RaftServer};
-use trireme_proto::raft::{DescribeRequest, Description, Payload, Payloads, SnapshotChunk};
+use trireme_proto::raft::{
+    CompareReply, CompareRequest, DescribeRequest, Description, Payload, Payloads,
+    QuarantineRequest, SnapshotChunk,
+};
 use trireme_state::ClusterVersion;
 
 use crate::cluster_version::Release;
@@ -40,6 +43,7 @@ impl RaftService {
     /// is also rejected if it is addressed to a different server ID, such as that of a server that previously had this
     /// address. Older releases do not send the server ID header, and their requests are accepted.
     fn check_headers<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.check_in_service()?;
         let encoding_version = request.metadata().get(ENCODING_VERSION_HEADER);
         let encoding_version = encoding_version.map(|version| {
             version
@@ -51,7 +55,10 @@ impl RaftService {
             self.check_cluster_version(version, "a message")?;
         }
         let Some(recipient) = request.metadata().get(SERVER_ID_HEADER) else {
-            return Ok(());
+            return match self.core.requires_recipient.load(Ordering::Acquire) {
+                true => Err(Status::new(REJECTED_CODE, "the request names no recipient")),
+                false => Ok(()),
+            };
         };
         let id = self.core.id.to_string();
         if recipient.as_bytes() == id.as_bytes() {
@@ -61,6 +68,22 @@ impl RaftService {
         let message =
             format!("the request is addressed to server {recipient:?}, but this is server {id}");
         Err(Status::new(REJECTED_CODE, message))
+    }
+
+    /// Rejects all requests once this replica has been quarantined, so that it does not vote while Raft is stopping.
+    fn check_in_service(&self) -> Result<(), Status> {
+        match self.core.damage.borrow().is_some() {
+            true => Err(Status::new(REJECTED_CODE, "the server's store is damaged")),
+            false => Ok(()),
+        }
+    }
+
+    /// Rejects an RPC that Trireme's first release does not have, if this replica emulates that release.
+    fn check_implemented(&self) -> Result<(), Status> {
+        match self.core.timing.release {
+            Release::First => Err(Status::unimplemented("")),
+            _ => Ok(()),
+        }
     }
 
     /// Rejects a cluster version that this release does not support, or that could not be parsed (`None`).
@@ -208,9 +231,7 @@ impl Raft for RaftService {
 
     async fn propose_all(&self, request: Request<Payloads>) -> Result<Response<Payloads>, Status> {
         self.check_headers(&request)?;
-        if matches!(self.core.timing.release, Release::First) {
-            return Err(Status::unimplemented(""));
-        }
+        self.check_implemented()?;
         let messages = request.get_ref().all.iter().map(parse::<ProposeMessage>);
         let messages = messages.collect::<Result<Vec<_>, _>>()?.into_iter();
         let responses = join_all(messages.map(|it| self.core.propose_as_leader(it.command))).await;
@@ -229,17 +250,35 @@ impl Raft for RaftService {
         request: Request<DescribeRequest>,
     ) -> Result<Response<Description>, Status> {
         self.check_headers(&request)?;
-        match self.core.timing.release {
-            Release::First => Err(Status::unimplemented("")),
-            _ => {
-                let ready = self
-                    .core
-                    .prepare_for_version(request.get_ref().ready_for)
-                    .await;
-                ready.map_err(internal)?;
-                Ok(Response::new(self.core.description()))
-            }
-        }
+        self.check_implemented()?;
+        let ready = self.core.prepare_for_version(request.get_ref().ready_for);
+        ready.await.map_err(internal)?;
+        Ok(Response::new(self.core.description()))
+    }
+
+    /// The recipient is not checked: any member can respond, and the caller may know this server by an earlier ID.
+    async fn members(&self, _: Request<Payload>) -> RpcResult {
+        self.check_in_service()?;
+        self.check_implemented()?;
+        let confirmed = self.core.read_barrier().await;
+        confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(payload(&self.core.status().members)))
+    }
+
+    async fn compare(
+        &self,
+        request: Request<CompareRequest>,
+    ) -> Result<Response<CompareReply>, Status> {
+        self.check_headers(&request)?;
+        self.check_implemented()?;
+        Ok(Response::new(self.core.compare(request.into_inner()).await))
+    }
+
+    async fn quarantine(&self, request: Request<QuarantineRequest>) -> RpcResult {
+        self.check_headers(&request)?;
+        self.check_implemented()?;
+        self.core.quarantine(request.into_inner().reason);
+        Ok(Response::new(Payload::default()))
     }
 
     async fn change(&self, request: Request<Payload>) -> RpcResult {
@@ -250,9 +289,26 @@ impl Raft for RaftService {
     }
 }
 
+/// A service for the Raft port: either a replica's [`RaftService`] or a damaged server's
+/// [`RejectionService`](crate::repair::RejectionService).
+pub trait PeerService:
+    tower_service::Service<
+        http::Request<hyper::body::Incoming>,
+        Response = http::Response<tonic::body::Body>,
+        Error = std::convert::Infallible,
+        Future: Send + 'static,
+    > + Clone
+    + Send
+    + 'static
+{
+}
+
+impl PeerService for RaftServer<RaftService> {}
+impl PeerService for crate::repair::RejectionService {}
+
 /// Serves one connection from a peer until it ends or `stop` is cancelled.
 pub async fn serve_connection<S: PeerStream>(
-    service: RaftServer<RaftService>,
+    service: impl PeerService,
     stream: S,
     stop: CancellationToken,
 ) {
@@ -286,7 +342,7 @@ pub async fn serve_connection<S: PeerStream>(
 
 /// Accepts peer connections on a TCP listener until `stop` is cancelled. Uses mTLS if a TLS configuration is given.
 pub fn serve_listener(
-    service: RaftServer<RaftService>,
+    service: impl PeerService,
     listener: tokio::net::TcpListener,
     tls: Option<Arc<rustls::ServerConfig>>,
     stop: CancellationToken,

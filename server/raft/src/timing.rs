@@ -36,8 +36,12 @@ pub struct Timing {
     /// Size limit of the retained log in bytes, regardless of the number of entries. A snapshot is taken whenever the
     /// log grows by half of this limit.
     pub log_bytes: u64,
-    /// How long an upgrade can still be rolled back, in milliseconds. The leader commits (finalizes) a higher [cluster
-    /// version](trireme_state::cluster_version) once all members have supported it for this long.
+    /// Interval between two rounds of the leader's consistency check.
+    pub compare_ms: u64,
+    /// Minimum pause between two scrubs of the store.
+    pub scrub_ms: u64,
+    /// The rollback window of an upgrade. A higher [cluster version](trireme_state::cluster_version) is finalized once
+    /// all members have supported it for this long.
     pub finalize_ms: u64,
     /// The Trireme release whose behaviour this replica emulates. Only tests and the simulator change it, in order to
     /// run clusters with mixed releases.
@@ -72,6 +76,8 @@ impl Default for Timing {
             // 128 MiB is roughly the size of the log at the `snapshot_entries` and `keep_entries` limits, if objects
             // are 1.5 KiB each. A byte limit is also needed because a single entry can be up to 8 MiB.
             log_bytes: 128 << 20,
+            compare_ms: 1_000,
+            scrub_ms: 30_000,
             finalize_ms: 3_600_000,
             release: Release::This,
             finalize_unchecked: false,

@@ -302,7 +302,7 @@ fn validate_file_name(file: &str) -> io::Result<&str> {
     Ok(file)
 }
 
-fn unused_path(directory: &Path, prefix: &str) -> PathBuf {
+pub(super) fn unused_path(directory: &Path, prefix: &str) -> PathBuf {
     loop {
         let path = directory.join(format!(
             "{prefix}{}",

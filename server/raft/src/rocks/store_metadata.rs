@@ -16,9 +16,12 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use trireme_state::ClusterVersion;
 
+use crate::damage::damaged;
 use crate::rocks::Owner;
 
 const NAME: &str = "store.json";
+/// The field that holds the checksum of all other fields.
+const CHECKSUM: &str = "checksum";
 /// RocksDB's file that names the current manifest. Every open starts a new manifest.
 const CURRENT: &str = "CURRENT";
 
@@ -49,6 +52,17 @@ pub struct ShutdownState {
     pub files: BTreeMap<String, u64>,
 }
 
+/// The top-level fields of the file, including those that only a later release knows.
+type Fields = BTreeMap<String, serde_json::Value>;
+
+/// Returns the CRC-32C of the fields. Without it, a flipped bit could make the store appear to belong to another server
+/// or release, and the store would be rejected instead of repaired.
+fn checksum(fields: &Fields) -> u32 {
+    fields.iter().fold(0, |checksum, (name, value)| {
+        crc32c::crc32c_append(checksum, format!("{name}:{value},").as_bytes())
+    })
+}
+
 fn invalid_data(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
@@ -70,17 +84,27 @@ impl StoreMetadata {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let metadata = serde_json::from_slice(&text);
-        metadata.map(Some).map_err(|error| {
-            invalid_data(format!(
-                "failed to parse the store metadata in {NAME} ({error}): {RECOVERY_HINT}"
+        let unparsable = |error| {
+            damaged(format!(
+                "failed to parse the store metadata in {NAME} ({error})"
             ))
-        })
+        };
+        let mut fields: Fields = serde_json::from_slice(&text).map_err(unparsable)?;
+        // Earlier releases write no checksum.
+        if fields
+            .remove(CHECKSUM)
+            .is_some_and(|stored| stored != checksum(&fields))
+        {
+            return Err(damaged(format!("{NAME} does not match its checksum")));
+        }
+        serde_json::from_slice(&text).map(Some).map_err(unparsable)
     }
 
     /// Replaces the metadata file atomically and durably.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
-        let text = serde_json::to_vec_pretty(self)?;
+        let mut fields: Fields = serde_json::from_value(serde_json::to_value(self)?)?;
+        fields.insert(CHECKSUM.to_owned(), checksum(&fields).into());
+        let text = serde_json::to_vec_pretty(&fields)?;
         trireme_atomic_file::replace(&directory.join(NAME), &text)
     }
 
@@ -143,34 +167,25 @@ impl ShutdownState {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
                 Err(error) => return Err(error),
             };
-            return Err(invalid_data(format!(
-                "db/{name} {actual}, but had {expected} bytes when the store was closed: {RECOVERY_HINT}"
+            return Err(damaged(format!(
+                "db/{name} {actual}, but had {expected} bytes when the store was closed"
             )));
         }
         Ok(())
     }
 }
 
-/// Recovery instructions that are appended to every error about a damaged store.
-pub const RECOVERY_HINT: &str = "the store is damaged; remove this server from the cluster (`trireme member remove`) and rejoin it with an \
-     empty data directory; if no other server has an intact copy, restore a backup (`trireme backup restore`) or \
-     see `trireme recover --help`";
-
 /// Returns the name of the current manifest.
 pub fn current_manifest(database: &Path) -> io::Result<String> {
-    let text = match std::fs::read_to_string(database.join(CURRENT)) {
-        Ok(text) => text,
+    let text = match std::fs::read(database.join(CURRENT)) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(invalid_data(format!(
-                "db/{CURRENT} is missing: {RECOVERY_HINT}"
-            )));
+            return Err(damaged(format!("db/{CURRENT} is missing")));
         }
         Err(error) => return Err(error),
     };
     match text.strip_suffix('\n') {
         Some(name) if name.starts_with("MANIFEST-") => Ok(name.to_owned()),
-        _ => Err(invalid_data(format!(
-            "db/{CURRENT} is truncated: {RECOVERY_HINT}"
-        ))),
+        _ => Err(damaged(format!("db/{CURRENT} is truncated"))),
     }
 }

@@ -173,17 +173,17 @@ impl Drop for Writer {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Background thread that creates and imports checkpoints, one at a time.
+/// Background thread that runs slow disk operations, one at a time.
 pub(super) struct Worker {
     jobs: Option<mpsc::Sender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Worker {
-    pub(super) fn start() -> io::Result<Worker> {
+    pub(super) fn start(name: &str) -> io::Result<Worker> {
         let (jobs, queue) = mpsc::channel::<Job>();
         let thread = std::thread::Builder::new()
-            .name("checkpoint".into())
+            .name(name.into())
             .spawn(move || {
                 for job in queue {
                     job();

@@ -164,6 +164,25 @@ impl Fleet {
         &self.running[&id].replica
     }
 
+    /// Returns the dialer with which a server reaches its peers.
+    pub fn dial(&self) -> Arc<dyn Dial> {
+        let dial: Arc<dyn Dial> = Arc::new(TlsDial::new(self.client.clone(), None));
+        match &self.link {
+            Some(link) => link.wrap(dial),
+            None => dial,
+        }
+    }
+
+    /// Responds at the address of a stopped server that its store is damaged, until `stop` is cancelled.
+    pub async fn reject_peers(&self, id: u64, stop: CancellationToken) {
+        let listener = tokio::net::TcpListener::bind(&self.members[&id].peer_address).await;
+        let (service, tls) = (
+            trireme_raft::repair::rejection_service(),
+            Some(self.server.clone()),
+        );
+        tokio::spawn(serve_listener(service, listener.unwrap(), tls, stop));
+    }
+
     /// Starts a server. A restarted server keeps its address.
     pub async fn start(&mut self, id: u64) {
         let address = self
@@ -179,10 +198,7 @@ impl Fleet {
             peer_address: address.to_string(),
             api_address: String::new(),
         });
-        let mut dial: Arc<dyn Dial> = Arc::new(TlsDial::new(self.client.clone(), None));
-        if let Some(link) = &self.link {
-            dial = link.wrap(dial);
-        }
+        let dial = self.dial();
         let config = ReplicaConfig {
             id,
             storage: Storage::Directory(self.path(id)),

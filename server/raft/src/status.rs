@@ -1,0 +1,84 @@
+//! Derives a replica's status and the current leadership from openraft's metrics.
+
+use std::sync::Arc;
+
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use tokio::sync::watch;
+
+use crate::member::{Leadership, ReplicaStatus, Role};
+use crate::replica::Core;
+
+impl Core {
+    pub fn status(&self) -> ReplicaStatus {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let progress = self.applied.progress();
+        let membership = metrics.membership_config.membership();
+        let index = |id: &Option<crate::entry::LogId>| id.map_or(0, |id| id.index);
+        let matched = metrics.replication.iter().flatten();
+        ReplicaStatus {
+            id: self.id,
+            role: role(metrics.state),
+            term: metrics.current_term,
+            leader: metrics.current_leader,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            applied_index: progress.index,
+            snapshot_index: index(&metrics.snapshot),
+            purged_index: index(&metrics.purged),
+            revision: progress.revision,
+            compacted: progress.compacted,
+            members: membership
+                .nodes()
+                .map(|(id, member)| (*id, member.clone()))
+                .collect(),
+            voters: membership.voter_ids().collect(),
+            in_joint_consensus: membership.get_joint_config().len() > 1,
+            learners: membership.learner_ids().collect(),
+            watchers: self.applied.watchers(),
+            disk_full: self.space.low(),
+            alarms: self.alarms.raised(),
+            cluster_version: progress.cluster_version,
+            max_cluster_version: self.timing.release.max_cluster_version(),
+            finalization: self
+                .finalization
+                .borrow()
+                .filter(|finalization| finalization.version > progress.cluster_version),
+            unresponsive: self.unresponsive_peers(metrics.heartbeat.iter().flatten()),
+            matched: matched.map(|(id, matched)| (*id, index(matched))).collect(),
+        }
+    }
+
+    pub async fn publish_leadership(self: Arc<Self>, sender: watch::Sender<Leadership>) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let now = {
+                let metrics = metrics.borrow_and_update();
+                Leadership {
+                    leader: metrics.current_leader,
+                    term: metrics.vote.leader_id.term,
+                    is_leader: metrics.state == ServerState::Leader,
+                }
+            };
+            sender.send_if_modified(|published| {
+                let changed = *published != now;
+                *published = now;
+                changed
+            });
+            tokio::select! {
+                () = self.stop.cancelled() => break,
+                changed = metrics.changed() => if changed.is_err() { break },
+            }
+        }
+    }
+}
+
+fn role(state: ServerState) -> Role {
+    match state {
+        ServerState::Leader => Role::Leader,
+        ServerState::Follower => Role::Follower,
+        ServerState::Candidate => Role::Candidate,
+        ServerState::Learner => Role::Learner,
+        ServerState::Shutdown => Role::Stopped,
+    }
+}

@@ -1,0 +1,106 @@
+//! Tests that a server with a damaged store refills the store from its peers without an operator.
+
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::cluster::trireme;
+use e2e::{Cluster, eventually};
+use nix::sys::signal::Signal;
+
+/// Timeout for one repair. It includes the wait for the next scrub, which is up to 30 seconds.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns the files in a server's database whose names contain `part`.
+fn files(cluster: &Cluster, server: &str, part: &str) -> Result<Vec<PathBuf>> {
+    let entries = std::fs::read_dir(cluster.data().join(server).join("store/db"))?;
+    let entries = entries.collect::<Result<Vec<_>, _>>()?.into_iter();
+    let matching = entries.filter(|it| it.file_name().to_string_lossy().contains(part));
+    Ok(matching.map(|entry| entry.path()).collect())
+}
+
+/// Flips one bit in the first record of a server's manifest.
+fn corrupt_manifest(cluster: &Cluster, server: &str) -> Result<()> {
+    const OFFSET: usize = 20;
+    let manifest = files(cluster, server, "MANIFEST")?.pop();
+    let manifest = manifest.context("the store has no manifest")?;
+    let byte = std::fs::read(&manifest)?[OFFSET];
+    let file = std::fs::File::options().write(true).open(&manifest)?;
+    Ok(file.write_all_at(&[byte ^ 1], OFFSET as u64)?)
+}
+
+fn server_id(cluster: &Cluster, server: &str) -> Result<u64> {
+    let text = std::fs::read(cluster.data().join(server).join("server.json"))?;
+    let identity: serde_json::Value = serde_json::from_slice(&text)?;
+    identity["id"].as_u64().context("server.json has no ID")
+}
+
+/// Waits until a server has a new ID, and the cluster again consists of exactly three healthy voters.
+fn wait_until_repaired(cluster: &Cluster, server: &str, old_id: u64) -> Result<()> {
+    eventually("the server is repaired", TIMEOUT, || {
+        ensure!(server_id(cluster, server)? != old_id, "the ID is unchanged");
+        let status = cluster.status()?;
+        let servers = status["servers"].as_array().context("no servers")?;
+        let is_voter = |it: &serde_json::Value| it["healthy"] == true && it["role"] != "learner";
+        ensure!(
+            servers.len() == 3 && servers.iter().all(is_voter),
+            "{status}"
+        );
+        Ok(())
+    })?;
+    Ok(())
+}
+
+#[test]
+fn damaged_servers_repair_themselves_until_no_intact_copy_is_left() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "0"])?;
+    let kubectl = cluster.kubectl("1.37")?;
+    kubectl.ok(&["create", "configmap", "before"])?;
+
+    // Damage at startup, on the server that created the cluster. That server must not create another cluster.
+    let old_id = server_id(&cluster, "server-1")?;
+    let args = cluster.stop_machine("server-1", Signal::SIGKILL)?;
+    corrupt_manifest(&cluster, "server-1")?;
+    cluster.start_machine("server-1", &trireme()?, &args)?;
+    wait_until_repaired(&cluster, "server-1", old_id)?;
+    kubectl.ok(&["get", "configmap", "before"])?;
+
+    // Damage while running, on the leader. Nothing restarts the process, so the server must restart itself.
+    let leader = cluster.leader()?;
+    let old_id = server_id(&cluster, &leader)?;
+    corrupt_manifest(&cluster, &leader)?;
+    wait_until_repaired(&cluster, &leader, old_id)?;
+    kubectl.ok(&["get", "configmap", "before"])?;
+    kubectl.ok(&["create", "configmap", "after"])?;
+
+    // Damage on all servers. Each server must keep its files and name the recovery command.
+    let servers = ["server-1", "server-2", "server-3"];
+    let mut stopped = Vec::new();
+    for server in servers {
+        let args = cluster.stop_machine(server, Signal::SIGKILL)?;
+        corrupt_manifest(&cluster, server)?;
+        stopped.push((server, args, files(&cluster, server, "")?));
+    }
+    for (server, args, _) in &stopped {
+        cluster.start_machine(server, &trireme()?, args)?;
+    }
+    for (server, _, before) in &stopped {
+        let log = cluster.data().join(format!("logs/{server}.log"));
+        eventually("the server names the recovery command", TIMEOUT, || {
+            let log = std::fs::read_to_string(&log)?;
+            let last = log.lines().last().unwrap_or_default();
+            ensure!(
+                last.contains("no other server has an intact copy"),
+                "{last}"
+            );
+            ensure!(last.contains("trireme backup restore"), "{last}");
+            Ok(())
+        })?;
+        ensure!(
+            files(&cluster, server, "")? == *before,
+            "{server} changed its store"
+        );
+    }
+    cluster.down()
+}
