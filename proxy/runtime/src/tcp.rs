@@ -95,7 +95,7 @@ struct Connected {
     /// The upstream's verified identity.
     identity: Option<Arc<str>>,
     _token: Permit,
-    _open: Option<OpenConnection>,
+    _open: OpenConnection,
 }
 
 struct ConnectFailure {
@@ -128,17 +128,17 @@ async fn connect(
         destination: Some(downstream.destination),
         ..LbContext::default()
     };
+    let overflow = || {
+        upstream::ClusterStats::inc(&cluster.stats.upstream_cx_overflow);
+        ConnectFailure::new(Flags::UPSTREAM_OVERFLOW, "upstream_cx_overflow")
+    };
     loop {
         let now = worker.now();
         let Some(permit) = cluster
             .breaker
             .try_acquire(Priority::Default, Resource::Connections)
         else {
-            upstream::ClusterStats::inc(&cluster.stats.upstream_cx_overflow);
-            return Err(ConnectFailure::new(
-                Flags::UPSTREAM_OVERFLOW,
-                "upstream_cx_overflow",
-            ));
+            return Err(overflow());
         };
         let Some(host) = worker.with_rng(|rng| cluster.choose(&lb_context, now, rng)) else {
             return Err(ConnectFailure::new(
@@ -146,7 +146,11 @@ async fn connect(
                 "no_healthy_upstream",
             ));
         };
-        let open = OpenConnection::new(&host, cluster.breaker.max_connections_per_host());
+        // As in Envoy, a host may always have one connection, even if its limit is zero. At the limit, Envoy queues the
+        // client's connection. This proxy has no queue for TCP connections, so it rejects the connection.
+        let per_host = cluster.breaker.max_connections_per_host();
+        let open =
+            OpenConnection::new(&host, per_host.map(|max| max.max(1))).ok_or_else(overflow)?;
         *attempts += 1;
         upstream::ClusterStats::inc(&cluster.stats.upstream_cx_total);
         let client = Some(downstream.addresses());
