@@ -25,6 +25,8 @@
 //! - [`gang`]: the pods of a gang are bound together or not at all.
 //! - [`autoscaling`]: an autoscaler's replica count stays within its bounds and its scale-up rate.
 //! - [`traffic`]: proxies handle requests, hosts and circuit breakers correctly.
+//! - [`ejection`]: outlier detection ejects exactly the failing hosts, and returns them on time.
+//! - [`circuit_breaker`]: a circuit breaker rejects at its limit, and only there.
 //! - [`mtls`]: a STRICT mesh has no plaintext, wrong identities or expired certificates.
 //! - [`configuration`]: xDS clients converge, and each request is served by one route version.
 //!
@@ -36,12 +38,14 @@
 pub mod append;
 pub mod autoscaling;
 pub mod budget;
+pub mod circuit_breaker;
 pub mod configuration;
 pub mod consensus;
 pub mod counter;
 pub mod daemonset;
 pub mod dra;
 pub mod durability;
+pub mod ejection;
 pub mod fencing;
 pub mod gang;
 pub mod history;
