@@ -14,3 +14,4 @@ simulation="$CARGO_TARGET_DIR/release/simulation"
 # Six seeds cover every workload.
 [ "${1:-short}" = short ] || "$simulation" logic --seeds 0..6 --every-crash
 "$simulation" proxy --seeds "$proxies" --twice
+"$simulation" resilience --seeds "$proxies"

@@ -125,6 +125,14 @@ enum Action {
         #[arg(long, value_parser = planted_in_proxies)]
         planted: Option<String>,
     },
+    /// Simulate every ejection reason of outlier detection and every circuit breaker, for one or more seeds.
+    Resilience {
+        #[command(flatten)]
+        seeds: Seeds,
+        /// Plant a known bug. With --within, `all` tests each bug in turn.
+        #[arg(long, value_parser = planted_in_resilience)]
+        planted: Option<String>,
+    },
     /// Run one simulation in this process. Used internally by the other commands.
     #[command(hide = true)]
     Child {
@@ -152,6 +160,10 @@ enum ChildKind {
         #[arg(long)]
         bug: Option<String>,
     },
+    Resilience {
+        #[arg(long)]
+        bug: Option<String>,
+    },
 }
 
 fn range(text: &str) -> Result<Range<u64>, String> {
@@ -166,6 +178,10 @@ const ALL: &str = "all";
 
 fn planted_in_proxies(text: &str) -> Result<String, String> {
     planted_name(text, proxies::planted_names())
+}
+
+fn planted_in_resilience(text: &str) -> Result<String, String> {
+    planted_name(text, proxies::resilience::planted_names())
 }
 
 fn planted_in_controllers(text: &str) -> Result<String, String> {
@@ -232,6 +248,7 @@ fn main() -> anyhow::Result<()> {
                 },
                 ChildKind::Logic { bug, every_crash } => Kind::Logic { bug, every_crash },
                 ChildKind::Proxies { bug } => Kind::Proxies { bug },
+                ChildKind::Resilience { bug } => Kind::Resilience { bug },
             };
             runner::child(seed, kind)
         }
@@ -263,6 +280,10 @@ fn main() -> anyhow::Result<()> {
             bug,
             every_crash,
         }),
+        Action::Resilience { seeds, planted } => {
+            let names = proxies::resilience::planted_names();
+            seeds.run_planted(planted, names, |bug| Kind::Resilience { bug })
+        }
         Action::Proxy { seeds, planted } => {
             seeds.run_planted(planted, proxies::planted_names(), |bug| Kind::Proxies {
                 bug,

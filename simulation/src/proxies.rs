@@ -8,7 +8,8 @@
 //! The proxies' configuration and behaviour are checked against that record. Configuration that proxies must NACK
 //! arrives the same way, because some objects pass API validation, as in Istio, but are invalid for a proxy.
 //!
-//! Some seeds run the [`identities`] simulation instead, in which sidecars connect to each other with mTLS.
+//! Some seeds run the [`identities`] simulation instead, in which sidecars connect to each other with mTLS. The
+//! [`resilience`] simulation, which has its own command, checks outlier detection and circuit breaking in detail.
 //!
 //! Out of scope: membership changes and full disks (covered by the server simulation), controllers (the writer takes
 //! their role), and traffic interception apart from its result, the original destination.
@@ -23,6 +24,7 @@ mod observer;
 mod plan;
 mod proxy;
 mod record;
+pub mod resilience;
 mod sampler;
 mod server;
 mod sidecar;

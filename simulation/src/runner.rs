@@ -37,6 +37,8 @@ pub enum Kind {
     },
     /// Proxies between clients and upstreams.
     Proxies { bug: Option<String> },
+    /// Outlier detection and circuit breaking in proxies.
+    Resilience { bug: Option<String> },
 }
 
 /// The result of a simulation.
@@ -57,6 +59,7 @@ impl Kind {
             } => world::run(seed, *planted, reduction),
             Kind::Logic { bug, every_crash } => logic::run(seed, bug.as_deref(), *every_crash),
             Kind::Proxies { bug } => proxies::run(seed, bug.as_deref()),
+            Kind::Resilience { bug } => proxies::resilience::run(seed, bug.as_deref()),
         }
     }
 
@@ -80,6 +83,8 @@ impl Kind {
             }
             Kind::Proxies { bug: None } => fixed(&["proxies"]),
             Kind::Proxies { bug: Some(bug) } => fixed(&["proxies", "--bug", bug]),
+            Kind::Resilience { bug: None } => fixed(&["resilience"]),
+            Kind::Resilience { bug: Some(bug) } => fixed(&["resilience", "--bug", bug]),
         }
     }
 
@@ -105,6 +110,7 @@ impl Kind {
             Kind::Servers { .. } => "world",
             Kind::Logic { .. } => "logic",
             Kind::Proxies { .. } => "proxy",
+            Kind::Resilience { .. } => "resilience",
         }
     }
 }
