@@ -2,11 +2,14 @@
 //! The function injects the fault, and returns a description of what it did and a closure that heals the fault.
 
 mod clock;
+pub mod corruption;
 pub mod disk;
+mod late_servers;
 mod link;
 mod network;
 mod node;
 mod process;
+mod store_file;
 
 use std::time::Duration;
 
@@ -14,7 +17,10 @@ use anyhow::{Context, Result};
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
+pub(crate) use self::store_file::DamagedFile;
+use self::store_file::FileKind;
 use crate::cluster::Machines;
+use crate::workload::Verdict;
 
 type Heal = Box<dyn FnOnce(&Machines) -> Result<()>>;
 
@@ -23,6 +29,10 @@ pub struct ActiveFault {
     /// Describes the machines that the fault was injected into, for the test report.
     pub what: String,
     heal: Heal,
+    /// The files that the fault has damaged, each with the name of its server.
+    pub(crate) damage: Vec<(String, DamagedFile)>,
+    /// An additional check and its name. The check runs just before the fault is healed.
+    pub(crate) check: Option<(&'static str, Box<dyn FnOnce() -> Verdict>)>,
 }
 
 impl ActiveFault {
@@ -30,6 +40,8 @@ impl ActiveFault {
         Self {
             what,
             heal: Box::new(heal),
+            damage: Vec::new(),
+            check: None,
         }
     }
 
@@ -110,7 +122,7 @@ pub const ALL: &[Fault] = &[
     ),
     fault(
         "kill-all",
-        "kill all servers at once, as in a power failure",
+        "kill all servers at once; their unsynced writes survive",
         false,
         process::kill_all,
     ),
@@ -172,6 +184,114 @@ pub const ALL: &[Fault] = &[
     )
     // Keep the node partitioned for 25 seconds, which is long enough for its pods to be rescheduled.
     .with_duration(25),
+    fault(
+        "power-loss",
+        "cut the power of all servers, which lose their unsynced writes",
+        false,
+        process::power_loss,
+    )
+    // The length of a power outage makes no difference to the data, so keep it short.
+    .with_duration(2),
+    fault(
+        "leader-power-loss",
+        "cut the power of the leader, which loses its unsynced writes",
+        true,
+        process::leader_power_loss,
+    ),
+    fault(
+        "leader-full-disk",
+        "fill the leader's disk completely",
+        true,
+        disk::leader_full,
+    ),
+    fault(
+        "leader-slow-disk",
+        "repeatedly stall the leader's disk for up to 300 ms",
+        true,
+        disk::leader_slow,
+    ),
+    fault(
+        "hung-disk",
+        "block all writes to a follower's disk",
+        true,
+        disk::hung,
+    )
+    // Keep the disk hung for 15 seconds, which is longer than the timeout of a write.
+    .with_duration(15),
+    fault(
+        "leader-hung-disk",
+        "block all writes to the leader's disk",
+        true,
+        disk::leader_hung,
+    )
+    // Keep the disk hung for 15 seconds, which is longer than the timeout of a write.
+    .with_duration(15),
+    fault(
+        "leader-clock",
+        "make the leader's clock jump forward and backward by hours",
+        true,
+        clock::leader_jumps,
+    ),
+    fault(
+        "late-servers",
+        "kill the only server that existed when the node agents started",
+        true,
+        late_servers::fail_over,
+    )
+    // Keep the server down for 12 seconds, which is longer than the duration of a node's Lease.
+    .with_duration(12),
+    fault(
+        "corrupt-wal",
+        "flip a bit in, or truncate, a write-ahead log",
+        true,
+        |machines, random| corruption::file(machines, random, FileKind::Wal),
+    ),
+    fault(
+        "corrupt-sst",
+        "flip a bit in, or truncate, an SST file",
+        true,
+        |machines, random| corruption::file(machines, random, FileKind::Sst),
+    ),
+    fault(
+        "corrupt-manifest",
+        "flip a bit in, or truncate, RocksDB's MANIFEST file",
+        true,
+        |machines, random| corruption::file(machines, random, FileKind::Manifest),
+    ),
+    fault(
+        "corrupt-current",
+        "flip a bit in, or truncate, RocksDB's CURRENT file",
+        true,
+        |machines, random| corruption::file(machines, random, FileKind::Current),
+    ),
+    fault(
+        "corrupt-options",
+        "flip a bit in, or truncate, RocksDB's OPTIONS file",
+        true,
+        |machines, random| corruption::file(machines, random, FileKind::Options),
+    )
+    // Wait 35 seconds, so that a running server scrubs its store while the file is damaged.
+    .with_duration(35),
+    fault(
+        "corrupt-metadata",
+        "flip a bit in, or truncate, the file store.json",
+        true,
+        |machines, random| corruption::file(machines, random, FileKind::Metadata),
+    ),
+    fault(
+        "corrupt-synced",
+        "flip a bit in, or truncate, the file that records the last synced write",
+        true,
+        |machines, random| corruption::file(machines, random, FileKind::SyncMarker),
+    )
+    // Wait 35 seconds, so that a running server scrubs its store while the file is damaged.
+    .with_duration(35),
+    fault(
+        "corrupt-snapshot",
+        "flip a bit in, or truncate, a Raft snapshot that a follower needs",
+        true,
+        corruption::snapshot,
+    ),
 ];
 
 impl Fault {
@@ -218,6 +338,21 @@ fn follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<String> {
 fn leader(machines: &Machines) -> Result<String> {
     let names = machines.members.leader_first()?;
     names.into_iter().next().context("cluster has no leader")
+}
+
+/// Returns true if the cluster keeps its quorum without one server. Otherwise, prints that `fault` is skipped.
+fn has_three_servers(machines: &Machines, fault: &str) -> bool {
+    let is_enough = machines.servers.len() >= 3;
+    if !is_enough {
+        println!("{fault}: skipped: the cluster has fewer than three servers");
+    }
+    is_enough
+}
+
+/// Returns a runtime for the API requests that a fault sends.
+fn client_runtime() -> Result<tokio::runtime::Runtime> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    Ok(builder.enable_all().build()?)
 }
 
 #[deprecated(since = "0.2.0", note = "renamed to `ActiveFault`")]

@@ -23,6 +23,7 @@ mod authentication;
 pub mod cluster;
 pub mod fault;
 pub mod history;
+mod intact;
 pub mod page;
 pub mod round;
 pub mod workload;

@@ -21,7 +21,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::runtime::Runtime;
 use trireme_client::kubeconfig::Kubeconfig;
 
-/// Inject faults (crashes, pauses, partitions, full disks) into a cluster while clients run, and check the recorded
+/// Inject faults (crashes, partitions, disk faults, corruption) into a cluster while clients run, and check the recorded
 /// histories for consistency.
 ///
 /// Exits with 1 if a history is invalid, and with 2 if a check was inconclusive.
@@ -98,11 +98,11 @@ fn main() -> ExitCode {
 fn list() {
     println!("workloads:");
     for workload in workload::all() {
-        println!("  {:<14} {}", workload.name(), workload.about());
+        println!("  {:<17} {}", workload.name(), workload.about());
     }
     println!("faults:");
     for fault in fault::ALL {
-        println!("  {:<14} {}", fault.name, fault.about);
+        println!("  {:<17} {}", fault.name, fault.about);
     }
 }
 
@@ -200,7 +200,7 @@ impl Report<'_> {
     fn add(&mut self, round: Round, logs: Option<&Path>) -> Result<()> {
         for results in &round.tried {
             println!(
-                "{:<14} {:<11} {}",
+                "{:<17} {:<11} {}",
                 round.fault, results.workload, results.verdict
             );
         }
@@ -314,7 +314,15 @@ fn run_on_local_cluster(
             let seed = random.random();
             let round = round::with_fault(runtime, &machines, fault, workloads, seed, interrupted);
             if let Some(round) = round.with_context(|| machines.cluster.logs())? {
+                let (is_intact, what) = (round.is_cluster_intact(), round.what.clone());
                 report.add(round, Some(&machines.cluster.data().join("logs")))?;
+                if !is_intact {
+                    eprintln!(
+                        "jepsen: stopping, because the cluster is not intact after {} on {what}",
+                        fault.name
+                    );
+                    break 'all;
+                }
             }
         }
         if end.is_none() {

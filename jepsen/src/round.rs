@@ -16,6 +16,7 @@ use crate::api::{Client, Server};
 use crate::cluster::Machines;
 use crate::fault::Fault;
 use crate::history::{Event, Recorder, Type};
+use crate::intact;
 use crate::workload::{self, Verdict, Worker, Workload};
 
 /// `WARMUP` is how long the workloads run before the fault is injected. `COOLDOWN` is how long they keep running after
@@ -65,6 +66,15 @@ pub struct Round {
     /// Describes the machines that this round's fault was injected into.
     pub what: String,
     pub tried: Vec<WorkloadResult>,
+}
+
+impl Round {
+    /// Returns true if the cluster had its full redundancy again at the end of the round. If it did not, inject no more
+    /// faults, because they could destroy the last intact copy of the data.
+    pub fn is_cluster_intact(&self) -> bool {
+        let mut checks = self.tried.iter().filter(|it| it.workload == intact::NAME);
+        checks.all(|it| matches!(it.verdict, Verdict::Valid(_)))
+    }
 }
 
 /// Runs workloads against `servers` until the callback `meanwhile` returns.
@@ -182,20 +192,39 @@ pub fn with_fault(
     let servers = machines.targets()?;
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut was_injected = true;
-    let mut recovery = None;
+    let mut checks = Vec::new();
+    let repairs = intact::repair_counts(machines);
     let (what, mut tried) = run(runtime, &servers, workloads, seed, true, |record| {
         interrupted.sleep(WARMUP);
         record("begin", fault.name);
-        let Some(active_fault) = (fault.begin)(machines, &mut random)? else {
+        let Some(mut active_fault) = (fault.begin)(machines, &mut random)? else {
             was_injected = false;
             return Ok(String::new());
         };
         let what = active_fault.what.clone();
         record(fault.name, &what);
         interrupted.sleep(fault.lasts);
+        if let Some((name, check)) = active_fault.check.take() {
+            checks.push(without_history(name, check()));
+        }
+        let damage = std::mem::take(&mut active_fault.damage);
         active_fault.heal(machines)?;
+        let wait_until_intact = |timeout| {
+            intact::wait(machines, &damage, &repairs, timeout, || {
+                interrupted.is_set()
+            })
+        };
+        // A fault that damages files lasts until the cluster has repaired them, so the repair counts towards the
+        // `available` check.
+        let repaired = (!damage.is_empty()).then(|| wait_until_intact(intact::TIMEOUT));
         record("heal", fault.name);
-        recovery = Some(check_recovery(runtime, &servers));
+        let recovery = check_recovery(runtime, &servers);
+        let redundancy = repaired.unwrap_or_else(|| match recovery {
+            Verdict::Valid(_) => wait_until_intact(intact::TIMEOUT),
+            _ => wait_until_intact(Duration::ZERO),
+        });
+        checks.push(without_history("recovers", recovery));
+        checks.push(without_history(intact::NAME, redundancy));
         interrupted.sleep(COOLDOWN);
         Ok(what)
     })?;
@@ -207,9 +236,7 @@ pub fn with_fault(
         let verdict = check_availability(&register_result.events);
         tried.push(without_history("available", verdict));
     }
-    if let Some(verdict) = recovery {
-        tried.push(without_history("recovers", verdict));
-    }
+    tried.extend(checks);
     Ok(Some(Round {
         fault: fault.name,
         what,

@@ -8,6 +8,7 @@ mod lease;
 mod object;
 mod pods;
 mod register;
+mod set;
 mod statefulset;
 mod watch;
 
@@ -135,6 +136,7 @@ pub fn all() -> Vec<Arc<dyn Workload>> {
         Arc::new(lease::Lease),
         Arc::new(pods::Pods),
         Arc::new(statefulset::StatefulSet),
+        Arc::new(set::Set),
     ]
 }
 

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{ActiveFault, follower};
+use super::{ActiveFault, follower, process};
 use crate::cluster::Machines;
 
 /// Path of the libfaketime shared library, as installed by Debian's `libfaketime` package.
@@ -19,6 +19,18 @@ const JUMP_SECONDS: std::ops::Range<i64> = -7_200..7_200;
 const JUMP_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    start_jumps(machines, random, false)
+}
+
+pub fn leader_jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    start_jumps(machines, random, true)
+}
+
+fn start_jumps(
+    machines: &Machines,
+    random: &mut ChaCha8Rng,
+    on_leader: bool,
+) -> Result<Option<ActiveFault>> {
     if !Path::new(LIBRARY).exists() {
         println!("clock: skipped: {LIBRARY} is missing (install the libfaketime package)");
         return Ok(None);
@@ -39,6 +51,10 @@ pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Acti
         .cluster
         .start_machine_with(&name, &machines.program, &args, &environment)?;
     machines.members.wait_until_serving(pid)?;
+    if on_leader {
+        // Loading libfaketime requires a restart, after which the server is always a follower.
+        process::make_leader(machines, &name)?;
+    }
 
     let stopped = Arc::new(AtomicBool::new(false));
     let mut random = ChaCha8Rng::seed_from_u64(random.random());

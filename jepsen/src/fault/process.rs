@@ -1,6 +1,6 @@
-//! Server process faults: kill, pause, upgrade and replace.
+//! Server process faults: kill, power loss, pause, upgrade and replace.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rand_chacha::ChaCha8Rng;
@@ -8,7 +8,11 @@ use rand_chacha::ChaCha8Rng;
 use super::{ActiveFault, follower, leader};
 use crate::cluster::Machines;
 
-fn kill_servers(machines: &Machines, names: Vec<String>) -> Result<Option<ActiveFault>> {
+/// Maximum number of elections to make a given server the leader. With five servers, each election has a chance of one
+/// in four, so all of them fail in about one of 100,000 runs.
+const MAX_ELECTIONS: usize = 40;
+
+pub fn kill_servers(machines: &Machines, names: Vec<String>) -> Result<ActiveFault> {
     let mut args = Vec::new();
     let pids: Result<Vec<i32>> = names
         .iter()
@@ -23,26 +27,56 @@ fn kill_servers(machines: &Machines, names: Vec<String>) -> Result<Option<Active
         args.push(machines.cluster.stop_machine(name, Signal::SIGKILL)?);
     }
     let description = names.join(", ");
-    Ok(Some(ActiveFault::new(description, move |machines| {
+    Ok(ActiveFault::new(description, move |machines| {
         for (name, args) in names.iter().zip(&args) {
             machines
                 .cluster
                 .start_machine(name, &machines.program, args)?;
         }
         Ok(())
-    })))
+    }))
 }
 
 pub fn kill_leader(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    kill_servers(machines, vec![leader(machines)?])
+    kill_servers(machines, vec![leader(machines)?]).map(Some)
 }
 
 pub fn kill_follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    kill_servers(machines, vec![follower(machines, random)?])
+    kill_servers(machines, vec![follower(machines, random)?]).map(Some)
 }
 
 pub fn kill_all(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    kill_servers(machines, machines.servers.clone())
+    kill_servers(machines, machines.servers.clone()).map(Some)
+}
+
+/// Kills servers and discards everything that they have written but not synced.
+fn cut_power(machines: &Machines, names: &[String]) -> Result<Option<ActiveFault>> {
+    let killed = kill_servers(machines, names.to_vec())?;
+    machines.disks.cut_power(names)?;
+    Ok(Some(killed))
+}
+
+pub fn power_loss(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    cut_power(machines, &machines.servers)
+}
+
+pub fn leader_power_loss(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    cut_power(machines, &[leader(machines)?])
+}
+
+/// Kills and restarts the current leader until the server called `name` wins the election.
+pub fn make_leader(machines: &Machines, name: &str) -> Result<()> {
+    let (cluster, members) = (&machines.cluster, &machines.members);
+    members.wait_until_serving(cluster.pid_of(name)?)?;
+    for _ in 0..MAX_ELECTIONS {
+        let current = leader(machines)?;
+        if current == name {
+            return Ok(());
+        }
+        let args = cluster.stop_machine(&current, Signal::SIGKILL)?;
+        members.wait_until_serving(cluster.start_machine(&current, &machines.program, &args)?)?;
+    }
+    bail!("{name} did not win any of {MAX_ELECTIONS} elections")
 }
 
 pub fn pause_leader(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {

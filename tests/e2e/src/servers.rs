@@ -111,7 +111,8 @@ impl Servers {
         Ok(())
     }
 
-    fn status(&self) -> Result<Vec<ServerStatus>> {
+    /// Returns the status of every Raft member, including learners.
+    pub fn status(&self) -> Result<Vec<ServerStatus>> {
         let status = self.runtime.block_on(self.client.cluster_status())?;
         Ok(status.servers)
     }
