@@ -9,6 +9,10 @@ use crate::layout::{
 };
 use crate::view::{StateError, View};
 
+/// A page of events ends with the revision at which the values in its events reach this size. The limit bounds the
+/// memory and the time that one read takes when a watch catches up on large objects.
+const MAX_PAGE_BYTES: usize = 1 << 20;
+
 /// All events of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevisionEvents {
@@ -27,7 +31,7 @@ pub struct EventPage {
 }
 
 /// Returns the events after revision `after` for the keys from `start` to `end`, or only for `start` if `end` is empty.
-/// Scans at most `limit` revisions.
+/// Scans at most `limit` revisions, and stops earlier if the events are large.
 pub fn events(
     view: &dyn View,
     start: &[u8],
@@ -50,7 +54,7 @@ pub fn events(
     if after >= meta.revision {
         return Ok(page);
     }
-    let mut scanned = 0;
+    let (mut scanned, mut bytes) = (0, 0);
     for pair in view
         .scan(&changes_key(after + 1), &changes_end())
         .take(limit)
@@ -61,7 +65,10 @@ pub fn events(
         let mut found = Vec::new();
         for change in decode_changes(&store_key, &value)? {
             if in_range(&change.key, start, end) {
-                found.push(event(view, revision, change)?);
+                let event = event(view, revision, change)?;
+                bytes += event.kv.value.len();
+                bytes += event.previous.as_ref().map_or(0, |kv| kv.value.len());
+                found.push(event);
             }
         }
         if !found.is_empty() {
@@ -71,6 +78,9 @@ pub fn events(
             });
         }
         page.through = revision;
+        if bytes >= MAX_PAGE_BYTES {
+            return Ok(page);
+        }
     }
     if scanned < limit {
         // The scan ended before reaching `limit`, so there are no later changes and the page extends to the latest
