@@ -11,6 +11,7 @@ use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use crate::egress::{Egress, webhook};
+use crate::request::offload;
 use crate::storage::document::Document;
 use crate::storage::store::Stored;
 
@@ -45,6 +46,7 @@ pub(crate) async fn values(
     kind: &Kind,
     stored: &[Stored],
 ) -> Result<Vec<Value>, Status> {
+    offload::if_large(stored.iter().map(|one| one.raw.len()).sum()).await;
     let mut objects = Vec::with_capacity(stored.len());
     for one in stored {
         let mut object = one.value()?;

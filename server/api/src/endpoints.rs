@@ -2,10 +2,12 @@
 //! registry, and encode the result. They also serve non-resource paths, and proxy requests to nodes, pods and Services.
 
 pub(crate) mod grpc;
+mod list_body;
 mod nonresource;
 mod proxy;
 pub(crate) mod rest;
 mod stream_proxy;
+pub(crate) mod streaming;
 mod transform;
 mod watch_body;
 

@@ -13,6 +13,7 @@ use trireme_model::Value;
 
 use super::dial::dial;
 use super::{Egress, ca_bundle, node_client};
+use crate::request::offload;
 
 /// The maximum webhook timeout, as in kube-apiserver.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -161,6 +162,7 @@ async fn post(
     if !code.is_success() {
         return Err(format!("the server responded with {code}"));
     }
+    offload::if_large(body.len()).await;
     serde_json::from_slice(&body)
         .map_err(|error| format!("the response is not valid JSON: {error}"))
 }

@@ -10,6 +10,7 @@ use trireme_model::{discovery, openapi};
 
 use super::Handler;
 use crate::aggregation::discovery as others;
+use crate::request::offload;
 use crate::request::respond::{self, Body, Encoding, media_ranges};
 use crate::request::route::{self, Route};
 
@@ -24,6 +25,22 @@ const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGrou
 const OPENAPI_PROTOBUF_ACCEPT: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 const OPENAPI_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
+/// Discovery moves off the async runtime if CRDs add more than this many kinds, counting each version. Describing this
+/// many kinds takes about a millisecond.
+const MAX_INLINE_CUSTOM_KINDS: usize = 100;
+
+/// Returns true if the cost of serving a route depends on the number or size of the CRDs, and may be high. OpenAPI
+/// documents are rebuilt by the first request after each CRD change.
+fn is_expensive(kinds: &Kinds, route: &Route) -> bool {
+    match route {
+        Route::OpenApiV2 | Route::OpenApiV3Index | Route::OpenApiV3(_) => true,
+        Route::Index | Route::Groups | Route::Resources { .. } => {
+            kinds.all().len() > Kinds::built_in().all().len() + MAX_INLINE_CUSTOM_KINDS
+        }
+        _ => false,
+    }
+}
+
 pub(crate) async fn serve(
     handler: &Handler,
     kinds: &Kinds,
@@ -32,6 +49,9 @@ pub(crate) async fn serve(
 ) -> Result<Response<Body>, Status> {
     let json = |value: Value| Ok(respond::value(Encoding::Json, StatusCode::OK, &value));
     let missing = || route::not_found(kinds, request.uri().path());
+    if is_expensive(kinds, &route) {
+        offload::leave_runtime().await;
+    }
     match route {
         Route::Health { ready } => {
             let store = if ready {

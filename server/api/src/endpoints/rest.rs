@@ -16,8 +16,9 @@ use trireme_model::{Value, meta};
 use super::Handler;
 use crate::aggregation;
 use crate::auth::authenticate;
-use crate::endpoints::{nonresource, proxy, stream_proxy, transform, watch_body};
-use crate::filters::flowcontrol::FlowControl;
+use crate::endpoints::streaming::Streaming;
+use crate::endpoints::{list_body, nonresource, proxy, stream_proxy, transform, watch_body};
+use crate::filters::flowcontrol::{FlowControl, Permit};
 use crate::filters::{audit, flowcontrol};
 use crate::registry::verb::create::CreateRequest;
 use crate::registry::verb::list::{ListRequest, parse_match};
@@ -29,9 +30,9 @@ use crate::registry::{auth_review, subresource};
 use crate::request::delete_options::DeleteOptions;
 use crate::request::identity::Identity;
 use crate::request::params::{Params, WriteOptions};
-use crate::request::respond::{self, Accepted, Body, Encoding, negotiate, negotiate_full};
+use crate::request::respond::{self, Accepted, Body, Encoding, Shape, negotiate, negotiate_full};
 use crate::request::route::{self, RequestInfo, Route, Target};
-use crate::request::{body, clock, errors, pretty};
+use crate::request::{body, clock, errors, offload, pretty};
 
 const PATCH_TYPES: &[&str] = &[
     "application/json-patch+json",
@@ -58,7 +59,7 @@ impl RequestRecord {
         caller: &Caller<'_>,
         info: &RequestInfo<'_>,
         seats: u64,
-    ) -> Result<flowcontrol::Permit, Status> {
+    ) -> Result<Permit, Status> {
         let arrival = flow_control.enqueue(caller.identity, info.verb, info.flow_target(), seats);
         self.classification = Some(arrival.classification.clone());
         arrival.permit().await
@@ -235,7 +236,7 @@ async fn dispatch(
         part => format!("{}/{part}", target.kind.plural()),
     };
     let resource_request = ResourceRequest {
-        flow_control: &handler.flow_control,
+        handler,
         caller,
         params: Params::parse(request.uri().query()),
         target,
@@ -295,7 +296,7 @@ fn delete_returns_object(kind: &kinds::Kind) -> bool {
 
 /// One REST request for a resource.
 struct ResourceRequest<'a> {
-    flow_control: &'a FlowControl,
+    handler: &'a Handler,
     caller: Caller<'a>,
     params: Params,
     target: Target,
@@ -330,19 +331,20 @@ impl ResourceRequest<'_> {
         record.verb = verb;
         let info = RequestInfo::of(verb, &self.target);
         // A watch holds its API Priority and Fairness seats only during initialization.
-        let _permit = record
-            .acquire_seats(self.flow_control, &self.caller, &info, self.seats(verb))
+        let flow_control = &self.handler.flow_control;
+        let permit = record
+            .acquire_seats(flow_control, &self.caller, &info, self.seats(verb))
             .await?;
         // Box the future of each verb handler. Without boxing, every request would need as much memory as the largest
         // handler's future.
         match verb {
             "watch" => self.watch().boxed(),
-            "list" => self.list().boxed(),
+            "list" => self.list(permit).boxed(),
             "get" => self.get().boxed(),
             "create" => self.create().boxed(),
             "update" => self.update().boxed(),
             "patch" => self.patch().boxed(),
-            "deletecollection" => self.delete_collection().boxed(),
+            "deletecollection" => self.delete_collection(permit).boxed(),
             _ => self.delete().boxed(),
         }
         .await
@@ -378,7 +380,7 @@ impl ResourceRequest<'_> {
         let Target {
             kind, namespace, ..
         } = &self.target;
-        let estimator = &self.flow_control.work_estimator;
+        let estimator = &self.handler.flow_control.work_estimator;
         estimator.list_seats(kind, namespace.as_deref(), limit)
     }
 
@@ -412,6 +414,10 @@ impl ResourceRequest<'_> {
             self.params.text("resourceVersion"),
         )
         .await?;
+        // Every format other than plain JSON requires decoding the object.
+        if accepted.encoding != Encoding::Json || accepted.shape != Shape::Full {
+            offload::if_large(document.json_bytes()).await;
+        }
         self.object(accepted, StatusCode::OK, Outcome::of(document))
     }
 
@@ -452,7 +458,7 @@ impl ResourceRequest<'_> {
         Ok(selection)
     }
 
-    async fn list(self) -> Result<Response<Body>, Status> {
+    async fn list(self, permit: Permit) -> Result<Response<Body>, Status> {
         self.require_verb("list")?;
         let accepted = negotiate(self.headers())?;
         if self.params.has("sendInitialEvents") {
@@ -477,11 +483,10 @@ impl ResourceRequest<'_> {
             resource_version: self.params.text("resourceVersion").to_owned(),
             version_match: parse_match(self.params.text("resourceVersionMatch"))?,
         };
-        let listing = verb::list::list(&self.caller, &request).await?;
+        let listed = verb::list::list(&self.caller, request).await?;
         let include = self.params.text("includeObject");
-        let json = transform::list(accepted.shape, &listing, include, clock::now())?;
-        let json = transform::in_version(accepted, json);
-        Ok(respond::document(accepted.encoding, StatusCode::OK, json))
+        let (handler, request) = (self.handler, &self.request);
+        list_body::respond(handler, request, accepted, include, listed, permit).await
     }
 
     async fn watch(self) -> Result<Response<Body>, Status> {
@@ -509,7 +514,8 @@ impl ResourceRequest<'_> {
         };
         let watcher = verb::watch::watch(&self.caller, request).await?;
         let include = self.params.text("includeObject").to_owned();
-        watch_body::respond(watcher, accepted, include)
+        let streaming = Streaming::for_request(self.handler, &self.request);
+        watch_body::respond(watcher, accepted, include, streaming)
     }
 
     async fn create(self) -> Result<Response<Body>, Status> {
@@ -702,7 +708,7 @@ impl ResourceRequest<'_> {
         self.object(accepted, StatusCode::OK, outcome)
     }
 
-    async fn delete_collection(self) -> Result<Response<Body>, Status> {
+    async fn delete_collection(self, permit: Permit) -> Result<Response<Body>, Status> {
         self.require_verb("deletecollection")?;
         let accepted = negotiate(self.headers())?;
         let selection = self.selection()?;
@@ -711,7 +717,7 @@ impl ResourceRequest<'_> {
             .await?;
         body::offload_if_expensive(self.request.body()).await;
         let options = self.delete_options()?;
-        let listing = verb::delete_collection::delete_collection(
+        let listed = verb::delete_collection::delete_collection(
             &self.caller,
             &self.target,
             selection,
@@ -719,8 +725,7 @@ impl ResourceRequest<'_> {
         )
         .await?;
         let include = self.params.text("includeObject");
-        let json = transform::list(accepted.shape, &listing, include, clock::now())?;
-        let json = transform::in_version(accepted, json);
-        Ok(respond::document(accepted.encoding, StatusCode::OK, json))
+        let (handler, request) = (self.handler, &self.request);
+        list_body::respond(handler, request, accepted, include, listed, permit).await
     }
 }

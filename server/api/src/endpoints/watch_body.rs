@@ -2,13 +2,12 @@
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Response, header};
-use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
 use serde_json::{Value, json};
 use trireme_model::protobuf;
 use trireme_model::status::Status;
 use trireme_model::table::write;
 
+use crate::endpoints::streaming::Streaming;
 use crate::endpoints::transform;
 use crate::registry::verb::watch::{EventType, Item, Watcher, frame, line, partial_frame};
 use crate::request::clock;
@@ -35,7 +34,9 @@ pub(crate) fn respond(
         beta,
     }: Accepted,
     include: String,
+    streaming: Streaming,
 ) -> Result<Response<Body>, Status> {
+    let starts_large = watcher.starts_large;
     let lines = WatchEncoder {
         watcher,
         shape,
@@ -50,9 +51,12 @@ pub(crate) fn respond(
             _ if beta => to_v1beta1(&bytes),
             _ => Ok(bytes),
         };
-        Some((bytes.map(Frame::data), lines))
+        Some((bytes, lines))
     });
-    let mut response = Response::new(StreamBody::new(stream).boxed_unsync());
+    let mut response = Response::new(match starts_large {
+        true => streaming.with_stall_timeout(Box::pin(stream)),
+        false => streaming.without_timeout(Box::pin(stream)),
+    });
     response.headers_mut().insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static(match encoding {

@@ -18,10 +18,10 @@ use trireme_model::{Value, meta};
 use crate::egress::Egress;
 use crate::registry::verb::Selection;
 use crate::registry::verb::list::Listing;
-use crate::request::clock;
 use crate::request::route::Target;
+use crate::request::{clock, offload};
 use crate::storage::document::Document;
-use crate::storage::store::{Freshness, Store, Stored};
+use crate::storage::store::{Freshness, Store, Stored, prefix_range};
 use node::{NodeSample, NodeUsage, measure};
 
 /// How long the result of querying a node is cached, even if the query failed. Caching limits the load that clients
@@ -118,13 +118,14 @@ pub(crate) async fn list(
     usage.evict_stale();
     usage.store.ensure_fresh(Freshness::Any).await?;
     let prefix = source(&target.kind).prefix(target.namespace.as_deref());
-    let (kvs, revision) = usage.store.read_prefix(&prefix)?;
+    // The scan decodes every pod or node in the collection.
+    offload::leave_runtime().await;
     let mut queries = Vec::new();
-    for kv in &kvs {
-        let object = Stored::new(kv).value()?;
-        queries.extend(MetricsQuery::of(&target.kind, &object));
-    }
-    queries.retain(|queries| selection.matches(&target.kind, &queries.object));
+    let revision = usage.store.scan(prefix_range(&prefix), |kv| {
+        let query = MetricsQuery::of(&target.kind, &Stored::new(kv).value()?);
+        queries.extend(query.filter(|query| selection.matches(&target.kind, &query.object)));
+        Ok(())
+    })?;
     Ok(Listing {
         kind: target.kind.clone(),
         revision,

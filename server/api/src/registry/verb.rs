@@ -14,7 +14,7 @@ pub(crate) mod watch;
 
 use std::sync::Arc;
 
-use trireme_model::kinds::Kind;
+use trireme_model::kinds::{Kind, NAMESPACE, RESOURCE_QUOTA};
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, meta};
@@ -63,6 +63,9 @@ impl<'a> Caller<'a> {
         if !self.identity.is_system_component() && complexity::has_expressions(&target.kind) {
             offload::leave_runtime().await;
         }
+        if admission_scans_namespace(verb, target) {
+            offload::leave_runtime().await;
+        }
         Ok(())
     }
 
@@ -86,11 +89,7 @@ impl<'a> Caller<'a> {
             subresource: target.subresource_name(),
             // Access to a Namespace object can also be granted by the RoleBindings in that namespace.
             namespace: match target.namespace.as_deref() {
-                None if target.kind == *trireme_model::kinds::NAMESPACE
-                    && !target.name.is_empty() =>
-                {
-                    Some(&target.name)
-                }
+                None if target.kind == *NAMESPACE && !target.name.is_empty() => Some(&target.name),
                 namespace => namespace,
             },
             name,
@@ -110,6 +109,16 @@ impl<'a> Caller<'a> {
             .ensure_fresh(Freshness::Linearizable)
             .await?;
         self.registry.authorizer.check(self.identity, &attributes)
+    }
+}
+
+/// Returns true if admission may read whole collections of a namespace for this write. It recounts the usage of a
+/// ResourceQuota when its status is written, and checks the existing pods when the labels of a Namespace change.
+fn admission_scans_namespace(verb: &str, target: &Target) -> bool {
+    match target.subresource_name() {
+        "status" => target.kind == *RESOURCE_QUOTA,
+        "" => target.kind == *NAMESPACE && matches!(verb, "update" | "patch"),
+        _ => false,
     }
 }
 

@@ -1,23 +1,30 @@
-//! Moves expensive requests off the async runtime, which also runs Raft, leases and health checks.
+//! Moves expensive requests off the async runtime, which also serves Lease renewals and health checks.
 //!
 //! A request starts on the runtime, so small requests have no overhead. Before doing work whose cost depends on the
 //! client's input, a request calls [`leave_runtime`]; from then on, each poll of its future runs on an [`Executor`]. A
 //! request that waits (for a commit, a webhook or a flow control seat) holds no thread. Without an executor, as in the
 //! simulator, all requests stay on the runtime.
 
+mod stream;
+
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 /// A request moves off the async runtime if its body or the stored object has at least this size. Smaller inputs take
 /// only milliseconds to process, regardless of their content. Requests for ordinary pods, leases and nodes are below
 /// this size, so they avoid the cost of switching threads.
 pub(crate) const MIN_BYTES: usize = 32 * 1024;
+
+/// A list or watch moves off the async runtime if it processes stored objects of at least this total size in one step.
+/// This is more than [`MIN_BYTES`], because a read runs neither validation nor admission.
+pub(crate) const MIN_READ_BYTES: usize = 256 * 1024;
 
 /// Maximum number of offloaded requests that executor threads poll at the same time, which bounds their CPU and memory
 /// use. The limit is two rather than one so that a single slow request does not block all others.
@@ -41,7 +48,7 @@ impl Executor for BlockingPool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Placement {
     /// The request that this thread is polling cannot be moved off the async runtime. Either it does not run under
-    /// [`Offload::run`], or it already runs on an executor thread.
+    /// an [`Offloader`], or it already runs on an executor thread.
     Fixed,
     OnRuntime,
     Leaving,
@@ -83,7 +90,65 @@ pub(crate) async fn if_large(bytes: usize) {
     }
 }
 
-pub(crate) struct Offload {
+/// Moves the current read request off the async runtime with [`leave_runtime`] if the size of the objects that it
+/// processes, `bytes`, is at least [`MIN_READ_BYTES`].
+pub(crate) async fn if_large_read(bytes: usize) {
+    if bytes >= MIN_READ_BYTES {
+        leave_runtime().await;
+    }
+}
+
+/// Calls `poll`, which polls a future or stream on the async runtime. Returns `None` if that future or stream has
+/// called [`leave_runtime`], in which case its next poll must run on the executor.
+fn poll_on_runtime<T>(poll: impl FnOnce() -> Poll<T>) -> Option<Poll<T>> {
+    let _polling = Polling;
+    PLACEMENT.set(Placement::OnRuntime);
+    match poll() {
+        Poll::Pending if PLACEMENT.get() == Placement::Leaving => None,
+        polled => Some(polled),
+    }
+}
+
+/// A shared handle to the executor for CPU-bound work. Until an executor is enabled, all work stays on the runtime.
+#[derive(Clone, Default)]
+pub(crate) struct Offloader(Arc<OnceLock<Arc<Offload>>>);
+
+impl Offloader {
+    /// Sets the executor. Only the first call has an effect.
+    pub fn enable(&self, executor: Arc<dyn Executor>) {
+        self.0.get_or_init(|| Arc::new(Offload::new(executor)));
+    }
+
+    /// Runs a request, which moves to the executor when it calls [`leave_runtime`].
+    pub async fn run<T: Send + 'static>(&self, request: BoxFuture<'static, T>) -> T {
+        match self.0.get() {
+            Some(offload) => offload.run(request).await,
+            None => request.await,
+        }
+    }
+
+    /// Wraps a response stream so that it can call [`leave_runtime`] before an expensive step.
+    pub fn stream<T: Send + 'static>(&self, items: BoxStream<'static, T>) -> BoxStream<'static, T> {
+        match self.0.get() {
+            Some(offload) => Box::pin(stream::OffloadedStream::new(offload.clone(), items)),
+            None => items,
+        }
+    }
+
+    /// Runs the work of a background task on the executor. It does not queue behind expensive requests, so only a fixed
+    /// number of tasks may call this method.
+    pub async fn background<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        match self.0.get() {
+            Some(offload) => offload.execute(work).await,
+            None => work(),
+        }
+    }
+}
+
+struct Offload {
     executor: Arc<dyn Executor>,
     permits: Arc<Semaphore>,
 }
@@ -109,38 +174,53 @@ impl Offload {
     /// it moves to the executor for CPU-bound work.
     pub async fn run<T: Send + 'static>(&self, mut request: BoxFuture<'static, T>) -> T {
         let on_runtime = poll_fn(|context| {
-            let _polling = Polling;
-            PLACEMENT.set(Placement::OnRuntime);
-            match request.as_mut().poll(context) {
-                Poll::Pending if PLACEMENT.get() == Placement::Leaving => Poll::Ready(None),
-                polled => polled.map(Some),
-            }
+            let polled = poll_on_runtime(|| request.as_mut().poll(context));
+            polled.map_or(Poll::Ready(None), |polled| polled.map(Some))
         });
         if let Some(output) = on_runtime.await {
             return output;
         }
         let wakeup = Arc::new(Wakeup::default());
         loop {
-            let permit = self.permits.clone().acquire_owned().await;
             let waker = Waker::from(wakeup.clone());
-            let (sender, receiver) = oneshot::channel();
-            self.executor.execute(Box::new(move || {
-                let mut context = Context::from_waker(&waker);
-                let polled = catch_unwind(AssertUnwindSafe(|| request.as_mut().poll(&mut context)));
-                // Send the request's future and the poll result back to the waiting task. If the client has
-                // disconnected, the send fails and the future is dropped here.
-                drop(sender.send((request, polled)));
-                drop(permit);
-            }));
-            request = match receiver.await {
-                Ok((_, Ok(Poll::Ready(output)))) => return output,
-                Ok((request, Ok(Poll::Pending))) => request,
-                Ok((_, Err(panic))) => resume_unwind(panic),
-                // The executor dropped the request without polling it. That happens only during runtime shutdown, which
-                // also drops this task, so just wait.
-                Err(_) => return std::future::pending().await,
+            let poll_once = move || {
+                let polled = request.as_mut().poll(&mut Context::from_waker(&waker));
+                (request, polled)
+            };
+            request = match self.execute_limited(poll_once).await {
+                (_, Poll::Ready(output)) => return output,
+                (request, Poll::Pending) => request,
             };
             wakeup.0.notified().await;
+        }
+    }
+
+    /// Runs `work` on the executor as soon as fewer than [`MAX_PARALLEL_POLLS`] other calls of this method are running.
+    async fn execute_limited<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let permit = self.permits.clone().acquire_owned().await;
+        let with_permit = move || {
+            let _permit = permit;
+            work()
+        };
+        self.execute(with_permit).await
+    }
+
+    /// Runs `work` on the executor and returns its result. A panic in `work` is resumed in the calling task.
+    async fn execute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let (sender, receiver) = oneshot::channel();
+        self.executor.execute(Box::new(move || {
+            // If the client has disconnected, the send fails and the result is dropped here.
+            drop(sender.send(catch_unwind(AssertUnwindSafe(work))));
+        }));
+        match receiver.await {
+            Ok(Ok(output)) => output,
+            Ok(Err(panic)) => resume_unwind(panic),
+            // The executor dropped the work without running it. That happens only during runtime shutdown, which also
+            // drops this task, so just wait.
+            Err(_) => std::future::pending().await,
         }
     }
 }

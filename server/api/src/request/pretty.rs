@@ -6,6 +6,7 @@ use http::{Request, Response, header};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 
+use crate::request::offload;
 use crate::request::params::Params;
 use crate::request::respond::{self, Body};
 
@@ -41,57 +42,58 @@ pub(crate) async fn pretty_print(response: Response<Body>) -> Response<Body> {
         return response;
     }
     let (head, body) = response.into_parts();
+    offload::if_large_read(body.size_hint().lower() as usize).await;
     let body = match body.collect().await {
-        Ok(body) => respond::full(indent(&body.to_bytes())),
+        Ok(body) => respond::full(Indenter::default().indent(&body.to_bytes())),
         // Collecting an in-memory body cannot fail.
         Err(_) => respond::empty(),
     };
     Response::from_parts(head, body)
 }
 
-/// Indents JSON like Go's `json.Indent`, preserving field order.
-fn indent(json: &[u8]) -> Vec<u8> {
-    let mut lines = Vec::with_capacity(json.len() * 2);
-    let mut depth = 0usize;
-    let (mut quoted, mut escaped) = (false, false);
-    let new_line = |lines: &mut Vec<u8>, depth: usize| {
-        lines.push(b'\n');
-        lines.extend(std::iter::repeat_n(INDENT, depth).flatten());
-    };
-    for (index, byte) in json.iter().enumerate() {
-        if quoted {
-            lines.push(*byte);
-            quoted = escaped || *byte != b'"';
-            escaped = !escaped && *byte == b'\\';
-            continue;
+/// Indents JSON like Go's `json.Indent`, preserving field order. The JSON may be passed in several parts.
+#[derive(Clone, Default)]
+pub(crate) struct Indenter {
+    depth: usize,
+    quoted: bool,
+    escaped: bool,
+    /// True if the previous byte opened an object or array. An empty object or array stays on one line.
+    just_opened: bool,
+}
+
+impl Indenter {
+    /// Returns the indented form of the next part of the JSON.
+    pub fn indent(&mut self, json: &[u8]) -> Vec<u8> {
+        let mut lines = Vec::with_capacity(json.len() * 2);
+        let new_line = |lines: &mut Vec<u8>, depth: usize| {
+            lines.push(b'\n');
+            lines.extend(std::iter::repeat_n(INDENT, depth).flatten());
+        };
+        for &byte in json {
+            if self.quoted {
+                lines.push(byte);
+                self.quoted = self.escaped || byte != b'"';
+                self.escaped = !self.escaped && byte == b'\\';
+                continue;
+            }
+            let closes = matches!(byte, b'}' | b']');
+            if closes {
+                self.depth = self.depth.saturating_sub(1);
+            }
+            if closes != self.just_opened {
+                new_line(&mut lines, self.depth);
+            }
+            lines.push(byte);
+            self.just_opened = matches!(byte, b'{' | b'[');
+            match byte {
+                b'{' | b'[' => self.depth += 1,
+                b',' => new_line(&mut lines, self.depth),
+                b':' => lines.push(b' '),
+                _ => self.quoted = byte == b'"',
+            }
         }
-        match byte {
-            b'{' | b'[' => {
-                lines.push(*byte);
-                depth += 1;
-                if !matches!(json.get(index + 1), Some(b'}' | b']')) {
-                    new_line(&mut lines, depth);
-                }
-            }
-            b'}' | b']' => {
-                depth = depth.saturating_sub(1);
-                if !matches!(lines.last(), Some(b'{' | b'[')) {
-                    new_line(&mut lines, depth);
-                }
-                lines.push(*byte);
-            }
-            b',' => {
-                lines.push(b',');
-                new_line(&mut lines, depth);
-            }
-            b':' => lines.extend(b": "),
-            _ => {
-                quoted = *byte == b'"';
-                lines.push(*byte);
-            }
-        }
+        lines
     }
-    lines
 }
 
 #[cfg(test)]
@@ -103,11 +105,16 @@ mod tests {
         let value = serde_json::json!({
             "a": {}, "b": [], "c": [1, {"d": "{\"x\": [1,2]}\\"}], "e": {"f": null, "g": "\""},
         });
-        let lines = indent(value.to_string().as_bytes());
-        assert_eq!(
-            String::from_utf8(lines).unwrap(),
-            serde_json::to_string_pretty(&value).unwrap()
-        );
+        let json = value.to_string();
+        for part_bytes in [json.len(), 1] {
+            let mut indenter = Indenter::default();
+            let parts = json.as_bytes().chunks(part_bytes);
+            let lines = parts.flat_map(|part| indenter.indent(part)).collect();
+            assert_eq!(
+                String::from_utf8(lines).unwrap(),
+                serde_json::to_string_pretty(&value).unwrap()
+            );
+        }
     }
 
     #[test]

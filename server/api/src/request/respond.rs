@@ -15,6 +15,10 @@ pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
 /// The body type of all responses of this crate.
 pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BodyError>;
 
+/// A response extension that marks a streamed list. Unlike other streamed responses, a list is not long-running.
+#[derive(Clone, Copy)]
+pub(crate) struct StreamedList;
+
 /// Maximum length of one Warning header. Longer ones are truncated, as in kube-apiserver.
 pub(crate) const MAX_WARNING_BYTES: usize = 256;
 /// Maximum number of warnings per response. The limit keeps the `Warning` headers within the header size limits that

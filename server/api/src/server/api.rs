@@ -1,6 +1,6 @@
 //! The [`Api`] type, which assembles the API server from its components and exposes the crate's entry points.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -31,7 +31,7 @@ use crate::registry::Registry;
 use crate::registry::resource_metrics::ResourceMetrics;
 use crate::registry::verb::watch::FrameCache;
 use crate::request::identity::Identity;
-use crate::request::offload::{Executor, Offload};
+use crate::request::offload::Executor;
 use crate::request::respond::Body;
 use crate::storage::crd::CrdCache;
 use crate::storage::store::Store;
@@ -42,7 +42,6 @@ pub struct Api {
     pub(super) extra_grpc: GrpcServices,
     pub(super) open_grpc_methods: Vec<String>,
     pub(super) client_verifier: Option<Arc<OptionalClientAuth>>,
-    pub(super) offload: OnceLock<Offload>,
     bootstrap: BootstrapConfig,
     mesh_jwks: MeshJwksClient,
 }
@@ -114,7 +113,6 @@ impl Api {
             extra_grpc: config.extra_grpc,
             open_grpc_methods: config.open_grpc_methods,
             client_verifier: config.client_verifier,
-            offload: OnceLock::new(),
             bootstrap: BootstrapConfig {
                 service_network,
                 cluster_domain: config.cluster_domain.clone(),
@@ -142,9 +140,9 @@ impl Api {
         self.handler.auditor.enable(audit);
     }
 
-    /// Runs expensive requests on `executor` instead of the runtime. Only the first call has an effect.
+    /// Runs expensive requests and cache updates on `executor` instead of the runtime. Only the first call has an effect.
     pub fn offload_to(&self, executor: Arc<dyn Executor>) {
-        self.offload.set(Offload::new(executor)).ok();
+        self.registry().store.offloader().enable(executor);
     }
 
     /// Returns the kinds that are currently served.

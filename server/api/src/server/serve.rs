@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use http::{Request, Response, header};
+use http::{Request, Response, Version, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use crate::auth::authenticate;
 use crate::endpoints::grpc;
 use crate::endpoints::grpc::GrpcServices;
+use crate::endpoints::streaming::CloseConnection;
 use crate::filters::audit::{self, Impersonator, Peer};
 use crate::request::errors;
 use crate::request::identity::Identity;
@@ -247,22 +248,24 @@ impl Port {
         let replica = api.handler.registry.store.replica().clone();
         let failover = Failover::new(move || replica.has_lost_quorum());
         let close = failover.close.clone();
+        let stalled = CancellationToken::new();
         let service = {
             let (api, first_request) = (api.clone(), first_request.clone());
+            let stalled = CloseConnection(stalled.clone());
             hyper::service::service_fn(move |mut request: Request<Incoming>| {
                 first_request.cancel();
                 if let Some(peer) = peer {
                     request.extensions_mut().insert(peer);
+                }
+                if request.version() < Version::HTTP_2 {
+                    request.extensions_mut().insert(stalled.clone());
                 }
                 let (api, services, identity) = (api.clone(), services.clone(), identity.clone());
                 let (failover, xds) = (failover.clone(), Failover::is_passive_xds(&request));
                 let handling =
                     handle_request(api.clone(), services, pages.clone(), identity, request);
                 async move {
-                    let response = match api.offload.get() {
-                        Some(offload) => offload.run(handling).await,
-                        None => handling.await,
-                    };
+                    let response = api.handler.registry.store.offloader().run(handling).await;
                     Ok::<_, Infallible>(failover.apply(xds, response))
                 }
             })
@@ -279,6 +282,7 @@ impl Port {
         let early_end = async {
             tokio::select! {
                 () = idle_timeout => Err("timed out waiting for the first request"),
+                () = stalled.cancelled() => Err("timed out waiting for the client to read a response"),
                 () = shutdown.cancelled() => Ok(()),
                 () = close.cancelled() => Ok(()),
             }

@@ -17,8 +17,8 @@ use trireme_state::{Event, EventKind, KeyValue, Revision};
 use crate::storage::store::{Freshness, Store, WatchCache, spawn_watch_cache};
 
 /// Maximum time that a request waits for a CRD change to take effect on this server. The set of served resource kinds
-/// lags behind the stored CRDs by at most one watch event.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
+/// lags behind the stored CRDs by at most one watch event, but parsing a large CRD on a busy machine can take seconds.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct CrdCache {
     store: Store,
@@ -137,6 +137,8 @@ impl CrdWatcher {
 
 impl WatchCache for CrdWatcher {
     const DESCRIPTION: &'static str = "CRDs";
+    /// Even a change to a small CRD rebuilds the served kinds from all CRDs.
+    const OFFLOAD_BYTES: usize = 1;
 
     fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store

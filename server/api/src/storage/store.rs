@@ -13,16 +13,19 @@ use trireme_model::status::Status;
 use trireme_model::{Value, meta, table};
 use trireme_raft::{ProposeError, Replica};
 use trireme_state::{
-    Command, KeyValue, RangeError, RangeReply, RangeRequest, Reply, Revision, Txn, TxnReply,
+    Command, Event, KeyValue, RangeError, RangeReply, RangeRequest, Reply, Revision, Txn, TxnReply,
 };
 
 use crate::request::errors;
+use crate::request::offload::Offloader;
 pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
 /// How long a read waits for this server to reach the revision that the client requested, as in kube-apiserver.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Polling interval while waiting for this server to reach the revision that the client requested.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Size at which one read from a large collection ends. It bounds the memory that scanning the collection needs.
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// Maximum number of bytes that the `resourceVersion` field adds to an object's JSON. The key, quotes and comma take 21
 /// bytes, and the largest revision has 20 digits.
 const VERSION_BYTES: usize = 21 + 20;
@@ -39,6 +42,7 @@ pub(crate) struct Store {
     /// True once this server has caught up with the leader after starting. Until then, the local state may be as old as
     /// the server's last shutdown.
     caught_up: Arc<AtomicBool>,
+    offloader: Offloader,
 }
 
 /// An object as it is kept in the store. Its JSON contains no resourceVersion. The resourceVersion is `mod_revision`,
@@ -187,11 +191,17 @@ impl Store {
             replica,
             max_object_bytes,
             caught_up: Arc::default(),
+            offloader: Offloader::default(),
         }
     }
 
     pub fn replica(&self) -> &Arc<Replica> {
         &self.replica
+    }
+
+    /// Returns the executor on which watch caches and expensive requests process stored objects.
+    pub fn offloader(&self) -> &Offloader {
+        &self.offloader
     }
 
     pub fn revision(&self) -> Revision {
@@ -315,6 +325,31 @@ impl Store {
         Ok((reply.kvs, reply.revision))
     }
 
+    /// Calls `visit` for each object in a key range, and returns the revision at which all of them were read. Unlike
+    /// [`Store::read_prefix`], this method holds only one chunk of the objects in memory at a time.
+    pub fn scan(
+        &self,
+        (start, end): (Bytes, Bytes),
+        mut visit: impl FnMut(&KeyValue) -> Result<(), Status>,
+    ) -> Result<Revision, Status> {
+        let mut request = RangeRequest {
+            start,
+            end,
+            limit_bytes: CHUNK_BYTES,
+            skip_count: true,
+            ..RangeRequest::default()
+        };
+        loop {
+            let reply = self.range(&request).map_err(range_error)?;
+            let revision = *request.revision.get_or_insert(reply.revision);
+            reply.kvs.iter().try_for_each(&mut visit)?;
+            match reply.kvs.last() {
+                Some(last) if reply.more => request.start = next_key(&last.key),
+                _ => return Ok(revision),
+            }
+        }
+    }
+
     /// Proposes a transaction through Raft. All writes of this crate use this method.
     pub async fn commit(&self, txn: Txn) -> Result<TxnReply, Status> {
         match self.replica.propose(Command::Txn(txn)).await {
@@ -351,6 +386,19 @@ pub(crate) fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
         *last += 1;
     }
     (start, end.into())
+}
+
+/// Returns the smallest key greater than `key`.
+pub(crate) fn next_key(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// Returns the total size of the current and previous objects in watch events.
+pub(crate) fn event_bytes(events: &[Arc<Event>]) -> usize {
+    let versions = events
+        .iter()
+        .flat_map(|event| event.previous.iter().chain([&event.kv]));
+    versions.map(|kv| kv.value.len()).sum()
 }
 
 pub(crate) fn range_error(error: RangeError) -> Status {

@@ -10,10 +10,10 @@ use crate::webhook_server::Server;
 const OLD: &str = "/apis/example.com/v1/tabs";
 const NEW: &str = "/apis/example.com/v2/tabs";
 
-struct Webhook {
-    config: Value,
+pub struct Webhook {
+    pub config: Value,
     /// The number of objects in each ConversionReview that the mock webhook has received.
-    calls: Arc<Mutex<Vec<usize>>>,
+    pub calls: Arc<Mutex<Vec<usize>>>,
     _server: Server,
 }
 
@@ -46,7 +46,7 @@ fn respond(review: &Value, calls: &Mutex<Vec<usize>>) -> Value {
         "response": {"uid": request["uid"], "result": result, "convertedObjects": objects}})
 }
 
-async fn webhook() -> Webhook {
+pub async fn webhook() -> Webhook {
     let calls: Arc<Mutex<Vec<usize>>> = Arc::default();
     let seen = calls.clone();
     let server = Server::start(move |review| Some(respond(&review, &seen))).await;
@@ -57,7 +57,7 @@ async fn webhook() -> Webhook {
     }
 }
 
-fn crd(config: &Value) -> Value {
+pub fn crd(config: &Value) -> Value {
     let version = |name: &str, field: &str, storage: bool| {
         let spec = json!({"type": "object", "properties": {field: {"type": "integer"}}});
         json!({"name": name, "served": true, "storage": storage,
@@ -71,7 +71,7 @@ fn crd(config: &Value) -> Value {
             "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": config}}}})
 }
 
-fn tab(name: &str, size: i64) -> Value {
+pub fn tab(name: &str, size: i64) -> Value {
     json!({"apiVersion": "example.com/v1", "kind": "Tab", "metadata": {"name": name}, "spec": {"size": size}})
 }
 

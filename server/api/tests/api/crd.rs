@@ -9,7 +9,7 @@ use crate::unsupported_fields::warnings;
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const TABS: &str = "/apis/example.com/v1/namespaces/default/tabs";
 
-fn definition() -> Value {
+pub fn definition() -> Value {
     let schema = json!({"type": "object", "properties": {
         "spec": {"type": "object", "required": ["cron"], "properties": {
             "cron": {"type": "string", "minLength": 1, "maxLength": 40},

@@ -16,11 +16,11 @@ use trireme_proto::v1::resources_client::ResourcesClient;
 
 use crate::cluster::{CONFIG_MAPS, Cluster, PODS, TEST_TIMEOUT, config_map, pod};
 
-struct TestCa {
+pub struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
-struct Pair {
+pub struct Pair {
     certificate: rcgen::Certificate,
     key: KeyPair,
 }
@@ -37,7 +37,7 @@ impl TestCa {
         }
     }
 
-    fn issue(&self, user: &str, group: &str) -> Pair {
+    pub fn issue(&self, user: &str, group: &str) -> Pair {
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, user);
         params
@@ -64,9 +64,9 @@ fn chain(pair: &Pair) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) 
     (vec![pair.certificate.der().clone()], key)
 }
 
-struct TestServer {
-    cluster: Cluster,
-    ca: TestCa,
+pub struct TestServer {
+    pub cluster: Cluster,
+    pub ca: TestCa,
     address: SocketAddr,
     shutdown: CancellationToken,
     server: tokio::task::JoinHandle<()>,
@@ -76,7 +76,7 @@ async fn serve(adjust: impl FnOnce(&mut trireme_api::ApiConfig)) -> TestServer {
     serve_cluster(Cluster::with(adjust).await).await
 }
 
-async fn serve_cluster(cluster: Cluster) -> TestServer {
+pub async fn serve_cluster(cluster: Cluster) -> TestServer {
     let ca = TestCa::new();
     let (certificates, key) = chain(&ca.issue("server", "servers"));
     let verifier =
@@ -110,7 +110,7 @@ async fn serve_cluster(cluster: Cluster) -> TestServer {
 }
 
 impl TestServer {
-    async fn request(
+    pub async fn request(
         &self,
         client: Option<&Pair>,
         http2: bool,
@@ -179,7 +179,7 @@ impl TestServer {
     }
 
     /// Returns a gRPC channel that uses a single connection.
-    async fn channel(&self, client: Option<&Pair>) -> Channel {
+    pub async fn channel(&self, client: Option<&Pair>) -> Channel {
         let mut stream = Some(TokioIo::new(self.dial(client, true).await));
         let connector = tower::service_fn(move |_| {
             let stream = stream
@@ -194,7 +194,7 @@ impl TestServer {
     }
 }
 
-fn resource(plural: &str) -> Option<v1::Resource> {
+pub fn resource(plural: &str) -> Option<v1::Resource> {
     Some(v1::Resource {
         resource: plural.to_owned(),
         version: "v1".to_owned(),

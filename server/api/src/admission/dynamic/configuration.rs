@@ -270,6 +270,8 @@ impl ConfigWatcher {
 
 impl store::WatchCache for ConfigWatcher {
     const DESCRIPTION: &'static str = "admission webhooks and policies";
+    /// Even a small policy can have CEL expressions that are expensive to compile.
+    const OFFLOAD_BYTES: usize = 1;
 
     /// Reloads all admission webhook configurations, policies and bindings from the store. Unchanged objects keep their
     /// runtime state, such as whether a webhook is failing.

@@ -16,7 +16,7 @@ use trireme_state::Operation as Change;
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 use crate::request::clock;
-use crate::storage::store::Stored;
+use crate::storage::store::{Stored, prefix_range};
 
 pub(super) struct ResourceQuota;
 
@@ -199,14 +199,15 @@ impl BuiltinPlugin for Recount {
 fn count(review: &Review<'_>, kind: &Kind, tally: &mut Tally<'_>) -> Result<(), Status> {
     let now = clock::now();
     let prefix = kind.prefix(Some(review.namespace()));
-    for kv in review.context().store.read_prefix(&prefix)?.0 {
+    review.context().store.scan(prefix_range(&prefix), |kv| {
         if [POD, SERVICE, PERSISTENT_VOLUME_CLAIM, RESOURCE_CLAIM].contains(&kind) {
-            let object = Stored::new(&kv).value()?;
+            let object = Stored::new(kv).value()?;
             Subject::read(kind, &object, |subject| tally.add(kind, subject, now))
                 .map_err(usage_error)?;
         } else {
             tally.add(kind, Subject::Other, now);
         }
-    }
+        Ok(())
+    })?;
     Ok(())
 }

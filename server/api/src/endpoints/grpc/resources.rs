@@ -23,7 +23,7 @@ use self::binding::bind;
 use super::{add_warnings, status};
 use crate::endpoints::Handler;
 use crate::filters::audit::{AuditResponse, CompletionGuard, Entry, Impersonator, Origin, Peer};
-use crate::filters::flowcontrol::Arrival;
+use crate::filters::flowcontrol::{Arrival, Permit};
 use crate::registry::verb::create::CreateRequest;
 use crate::registry::verb::list::VersionMatch;
 use crate::registry::verb::patch::{ApplyRequest, PatchRequest, PatchType};
@@ -363,9 +363,19 @@ impl Service {
         arrival: Arrival,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let _permit = arrival.permit().await?;
+        let (output, _permit) = self.run_keeping_seats(arrival, work).await?;
+        Ok(output)
+    }
+
+    /// Like [`Service::run_with_limits`], but also returns the call's seats, which a streamed reply keeps until it ends.
+    async fn run_keeping_seats<T>(
+        &self,
+        arrival: Arrival,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<(T, Permit), Status> {
+        let permit = arrival.permit().await?;
         let limit = self.handler.limits.request_timeout;
-        tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
+        let result = tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
             Err(Status::timeout(
                 format!(
                     "request did not complete within the allotted {} s",
@@ -373,7 +383,8 @@ impl Service {
                 ),
                 0,
             ))
-        })
+        });
+        Ok((result?, permit))
     }
 }
 
@@ -612,8 +623,8 @@ impl Resources for Service {
         let limit = u64::from(request.limit);
         let arrival = call.enqueue_list(&request.resource, &request.namespace, limit);
         let listed = collections::list(&mut call, request);
-        let result = self.run_with_limits(arrival, listed).await;
-        call.finish(result)
+        let result = self.run_keeping_seats(arrival, listed).await;
+        collections::finish(call, result)
     }
 
     async fn table(
@@ -626,8 +637,8 @@ impl Resources for Service {
         let limit = u64::from(if is_one { 1 } else { request.limit });
         let arrival = call.enqueue_list(&request.resource, &request.namespace, limit);
         let rendered = collections::table(&mut call, request);
-        let result = self.run_with_limits(arrival, rendered).await;
-        call.finish(result)
+        let result = self.run_keeping_seats(arrival, rendered).await;
+        collections::finish(call, result)
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, GrpcStatus>> + Send>>;
@@ -658,7 +669,8 @@ impl Resources for Service {
                         .collect();
                     Some((futures_util::stream::iter(events), (watcher, audit_guard)))
                 });
-            Box::pin(batches.flatten())
+            let offloader = self.handler.registry.store.offloader();
+            Box::pin(offloader.stream(batches.boxed()).flatten())
         });
         call.into_response(result)
     }
@@ -730,8 +742,8 @@ impl Resources for Service {
         let (mut call, request) = self.call("deletecollection", request);
         let arrival = call.enqueue_list(&request.resource, &request.namespace, 0);
         let deleted = collections::delete(&mut call, request);
-        let result = self.run_with_limits(arrival, deleted).await;
-        call.finish(result)
+        let result = self.run_keeping_seats(arrival, deleted).await;
+        collections::finish(call, result)
     }
 
     async fn bind(

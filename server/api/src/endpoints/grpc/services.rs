@@ -3,17 +3,42 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::future::poll_fn;
-use std::sync::Arc;
+use std::future::{poll_fn, ready};
+use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response};
+use http_body_util::BodyExt as _;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 use tower_service::Service;
 
+use crate::request::respond;
+
 type Handler = dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync;
+
+/// A response extension that replaces the message of a unary reply with an already encoded, streamed message. tonic
+/// itself can only send a message that is completely in memory.
+#[derive(Clone)]
+pub(super) struct StreamedReply(Arc<Mutex<Option<respond::Body>>>);
+
+impl StreamedReply {
+    pub fn new(message: respond::Body) -> StreamedReply {
+        StreamedReply(Arc::new(Mutex::new(Some(message))))
+    }
+
+    /// Replaces the body of `response` if it has this extension. The OK status is sent only after the whole message.
+    fn apply(mut response: Response<Body>) -> Response<Body> {
+        let reply = response.extensions_mut().remove::<StreamedReply>();
+        if let Some(message) = reply.and_then(|reply| reply.0.lock().ok()?.take()) {
+            let mut ok = HeaderMap::new();
+            ok.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+            *response.body_mut() = Body::new(message.with_trailers(ready(Some(Ok(ok)))));
+        }
+        response
+    }
+}
 
 /// A set of gRPC services, keyed by name. Cheap to clone.
 #[derive(Clone, Default)]
@@ -49,7 +74,7 @@ impl GrpcServices {
         let path = request.uri().path().trim_start_matches('/');
         let name = path.split('/').next().unwrap_or_default();
         match self.0.get(name) {
-            Some(handler) => handler(request).await,
+            Some(handler) => StreamedReply::apply(handler(request).await),
             None => Status::unimplemented(format!("unknown service {name}")).into_http(),
         }
     }

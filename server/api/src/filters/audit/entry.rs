@@ -161,6 +161,14 @@ impl Entry {
         }
     }
 
+    /// Marks the event as truncated if the policy records response bodies. A streamed list is too large to record.
+    pub fn omit_streamed_list(&mut self) {
+        if self.records_response() {
+            let truncated = ("audit.k8s.io/truncated".to_owned(), "true".to_owned());
+            self.annotate(Annotations::from([truncated]));
+        }
+    }
+
     /// Records the request body, and fills in the event's `objectRef` from the object in the body.
     pub fn record_request(&mut self, object: &Value) {
         if let Some(Value::Object(object_ref)) = self.event.get_mut("objectRef") {

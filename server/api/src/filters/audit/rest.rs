@@ -10,10 +10,10 @@ use trireme_model::Value;
 
 use super::{Auditor, CompletionGuard, Entry, Origin};
 use crate::auth::authenticate;
-use crate::request::body;
 use crate::request::identity::Identity;
+use crate::request::{body, offload};
 
-use crate::request::respond::{self, Body};
+use crate::request::respond::{self, Body, StreamedList};
 use crate::request::route::{self, RequestInfo};
 
 /// The header that carries the audit ID. It is set on every response. A client may supply its own ID in the request.
@@ -201,8 +201,13 @@ impl Entry {
         // A streamed response counts as long-running only if it has no `Content-Length` header. Streaming alone is not
         // a sufficient criterion, because every response from an extension API server is streamed, even a short
         // response.
-        if is_streaming && !response.headers().contains_key(header::CONTENT_LENGTH) || is_upgrade {
+        let has_length = response.headers().contains_key(header::CONTENT_LENGTH);
+        let is_list = response.extensions().get::<StreamedList>().is_some();
+        if is_streaming && !has_length && !is_list || is_upgrade {
             self.started(code);
+        }
+        if is_list {
+            self.omit_streamed_list();
         }
         let (head, body) = response.into_parts();
         if is_streaming {
@@ -217,6 +222,7 @@ impl Entry {
         // Collecting an in-memory body cannot fail.
         let bytes = body.collect().await.map(|body| body.to_bytes());
         let bytes = bytes.unwrap_or_default();
+        offload::if_large(bytes.len()).await;
         self.complete(code, decode_body(&head.headers, &bytes));
         Response::from_parts(head, respond::full(bytes))
     }

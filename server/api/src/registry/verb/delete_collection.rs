@@ -1,21 +1,24 @@
 //! The deletecollection verb: deletes every object that matches the selectors.
 
+use trireme_model::kinds::Kind;
 use trireme_model::meta;
 use trireme_model::status::Status;
 
 use super::delete::remove;
-use super::list::{ListRequest, Listing, collect};
+use super::list::{Cursor, ListRequest, Listed, MAX_BUFFERED_BYTES};
 use super::{Caller, Selection};
 use crate::request::delete_options::DeleteOptions;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 
+/// Deletes the matching objects, and returns each object's state after its deletion. If they are too many to hold in
+/// memory, returns the objects as they were listed before the deletion, as Kubernetes does.
 pub(crate) async fn delete_collection(
     caller: &Caller<'_>,
     target: &Target,
     selection: Selection,
     options: &DeleteOptions,
-) -> Result<Listing, Status> {
+) -> Result<Listed, Status> {
     caller
         .authorize("deletecollection", target, Some(&selection))
         .await?;
@@ -27,14 +30,31 @@ pub(crate) async fn delete_collection(
         selection,
         ..ListRequest::of(target.clone())
     };
-    let mut listing = collect(caller, &request).await?;
-    let mut deleted = Vec::with_capacity(listing.items.len());
-    for item in std::mem::take(&mut listing.items) {
+    let mut cursor = Cursor::open(caller.registry, request).await?;
+    if cursor.fill(MAX_BUFFERED_BYTES).await? {
+        let mut listing = cursor.next_chunk().await?;
+        listing.items = delete_each(caller, &target.kind, listing.items, options).await?;
+        return Ok(Listed::Complete(listing));
+    }
+    let response = cursor.clone();
+    while !cursor.is_done() {
+        let chunk = cursor.next_chunk().await?;
+        delete_each(caller, &target.kind, chunk.items, options).await?;
+    }
+    Ok(Listed::Large(response))
+}
+
+/// Deletes the listed objects one by one, and returns those that still existed.
+async fn delete_each(
+    caller: &Caller<'_>,
+    kind: &Kind,
+    items: Vec<Document>,
+    options: &DeleteOptions,
+) -> Result<Vec<Document>, Status> {
+    let mut deleted = Vec::with_capacity(items.len());
+    for item in items {
         let object = item.into_value()?;
-        let one = Target {
-            name: meta::name(&object).to_owned(),
-            ..Target::object(&target.kind, meta::namespace(&object), "")
-        };
+        let one = Target::object(kind, meta::namespace(&object), meta::name(&object));
         // Use a UID precondition, so that a newer object with the same name is not deleted.
         let options = DeleteOptions {
             uid: meta::uid(&object).to_owned(),
@@ -46,7 +66,10 @@ pub(crate) async fn delete_collection(
             Err(status) if matches!(status.code, 404 | 409) => {}
             Err(status) => return Err(status),
         }
+        // A dry run never waits for a commit, so it must yield explicitly to let other requests run.
+        if options.dry_run {
+            tokio::task::yield_now().await;
+        }
     }
-    listing.items = deleted;
-    Ok(listing)
+    Ok(deleted)
 }

@@ -1,24 +1,26 @@
 //! The list verb: a consistent snapshot of a collection, with pagination.
 
+mod cursor;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use trireme_model::Value;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
-use trireme_state::{RangeError, RangeRequest, Revision};
+use trireme_state::Revision;
 
 use super::{Caller, Selection, parse_version};
-use crate::conversion;
 use crate::registry::{component_status, resource_metrics};
 use crate::request::route::Target;
 use crate::storage::document::Document;
-use crate::storage::store::{Freshness, Stored, prefix_range, range_error};
+use crate::storage::store::Freshness;
+pub(crate) use cursor::Cursor;
 
-/// Number of keys read at a time for a list with selectors, so that a large collection is not held in memory at once.
-const CHUNK_SIZE: usize = 1000;
+/// A list is streamed if its objects total at least this size and more objects may follow. Smaller lists are encoded at
+/// once. The limit is low because a decoded object can take twenty times the memory of its JSON.
+pub(crate) const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum VersionMatch {
@@ -71,6 +73,14 @@ pub(crate) fn parse_match(text: &str) -> Result<VersionMatch, Status> {
     }
 }
 
+/// The result of a list request.
+pub(crate) enum Listed {
+    Complete(Listing),
+    /// A list that is too large to hold in memory. The cursor has not returned any of its objects yet.
+    Large(Cursor),
+}
+
+/// A list that is held in memory, or one chunk of a large list.
 #[derive(Debug)]
 pub(crate) struct Listing {
     pub kind: Kind,
@@ -81,6 +91,15 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
+    pub fn without_items(&self) -> Listing {
+        Listing {
+            kind: self.kind.clone(),
+            continue_token: self.continue_token.clone(),
+            items: Vec::new(),
+            ..*self
+        }
+    }
+
     pub fn metadata(&self) -> Value {
         let mut metadata = json!({ "resourceVersion": self.revision.to_string() });
         if !self.continue_token.is_empty() {
@@ -162,161 +181,24 @@ impl Continue {
     }
 }
 
-pub(crate) async fn list(caller: &Caller<'_>, request: &ListRequest) -> Result<Listing, Status> {
-    caller
-        .authorize("list", &request.target, Some(&request.selection))
-        .await?;
-    if request.target.kind.is_metrics() {
-        return resource_metrics::list(
-            &caller.registry.resource_metrics,
-            &request.target,
-            &request.selection,
-        )
-        .await;
+pub(crate) async fn list(caller: &Caller<'_>, request: ListRequest) -> Result<Listed, Status> {
+    let (registry, target, selection) = (caller.registry, &request.target, &request.selection);
+    caller.authorize("list", target, Some(selection)).await?;
+    if target.kind.is_metrics() {
+        let listing = resource_metrics::list(&registry.resource_metrics, target, selection).await;
+        return listing.map(Listed::Complete);
     }
-    if request.target.kind.is_computed() {
-        return component_status::list(&caller.registry.store, &request.target, &request.selection)
-            .await;
+    if target.kind.is_computed() {
+        let listing = component_status::list(&registry.store, target, selection).await;
+        return listing.map(Listed::Complete);
     }
-    collect(caller, request).await
-}
-
-/// Lists a collection without an authorization check. For use by verbs that have already authorized the request.
-pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Result<Listing, Status> {
-    let kind = request.target.kind.clone();
-    let prefix = kind.prefix(request.target.namespace.as_deref());
-    let plan = plan(request, &prefix)?;
-    caller.registry.store.ensure_fresh(plan.freshness).await?;
-
-    let (_, end) = prefix_range(&prefix);
-    let mut revision = plan.exact;
-    let mut start = Bytes::from(plan.start.clone().into_bytes());
-    let mut items = Vec::new();
-    let mut bytes = 0;
-    // The number and total size of all objects read from the store, including those that the selectors filter out.
-    let (mut scanned, mut scanned_bytes) = (0, 0);
-    let selects_everything = request.selection.is_everything();
-    // Compute `remainingItemCount` only for a list without selectors and without a page size limit in bytes. With
-    // selectors, counting the remaining matches would require reading the rest of the collection.
-    let counted = selects_everything && request.limit_bytes == 0;
-    loop {
-        let page_remaining = if request.limit == 0 {
-            usize::MAX
-        } else {
-            request.limit - items.len()
-        };
-        // Without selectors, read exactly one page. The reply reports whether more keys follow.
-        let chunk = if selects_everything && request.limit > 0 {
-            page_remaining
-        } else if selects_everything {
-            0
-        } else {
-            CHUNK_SIZE
-        };
-        let range = RangeRequest {
-            start: start.clone(),
-            end: end.clone(),
-            revision,
-            limit: chunk,
-            limit_bytes: request.limit_bytes,
-            skip_count: !counted || plan.left.is_some(),
-            keys_only: false,
-        };
-        let reply = caller
-            .registry
-            .store
-            .range(&range)
-            .map_err(|error| match error {
-                RangeError::Compacted { .. } if !request.continue_token.is_empty() => {
-                    expired_token(&plan.start)
-                }
-                other => range_error(other),
-            })?;
-        let at = *revision.get_or_insert(reply.revision);
-        let mut last_key = None;
-        let mut full = false;
-        let count = reply.kvs.len();
-        let mut read = 0;
-        // Convert the whole chunk at once, so that a conversion webhook is called in batches.
-        let mut converted = Vec::new().into_iter();
-        if conversion::is_needed(&kind) {
-            let stored: Vec<Stored> = reply.kvs.iter().map(Stored::new).collect();
-            let values = conversion::values(&caller.registry.egress, &kind, &stored).await?;
-            converted = values.into_iter();
-        }
-        for kv in &reply.kvs {
-            read += 1;
-            last_key = Some(kv.key.clone());
-            let stored = Stored::new(kv);
-            let size = stored.raw.len();
-            scanned += 1;
-            scanned_bytes += size as u64;
-            let document = if let Some(value) = converted.next() {
-                if !request.selection.matches(&kind, &value) {
-                    continue;
-                }
-                Document::Value(value)
-            } else {
-                let document = Document::of(&kind, stored)?;
-                if !selects_everything {
-                    let partial_object = document.decode_partial()?;
-                    if !request.selection.matches(&kind, &partial_object) {
-                        continue;
-                    }
-                }
-                document
-            };
-            items.push(document);
-            bytes += size;
-            if request.limit > 0 && items.len() >= request.limit
-                || request.limit_bytes > 0 && bytes >= request.limit_bytes
-            {
-                full = true;
-                break;
-            }
-        }
-        let more = reply.more || read < count;
-        if more
-            && !full
-            && let Some(last_key) = &last_key
-        {
-            start = next_key(last_key);
-            continue;
-        }
-        let mut listing = Listing {
-            kind,
-            revision: at,
-            continue_token: String::new(),
-            remaining: None,
-            items,
-        };
-        if more && let Some(last_key) = &last_key {
-            let left = plan.left.map(|left| left.saturating_sub(scanned));
-            listing.remaining = counted.then(|| left.unwrap_or(reply.remaining));
-            let next = next_key(last_key);
-            let next = String::from_utf8_lossy(&next);
-            listing.continue_token = Continue::encode(at, &next, listing.remaining);
-        }
-        // Record the collection's size. API Priority and Fairness uses it to estimate the seats for the next list
-        // request.
-        if request.continue_token.is_empty() && (!more || listing.remaining.is_some()) {
-            let all = scanned + listing.remaining.unwrap_or_default();
-            let all_bytes = scanned_bytes * all / scanned.max(1);
-            caller
-                .registry
-                .work_estimator
-                .record_size(&prefix, all, all_bytes);
-        }
-        return Ok(listing);
+    // A page with its own size limit in bytes is already bounded, so it is never streamed.
+    let max_buffered_bytes = MAX_BUFFERED_BYTES.max(request.limit_bytes);
+    let mut cursor = Cursor::open(registry, request).await?;
+    match cursor.fill(max_buffered_bytes).await? {
+        true => cursor.next_chunk().await.map(Listed::Complete),
+        false => Ok(Listed::Large(cursor)),
     }
-}
-
-/// Returns the smallest key greater than `key`.
-fn next_key(key: &Bytes) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
 }
 
 fn expired_token(start: &str) -> Status {

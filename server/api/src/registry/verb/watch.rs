@@ -5,7 +5,6 @@ mod frame;
 use frame::convert;
 pub(crate) use frame::{EventType, FrameCache, SharedEvent, frame, line, partial_frame};
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,13 +15,14 @@ use trireme_model::status::{FieldError, Status};
 use trireme_raft::{Watch, WatchError};
 use trireme_state::{EventKind, Revision};
 
-use super::list::{ListRequest, VersionMatch, collect};
+use super::list::{Cursor, ListRequest, MAX_BUFFERED_BYTES, VersionMatch};
 use super::{Caller, Selection, parse_version};
 use crate::metrics::GaugeGuard;
 use crate::registry::Registry;
+use crate::request::offload;
 use crate::request::route::Target;
 use crate::storage::document::Document;
-use crate::storage::store::{Freshness, prefix_range, range_error};
+use crate::storage::store::{Freshness, event_bytes, prefix_range, range_error};
 
 /// A watch without a timeout ends after a random time between `MIN_TIMEOUT` and `MAX_TIMEOUT`, as in kube-apiserver.
 /// The clients then reconnect, which spreads them over all servers again after a server was down.
@@ -35,8 +35,6 @@ const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 /// waits for a progress report from the local store replica, and each check restarts that wait. This interval must
 /// therefore be longer than the interval between progress reports.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of items per batch, which bounds the memory used by a large initial list.
-const MAX_BATCH: usize = 256;
 
 #[derive(Clone, Debug)]
 pub(crate) struct WatchRequest {
@@ -70,7 +68,10 @@ pub(crate) struct Watcher {
     registry: Arc<Registry>,
     pub kind: Kind,
     selection: Selection,
-    initial: VecDeque<Document>,
+    /// The objects that existed when the watch started, until they have all been sent.
+    initial: Option<Box<Cursor>>,
+    /// True if the objects that existed when the watch started are too many to hold in memory.
+    pub starts_large: bool,
     /// True if the watch must send an `initial-events-end` bookmark after it has sent the objects that existed at its
     /// start.
     mark_initial_end: bool,
@@ -102,7 +103,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         Some(revision) => Freshness::NotOlderThan(revision),
     };
     let mut failure = None;
-    let mut initial = VecDeque::new();
+    let (mut initial, mut starts_large) = (None, false);
     let after = if sends_initial {
         let list = ListRequest {
             selection: request.selection.clone(),
@@ -113,9 +114,9 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
             },
             ..ListRequest::of(request.target.clone())
         };
-        let listing = collect(caller, &list).await?;
-        initial = listing.items.into();
-        listing.revision
+        let cursor = initial.insert(Box::new(Cursor::open(caller.registry, list).await?));
+        starts_large = !cursor.fill(MAX_BUFFERED_BYTES).await?;
+        cursor.revision()
     } else {
         store.ensure_fresh(freshness).await?;
         match version {
@@ -143,6 +144,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         kind,
         selection: request.selection,
         initial,
+        starts_large,
         mark_initial_end: request.bookmarks && request.send_initial_events == Some(true),
         source,
         failure,
@@ -181,9 +183,11 @@ fn check_options(request: &WatchRequest) -> Result<(), Status> {
 impl Watcher {
     /// Returns the next non-empty batch of items, or `None` when the watch has ended.
     pub async fn next(&mut self) -> Option<Vec<Item>> {
-        if !self.initial.is_empty() {
-            let count = self.initial.len().min(MAX_BATCH);
-            return Some(self.initial.drain(..count).map(Item::Initial).collect());
+        // Boxed so that the future of every later call does not have room for reading a list.
+        if self.initial.is_some()
+            && let Some(items) = Box::pin(self.next_initial()).await
+        {
+            return Some(items);
         }
         if self.mark_initial_end {
             self.mark_initial_end = false;
@@ -245,6 +249,7 @@ impl Watcher {
                 }
             };
             self.revision = self.revision.max(batch.revision);
+            offload::if_large_read(event_bytes(&batch.events)).await;
             let mut items = Vec::new();
             let frames = &self.registry.frames;
             let shared = batch.events.iter().map(|it| frames.share(&self.kind, it));
@@ -268,7 +273,29 @@ impl Watcher {
                 self.sent_revision = self.revision;
                 return Some(items);
             }
+            // A watch that catches up on events that its selectors filter out never waits, so it must yield explicitly.
+            tokio::task::coop::consume_budget().await;
         }
+    }
+
+    /// Returns the next batch of the objects that existed when the watch started, or `None` if all have been returned.
+    async fn next_initial(&mut self) -> Option<Vec<Item>> {
+        let mut cursor = self.initial.take()?;
+        while !cursor.is_done() {
+            match cursor.next_chunk().await {
+                Ok(chunk) if chunk.items.is_empty() => {}
+                Ok(chunk) => {
+                    self.initial = Some(cursor);
+                    return Some(chunk.items.into_iter().map(Item::Initial).collect());
+                }
+                Err(status) => {
+                    // End the watch without the `initial-events-end` bookmark, because objects are missing.
+                    (self.source, self.failure, self.mark_initial_end) = (None, None, false);
+                    return Some(vec![Item::Error(status)]);
+                }
+            }
+        }
+        None
     }
 
     /// Returns the event type that this watcher sees, depending on whether its selectors match the object before and

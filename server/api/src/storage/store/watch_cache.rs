@@ -1,5 +1,8 @@
 //! Watch caches: in-memory state derived from the objects under a key prefix of the local replica, kept up to date by
 //! list and watch.
+//!
+//! Expensive updates, such as parsing a CRD or compiling an admission policy, run on the executor for CPU-bound work, so
+//! that they do not block the async runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +10,8 @@ use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_state::{Event, Revision};
 
-use super::{Store, prefix_range};
+use super::{Store, event_bytes, prefix_range};
+use crate::request::offload;
 
 /// Delay before relisting after a watch ends.
 const RELOAD_DELAY: Duration = Duration::from_millis(100);
@@ -15,6 +19,8 @@ const RELOAD_DELAY: Duration = Duration::from_millis(100);
 pub(crate) trait WatchCache: Send + 'static {
     /// Description of the cached objects, for log messages.
     const DESCRIPTION: &'static str;
+    /// An update moves off the async runtime if the objects in its events total at least this size.
+    const OFFLOAD_BYTES: usize = offload::MIN_BYTES;
 
     /// Rebuilds the cache from the current objects and returns the revision of the read.
     fn reload(&mut self, store: &Store) -> Result<Revision, String>;
@@ -42,7 +48,11 @@ pub(crate) fn spawn_watch_cache<F: WatchCache>(
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
             let reason = match loaded {
-                Ok(revision) => run_watch(&store, &prefix, &mut cache, revision).await,
+                Ok(revision) => {
+                    let reason;
+                    (cache, reason) = run_watch(&store, &prefix, cache, revision).await;
+                    reason
+                }
                 Err(error) => error,
             };
             tracing::debug!(
@@ -51,31 +61,55 @@ pub(crate) fn spawn_watch_cache<F: WatchCache>(
                 F::DESCRIPTION
             );
             tokio::time::sleep(RELOAD_DELAY).await;
-            loaded = cache.reload(&store);
+            (cache, loaded) = update(&store, cache, F::reload).await;
         }
     }))
 }
 
-/// Applies events until the watch ends, and returns the reason why it ended.
-async fn run_watch(
+/// Applies events until the watch ends. Returns the cache and the reason why the watch ended.
+async fn run_watch<F: WatchCache>(
     store: &Store,
     prefix: &str,
-    cache: &mut impl WatchCache,
+    mut cache: F,
     mut revision: Revision,
-) -> String {
+) -> (F, String) {
     let (start, end) = prefix_range(prefix);
     let mut watch = match store.replica().watch(start, end, revision) {
         Ok(watch) => watch,
-        Err(error) => return error.to_string(),
+        Err(error) => return (cache, error.to_string()),
     };
     while let Some(batch) = watch.next().await {
-        let applied = batch.map_err(|error| error.to_string()).and_then(|batch| {
-            revision = revision.max(batch.revision);
-            cache.apply_events(store, &batch.events, revision)
-        });
+        let batch = match batch {
+            Ok(batch) => batch,
+            Err(error) => return (cache, error.to_string()),
+        };
+        revision = revision.max(batch.revision);
+        let applied;
+        if event_bytes(&batch.events) < F::OFFLOAD_BYTES {
+            applied = cache.apply_events(store, &batch.events, revision);
+        } else {
+            let apply = move |cache: &mut F, store: &Store| {
+                cache.apply_events(store, &batch.events, revision)
+            };
+            (cache, applied) = update(store, cache, apply).await;
+        }
         if let Err(error) = applied {
-            return error;
+            return (cache, error);
         }
     }
-    "the local Raft replica has stopped".to_owned()
+    (cache, "the local Raft replica has stopped".to_owned())
+}
+
+/// Runs `change` on the executor for CPU-bound work, and returns the cache together with the result.
+async fn update<F: WatchCache, T: Send + 'static>(
+    store: &Store,
+    mut cache: F,
+    change: impl FnOnce(&mut F, &Store) -> T + Send + 'static,
+) -> (F, T) {
+    let cache_store = store.clone();
+    let work = move || {
+        let result = change(&mut cache, &cache_store);
+        (cache, result)
+    };
+    store.offloader().background(work).await
 }

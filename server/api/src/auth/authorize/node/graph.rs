@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use trireme_model::volumes::ephemeral_claim;
 use trireme_model::{Value, kinds, meta};
 use trireme_raft::Watch;
-use trireme_state::{EventKind, RangeRequest};
+use trireme_state::EventKind;
 
 use crate::storage::store::{Store, prefix_range};
 
@@ -89,18 +89,13 @@ impl Graph {
     fn load(&self) -> Result<(Watch, Index), String> {
         let (start, _) = prefix_range(&kinds::PERSISTENT_VOLUME.prefix(None));
         let (_, end) = prefix_range(&kinds::POD.prefix(None));
-        let request = RangeRequest {
-            start: start.clone(),
-            end: end.clone(),
-            ..RangeRequest::default()
-        };
-        let all = self.store.range(&request);
-        let all = all.map_err(|error| error.to_string())?;
         let mut index = Index::default();
-        for kv in &all.kvs {
+        let revision = self.store.scan((start.clone(), end.clone()), |kv| {
             index.put(&kv.key, &kv.value);
-        }
-        let watch = self.store.replica().watch(start, end, all.revision);
+            Ok(())
+        });
+        let revision = revision.map_err(|status| status.message)?;
+        let watch = self.store.replica().watch(start, end, revision);
         Ok((watch.map_err(|error| error.to_string())?, index))
     }
 }

@@ -1,23 +1,53 @@
 //! gRPC collection verbs: list, table and delete collection.
 
 use bytes::Bytes;
+use tonic::{Response, Status as GrpcStatus};
 use trireme_model::status::Status;
 use trireme_proto::v1;
 
 use super::{Call, delete_options, message};
+use crate::endpoints::grpc::services::StreamedReply;
+use crate::endpoints::list_body::protobuf::{grpc_list, grpc_table};
+use crate::endpoints::streaming::{Parts, Streaming};
 use crate::endpoints::transform;
+use crate::filters::audit::AuditResponse;
+use crate::filters::flowcontrol::Permit;
 use crate::registry::verb;
-use crate::registry::verb::list::{ListRequest, Listing, parse_match};
-use crate::request::clock;
+use crate::registry::verb::list::{ListRequest, Listed, parse_match};
 use crate::request::respond::Shape;
+use crate::request::{clock, offload};
 
-/// A page of a paginated list ends once it reaches this many bytes. Controllers list all objects at startup, and
-/// without this limit, building a page of large objects could stall the leader until it loses leadership. The last
-/// object of a page may take the page beyond this limit, but even with an object of the maximum size, the page fits in
-/// gRPC's default 4 MiB message limit.
+/// A page of a paginated list ends once it reaches this many bytes. The last object of a page may take the page beyond
+/// this limit, but even with an object of the maximum size, the page fits in gRPC's default 4 MiB message limit.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
-async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listing, Status> {
+/// The reply of a collection verb.
+pub(super) enum Reply<T> {
+    Message(T),
+    /// The encoded message, which is too large to hold in memory.
+    Streamed(Parts),
+}
+
+/// Finishes the call of a collection verb.
+pub(super) fn finish<T: AuditResponse + Default>(
+    mut call: Call,
+    result: Result<(Reply<T>, Permit), Status>,
+) -> Result<Response<T>, GrpcStatus> {
+    let body = match result {
+        Ok((Reply::Streamed(parts), permit)) => Streaming::new(&call.handler).list(parts, permit),
+        Ok((Reply::Message(message), _)) => return call.finish(Ok(message)),
+        Err(status) => return call.finish(Err(status)),
+    };
+    if let Some(mut entry) = call.audit_entry.take() {
+        entry.omit_streamed_list();
+        entry.complete(200, None);
+    }
+    let mut response = call.into_response(Ok(T::default()))?;
+    response.extensions_mut().insert(StreamedReply::new(body));
+    Ok(response)
+}
+
+async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listed, Status> {
     let (labels, fields) = (&request.label_selector, &request.field_selector);
     let (target, selection) = call
         .target_with_selection(&request.resource, &request.namespace, labels, fields)
@@ -31,28 +61,31 @@ async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listing, S
         resource_version: request.resource_version,
         version_match: parse_match(&request.resource_version_match)?,
     };
-    verb::list::list(&call.caller(), &request).await
+    verb::list::list(&call.caller(), request).await
 }
 
-fn reply(listing: Listing) -> v1::ListReply {
-    v1::ListReply {
-        resource_version: listing.revision.to_string(),
-        r#continue: listing.continue_token,
-        items: listing.items.iter().map(message).collect(),
-    }
+async fn reply(listed: Listed) -> Result<Reply<v1::ListReply>, Status> {
+    Ok(match listed {
+        Listed::Complete(listing) => Reply::Message(v1::ListReply {
+            resource_version: listing.revision.to_string(),
+            r#continue: listing.continue_token,
+            items: listing.items.iter().map(message).collect(),
+        }),
+        Listed::Large(cursor) => Reply::Streamed(grpc_list(cursor).await?),
+    })
 }
 
 pub(super) async fn list(
     call: &mut Call,
     request: v1::ListRequest,
-) -> Result<v1::ListReply, Status> {
-    listing(call, request).await.map(reply)
+) -> Result<Reply<v1::ListReply>, Status> {
+    reply(listing(call, request).await?).await
 }
 
 pub(super) async fn table(
     call: &mut Call,
     request: v1::TableRequest,
-) -> Result<v1::Object, Status> {
+) -> Result<Reply<v1::Object>, Status> {
     let v1::TableRequest {
         resource,
         namespace,
@@ -73,22 +106,30 @@ pub(super) async fn table(
             resource_version,
             resource_version_match: String::new(),
         };
-        let listing = listing(call, request).await?;
-        transform::list(Shape::Table, &listing, &include_object, now)?
+        let listed = listing(call, request).await?;
+        match listed {
+            Listed::Complete(listing) => {
+                transform::list(Shape::Table, &listing, &include_object, now)?
+            }
+            Listed::Large(cursor) => {
+                return Ok(Reply::Streamed(grpc_table(cursor, &include_object).await?));
+            }
+        }
     } else {
         let target = call.object(&resource, &namespace, &name).await?;
         let document = verb::get::get(&call.caller(), &target, &resource_version).await?;
+        offload::if_large(document.json_bytes()).await;
         transform::object(Shape::Table, &target.kind, &document, &include_object, now)?
     };
-    Ok(v1::Object {
+    Ok(Reply::Message(v1::Object {
         json: Bytes::from(json),
-    })
+    }))
 }
 
 pub(super) async fn delete(
     call: &mut Call,
     request: v1::DeleteCollectionRequest,
-) -> Result<v1::ListReply, Status> {
+) -> Result<Reply<v1::ListReply>, Status> {
     let (labels, fields) = (&request.label_selector, &request.field_selector);
     let (target, selection) = call
         .target_with_selection(&request.resource, &request.namespace, labels, fields)
@@ -97,5 +138,5 @@ pub(super) async fn delete(
     let options = delete_options(request.grace_period_seconds, policy, request.dry_run)?;
     let caller = call.caller();
     let deleted = verb::delete_collection::delete_collection(&caller, &target, selection, &options);
-    deleted.await.map(reply)
+    reply(deleted.await?).await
 }
