@@ -58,12 +58,13 @@ pub struct Options {
     /// DNS domain of the cluster (first server only)
     #[arg(long, default_value = "cluster.local")]
     cluster_domain: String,
-    /// Raft heartbeat interval in milliseconds. On slow networks, increase it together with --election-ms
+    /// Raft heartbeat interval in milliseconds; at most half of --election-ms
     #[arg(long, default_value_t = HEARTBEAT_MIN_MS, value_parser = clap::value_parser!(u64).range(HEARTBEAT_MIN_MS..))]
     heartbeat_ms: u64,
-    /// Minimum Raft election timeout in milliseconds; the maximum is 5/3 of this value
-    #[arg(long, default_value_t = Timing::default().election_min_ms)]
-    election_ms: u64,
+    /// Minimum Raft election timeout in milliseconds; the maximum is 5/3 of this value [default: 210, or longer if
+    /// the measured network and disk latency require it]
+    #[arg(long)]
+    election_ms: Option<u64>,
     /// How long overwritten revisions stay readable, for resumed watches and paginated lists
     #[arg(long, alias = "history-seconds", value_name = "SECONDS", env = "TRIREME_HISTORY_SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
     history_retention_seconds: u64,
@@ -117,10 +118,12 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if options.address.is_none() && !has_joined {
         bail!("--address is required: the IP address at which other machines reach this server");
     }
-    if options.election_ms < 2 * options.heartbeat_ms {
+    let election_ms = options
+        .election_ms
+        .unwrap_or(Timing::default().election_min_ms);
+    if election_ms < 2 * options.heartbeat_ms {
         bail!(
-            "--election-ms {} must be at least twice --heartbeat-ms {}",
-            options.election_ms,
+            "--election-ms {election_ms} must be at least twice --heartbeat-ms {}",
             options.heartbeat_ms
         );
     }
@@ -136,8 +139,9 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         cluster_domain: options.cluster_domain,
         timing: Timing {
             heartbeat_ms: options.heartbeat_ms,
-            election_min_ms: options.election_ms,
-            election_max_ms: options.election_ms * 5 / 3,
+            election_min_ms: election_ms,
+            election_max_ms: election_ms * 5 / 3,
+            adaptive_election: options.election_ms.is_none(),
             finalize_ms: options.upgrade_finalize_seconds.saturating_mul(1000),
             ..Timing::default()
         },

@@ -331,6 +331,7 @@ fn version_2_samples() -> Vec<Sample> {
     let payload = Payload {
         data: "data".into(),
         disk_full: true,
+        ..Payload::default()
     };
     let chunk = SnapshotChunk {
         header: "header".into(),

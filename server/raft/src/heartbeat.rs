@@ -9,13 +9,13 @@
 //! the unanswered requests therefore identifies late responses, which are discarded.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
 use futures_util::stream::{BoxStream, StreamExt};
 use openraft::raft::StreamAppendResult;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use trireme_proto::raft::Payload;
@@ -23,6 +23,7 @@ use trireme_proto::raft::Payload;
 use crate::entry::Types;
 use crate::link::Link;
 use crate::message::parse;
+use crate::round_trip::to_micros;
 
 /// The leader replaces its heartbeat gRPC stream to a peer once this many heartbeats on it are unanswered. That takes
 /// about 4 s at the default heartbeat interval.
@@ -52,7 +53,11 @@ impl Heartbeats {
     }
 
     /// Sends a heartbeat and returns the peer's response. Cancel-safe.
-    pub async fn send(&mut self, request: Payload) -> Result<StreamAppendResult<Types>, Status> {
+    pub async fn send(
+        &mut self,
+        mut request: Payload,
+    ) -> Result<StreamAppendResult<Types>, Status> {
+        request.round_trip_us = self.link.round_trip().map_or(0, to_micros);
         let slot = self.stream.get_mut().unwrap_or_else(|it| it.into_inner());
         let stream = slot.get_or_insert_with(|| Stream::open(&self.link));
         let result = stream.exchange(request, &self.link, self.interval).await;
@@ -100,6 +105,7 @@ impl Stream {
     ) -> Result<StreamAppendResult<Types>, Status> {
         let closed = || Status::unavailable("the peer closed the heartbeat stream");
         let mut late = self.unanswered;
+        let sent = Instant::now();
         self.push(&request)?;
         let mut repeat = std::pin::pin!(tokio::time::sleep(interval));
         loop {
@@ -115,9 +121,12 @@ impl Stream {
                 }
             };
             self.unanswered = self.unanswered.saturating_sub(1);
-            link.disk_full.store(response.disk_full, Ordering::Release);
+            link.record_disk_report(&response);
             match (late, parse::<StreamAppendResult<Types>>(&response)?) {
-                (0, result) => return Ok(result),
+                (0, result) => {
+                    link.record_round_trip(sent.elapsed());
+                    return Ok(result);
+                }
                 (_, Ok(_)) => late -= 1,
                 (_, Err(_)) => return Err(closed()),
             }

@@ -1,11 +1,12 @@
-//! Leader transfer on a full disk. A leader whose disk is full cannot accept writes, so it transfers leadership to a
-//! voter that has free space.
+//! Leader transfer on disk faults. A leader whose disk is full, stalled or persistently slow transfers leadership to a
+//! voter that does not have the same fault.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 
+use crate::link::DiskReport;
 use crate::message::ChangeResponse;
 use crate::replica::Core;
 
@@ -14,8 +15,90 @@ use crate::replica::Core;
 /// full, leadership must not be transferred. A newly elected leader would be unable to serve any request, whereas the
 /// current leader can still serve reads.
 const TRANSFER_DELAY: Duration = Duration::from_millis(500);
+/// Leadership moves away from a slow disk only to a voter whose fsync latency is lower by this factor. The margin keeps
+/// leadership in place when all disks are slow.
+const MIN_SPEEDUP: u32 = 4;
+/// A peer's disk report is current for one heartbeat interval plus this time, which allows for a slow network.
+const REPORT_GRACE_PERIOD: Duration = Duration::from_millis(500);
+
+/// A latency fault of the leader's disk.
+#[derive(Clone, Copy, Debug)]
+pub enum DiskFault {
+    /// A write has been pending for this long.
+    Stalled(Duration),
+    /// The median fsync latency is persistently this high.
+    Slow(Duration),
+}
+
+impl DiskFault {
+    fn latency(self) -> Duration {
+        let (DiskFault::Stalled(latency) | DiskFault::Slow(latency)) = self;
+        latency
+    }
+
+    /// Returns true if a current report shows that the peer's disk is clearly better than the leader's.
+    fn is_avoided_by(self, report: &DiskReport) -> bool {
+        let is_faster = |latency| MIN_SPEEDUP * latency <= self.latency();
+        match self {
+            DiskFault::Slow(_) => report.sync_latency.is_some_and(is_faster),
+            // The peer must have responded well after the stall began. Otherwise its disk may have stalled too.
+            DiskFault::Stalled(pending) => {
+                report.received.elapsed() <= pending / 2
+                    && report.sync_latency.is_none_or(is_faster)
+            }
+        }
+    }
+}
 
 impl Core {
+    /// Returns the most up-to-date voter whose disk is clearly better than this leader's, and whose log reaches
+    /// `min_index`. Returns `None` if the other responding voters could not form a quorum without this server.
+    fn faster_voter(&self, fault: DiskFault, min_index: u64) -> Option<u64> {
+        let voters: Vec<(u64, Option<u64>)> = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let replication = metrics.replication.as_ref()?;
+            let matched = |id| Some((*replication.get(&id)?)?.index);
+            let voters = metrics.membership_config.voter_ids();
+            voters.map(|id| (id, matched(id))).collect()
+        };
+        let max_age = Duration::from_millis(self.timing.heartbeat_ms) + REPORT_GRACE_PERIOD;
+        let mut unusable = self.links.peers_with_full_disk();
+        unusable.push(self.id);
+        let mut best = None;
+        for (id, matched) in voters {
+            let report = self.links.disk_report(id);
+            match report.filter(|report| report.received.elapsed() <= max_age) {
+                Some(report) if !unusable.contains(&id) => {
+                    if matched >= Some(min_index) && fault.is_avoided_by(&report) {
+                        best = best.max(Some((matched, id)));
+                    }
+                }
+                _ => unusable.push(id),
+            }
+        }
+        let (_, id) = best?;
+        self.is_quorum_without(&unusable).then_some(id)
+    }
+
+    /// Starts a leader transfer to a voter with a clearly better disk, and returns false if there is none. Does not wait
+    /// for the transfer, because openraft cannot report the new leader while this server's disk is stalled.
+    pub async fn transfer_to_faster_disk(&self, fault: DiskFault, min_index: u64) -> bool {
+        let Some(transferee) = self.faster_voter(fault, min_index) else {
+            return false;
+        };
+        tracing::warn!(
+            transferee,
+            latency_ms = fault.latency().as_millis() as u64,
+            "transferring leadership because this server's disk is slow or has stalled"
+        );
+        self.raft
+            .trigger()
+            .transfer_leader(transferee)
+            .await
+            .is_ok()
+    }
+
     /// If this server is the leader and its disk is full, returns the server to transfer leadership to: the most
     /// up-to-date voter that has free space. Returns `None` if the voters with free space do not form a quorum.
     pub fn transfer_target(&self) -> Option<u64> {

@@ -21,16 +21,23 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::body::Body;
+use trireme_proto::raft::Payload;
 use trireme_proto::raft::raft_client::RaftClient;
 
 use crate::dial::Dial;
 use crate::member::Member;
+use crate::round_trip::{RoundTrips, from_micros};
 use crate::timing::Timing;
 
 /// Initial backoff after a failed dial. It doubles with each further failure.
 const INITIAL_DIAL_BACKOFF_MS: u64 = 25;
 /// Maximum dial backoff. After a peer recovers, the link reconnects within this time.
 const MAX_DIAL_BACKOFF_MS: u64 = 800;
+/// The configured dial timeout is multiplied by this factor if the peer's RTT is unknown, or if the previous dial timed
+/// out. The default then allows for a TCP and a TLS handshake at an RTT of 500 ms.
+const UNKNOWN_RTT_DIAL_FACTOR: u32 = 4;
+/// The number of round trips that are added to the dial and keep-alive timeouts: twice what a connection setup takes.
+const TIMEOUT_ROUND_TRIPS: u32 = 4;
 /// Number of consecutive dial failures after which the peer is logged as unreachable. This many failures take about one
 /// second.
 const FAILURES_BEFORE_WARNING: u32 = 4;
@@ -87,6 +94,16 @@ pub struct Links {
     dial: Arc<dyn Dial>,
     timing: Timing,
     links: Mutex<BTreeMap<(u64, Purpose), Arc<Link>>>,
+    pub round_trips: Arc<RoundTrips>,
+}
+
+/// The state of a peer's disk, according to its last response to an append or a heartbeat. A peer responds only after it
+/// has synced all entries that it has received, so a recent report also shows that its disk has not stalled.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskReport {
+    pub received: Instant,
+    /// The peer's expected fsync latency, or `None` if its release does not report it.
+    pub sync_latency: Option<Duration>,
 }
 
 /// The kind of traffic that a link carries. Snapshots use a separate connection so that they do not delay heartbeats.
@@ -103,6 +120,7 @@ impl Links {
             dial,
             timing,
             links: Mutex::default(),
+            round_trips: Arc::default(),
         }
     }
 
@@ -130,6 +148,15 @@ impl Links {
         full.map(|((id, _), _)| *id).collect()
     }
 
+    /// Returns the last disk report of a peer.
+    pub fn disk_report(&self, id: u64) -> Option<DiskReport> {
+        let links = self
+            .links
+            .lock()
+            .unwrap_or_else(|poisoned| poisoned.into_inner());
+        links.get(&(id, Purpose::Log))?.state().disk_report
+    }
+
     fn link(&self, id: u64, member: &Member) -> Arc<Link> {
         Arc::new(Link {
             id,
@@ -138,6 +165,7 @@ impl Links {
             timing: self.timing.clone(),
             state: Mutex::new(State::of(member)),
             disk_full: AtomicBool::new(false),
+            round_trips: self.round_trips.clone(),
         })
     }
 }
@@ -154,7 +182,8 @@ pub struct Link {
     timing: Timing,
     state: Mutex<State>,
     /// True if the peer has reported that it is short of disk space.
-    pub disk_full: AtomicBool,
+    disk_full: AtomicBool,
+    round_trips: Arc<RoundTrips>,
 }
 
 struct State {
@@ -165,6 +194,9 @@ struct State {
     /// True if the warning that this peer is unreachable has already been logged for the current outage.
     is_reported: bool,
     not_before: Option<Instant>,
+    /// True if the last dial timed out.
+    has_timed_out: bool,
+    disk_report: Option<DiskReport>,
 }
 
 impl State {
@@ -176,6 +208,8 @@ impl State {
             failures: 0,
             is_reported: false,
             not_before: None,
+            has_timed_out: false,
+            disk_report: None,
         }
     }
 }
@@ -196,6 +230,39 @@ impl Link {
         RaftClient::with_origin(Connection(self.clone()), origin)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    /// Records the state of the peer's disk from its response to an append or a heartbeat.
+    pub fn record_disk_report(&self, response: &Payload) {
+        self.disk_full.store(response.disk_full, Ordering::Release);
+        self.state().disk_report = Some(DiskReport {
+            received: Instant::now(),
+            sync_latency: from_micros(response.sync_latency_us),
+        });
+    }
+
+    pub fn record_round_trip(&self, sample: Duration) {
+        self.round_trips.record(self.id, sample);
+    }
+
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.round_trips.measured(self.id)
+    }
+
+    pub fn is_connected(&self) -> bool {
+        let state = self.state();
+        state.sender.as_ref().is_some_and(|it| !it.is_closed())
+    }
+
+    /// Returns the timeout of the next connection attempt.
+    pub fn dial_timeout(&self) -> Duration {
+        let configured = Duration::from_millis(self.timing.dial_ms);
+        let round_trip = self.round_trips.bounded(self.id);
+        let factor = match round_trip.is_none() || self.state().has_timed_out {
+            true => UNKNOWN_RTT_DIAL_FACTOR,
+            false => 1,
+        };
+        factor * configured + TIMEOUT_ROUND_TRIPS * round_trip.unwrap_or_default()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -242,15 +309,16 @@ impl Link {
 
     /// Dials the peer, with a timeout, and publishes the result.
     async fn connect(self: Arc<Self>, result_sender: watch::Sender<DialResult>) {
-        let deadline = Duration::from_millis(self.timing.dial_ms);
+        let (start, limit) = (Instant::now(), self.dial_timeout());
         let member = self.state().member.clone();
-        let result = match tokio::time::timeout(deadline, self.handshake(&member)).await {
-            Ok(result) => result,
-            Err(_) => Err(format!(
+        let result = tokio::time::timeout(limit, self.handshake(&member)).await;
+        let has_timed_out = result.is_err();
+        let result = result.unwrap_or_else(|_| {
+            Err(format!(
                 "timed out connecting after {} ms",
-                self.timing.dial_ms
-            )),
-        };
+                limit.as_millis()
+            ))
+        });
         let result = result.map_err(|error| NotSent(format!("server {}: {error}", self.id)));
         {
             let mut state = self.state();
@@ -264,6 +332,7 @@ impl Link {
                 return;
             }
             state.dialing = None;
+            state.has_timed_out = has_timed_out;
             match &result {
                 Ok(sender) => {
                     if state.is_reported {
@@ -284,7 +353,9 @@ impl Link {
                     let backoff = backoff.min(MAX_DIAL_BACKOFF_MS);
                     let backoff = rand::random_range(backoff / 2..=backoff);
                     state.failures += 1;
-                    state.not_before = Some(Instant::now() + Duration::from_millis(backoff));
+                    // Count the backoff from the start of the dial, so that a long dial timeout does not also delay
+                    // the next attempt.
+                    state.not_before = Some(start + Duration::from_millis(backoff));
                 }
             }
         }
@@ -292,18 +363,22 @@ impl Link {
     }
 
     async fn handshake(&self, member: &Member) -> Result<Sender, String> {
+        let start = Instant::now();
         let stream = self
             .dial
             .dial(self.id, member)
             .await
             .map_err(|e| e.to_string())?;
         let keep_alive = Duration::from_millis(self.timing.keep_alive_ms);
+        // The TCP and TLS handshakes took two round trips, which gives an estimate for a peer that has none yet.
+        let round_trip = self.round_trips.bounded(self.id);
+        let round_trip = round_trip.unwrap_or_else(|| start.elapsed() / 2);
         let (sender, connection) = hyper::client::conn::http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
             .keep_alive_interval(keep_alive)
-            .keep_alive_timeout(keep_alive)
+            .keep_alive_timeout(keep_alive + TIMEOUT_ROUND_TRIPS * round_trip)
             .keep_alive_while_idle(true)
             .handshake(TokioIo::new(stream))
             .await
@@ -360,6 +435,34 @@ mod tests {
         fn dial(&self, _id: u64, _member: &Member) -> Dialing {
             Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
         }
+    }
+
+    /// A dialer whose connection setup takes 400 ms, as TCP and TLS do at an RTT of 200 ms.
+    struct DistantDial;
+
+    impl Dial for DistantDial {
+        fn dial(&self, _id: u64, _member: &Member) -> Dialing {
+            Box::pin(async {
+                tokio::time::sleep(Duration::from_millis(400)).await;
+                let (near, mut far) = tokio::io::duplex(1 << 10);
+                tokio::spawn(
+                    async move { tokio::io::copy(&mut far, &mut tokio::io::sink()).await },
+                );
+                Ok(Box::new(near) as Box<dyn crate::dial::PeerStream>)
+            })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dial_timeout_adapts_to_a_distant_peer() {
+        let links = Links::new(Arc::new(DistantDial), Timing::default());
+        let link = |id| links.get(id, &Member::default(), Purpose::Log);
+        assert!(link(1).sender().await.is_ok(), "unknown RTT");
+        link(2).record_round_trip(Duration::from_millis(200));
+        assert!(link(2).sender().await.is_ok(), "known RTT");
+        link(3).record_round_trip(Duration::from_millis(1));
+        assert!(link(3).sender().await.is_err(), "outdated RTT");
+        assert!(link(3).sender().await.is_ok(), "after a timeout");
     }
 
     #[derive(Clone, Default)]

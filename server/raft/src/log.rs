@@ -15,9 +15,10 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use tokio::sync::{Notify, oneshot};
 
 use crate::codec::{decode, encode};
-use crate::engine::{Column, Engine, Write};
+use crate::engine::{Column, Done, Engine, Write};
 use crate::entry::{Entry, LogId, Types, Vote};
 use crate::log_size::LogSize;
+use crate::sync_latency::SyncLatency;
 
 pub const VOTE: &[u8] = b"vote";
 pub const PURGED: &[u8] = b"purged";
@@ -45,6 +46,7 @@ pub struct LogStore {
     log_grown: Arc<Notify>,
     /// Notified when pending entries have been written to disk.
     written: Arc<Notify>,
+    pub syncs: Arc<SyncLatency>,
 }
 
 #[derive(Default)]
@@ -162,6 +164,7 @@ impl LogStore {
             limit_bytes,
             log_grown: Arc::default(),
             written: Arc::default(),
+            syncs: Arc::default(),
         })
     }
 
@@ -248,10 +251,26 @@ impl LogStore {
         Ok(found)
     }
 
+    /// Queues a batch of writes, and measures the time until it is durable.
+    fn submit(&self, batch: Vec<Write>, done: Done) {
+        let pending = self.syncs.begin();
+        let measured = move |result| {
+            drop(pending);
+            done(result);
+        };
+        self.engine.persist(batch, Box::new(measured));
+    }
+
+    /// Queues an empty write, to measure the fsync latency of an idle disk.
+    pub fn probe_disk(&self) {
+        // Ignore the result, because a disk failure stops the replica at its next append.
+        self.submit(Vec::new(), Box::new(drop));
+    }
+
     /// Writes a batch after all queued writes, and waits until it is durable.
     async fn persist(&self, batch: Vec<Write>) -> io::Result<()> {
         let (done, persisted) = oneshot::channel();
-        self.engine.persist(
+        self.submit(
             batch,
             Box::new(move |result| {
                 done.send(result).ok();
@@ -369,7 +388,7 @@ impl RaftLogStorage<Types> for LogStore {
             written.notify_one();
             callback.io_completed(result);
         };
-        self.engine.persist(batch, Box::new(done));
+        self.submit(batch, Box::new(done));
         Ok(())
     }
 
@@ -415,7 +434,7 @@ impl RaftLogStorage<Types> for LogStore {
         ];
         // There is no need to wait for the purge to become durable. Entries that reappear after a crash are purged
         // again, and a disk failure stops the replica at its next append.
-        self.engine.persist(
+        self.submit(
             batch,
             Box::new(|result| {
                 if let Err(error) = result {

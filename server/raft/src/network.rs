@@ -3,7 +3,6 @@
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -15,6 +14,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 use trireme_proto::raft::SnapshotChunk;
 
@@ -106,9 +106,8 @@ impl PeerNetwork {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let limit = option
-            .soft_ttl()
-            .max(Duration::from_millis(self.timing.dial_ms));
+        let response_time = Duration::from_millis(self.timing.dial_ms).max(option.soft_ttl());
+        let limit = self.link.dial_timeout() + response_time;
         match tokio::time::timeout(limit, call).await {
             Ok(response) => response.map_err(rpc_error),
             Err(_) => {
@@ -118,17 +117,12 @@ impl PeerNetwork {
         }
     }
 
-    async fn vote_message(
-        &self,
-        message: VoteMessage,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RpcError> {
+    /// Sends a vote or pre-vote request. Only openraft's own, longer timeout applies, because the response can wait for
+    /// the peer's disk.
+    async fn vote_message(&self, message: VoteMessage) -> Result<VoteResponse<Types>, RpcError> {
         let mut client = self.link.client();
-        self.call_with_timeout(&option, async move {
-            let response = client.vote(payload(&message)).await?;
-            parse(&response.into_inner())
-        })
-        .await
+        let response = client.vote(payload(&message)).await.map_err(rpc_error)?;
+        parse(response.get_ref()).map_err(rpc_error)
     }
 }
 
@@ -227,7 +221,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
             let link = self.link.clone();
             let results = responses.map(move |response| {
                 let response = response.map_err(rpc_error)?;
-                link.disk_full.store(response.disk_full, Ordering::Release);
+                link.record_disk_report(&response);
                 parse(&response).map_err(rpc_error)
             });
             Ok(results.boxed())
@@ -238,17 +232,23 @@ impl RaftNetworkV2<Types> for PeerNetwork {
     async fn vote(
         &mut self,
         rpc: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
-        self.vote_message(VoteMessage::Vote(rpc), option).await
+        self.vote_message(VoteMessage::Vote(rpc)).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
-        self.vote_message(VoteMessage::PreVote(rpc), option).await
+        // A pre-vote is the only RTT sample that is available before a leader exists.
+        let (sent, is_connected) = (Instant::now(), self.link.is_connected());
+        let response = self.vote_message(VoteMessage::PreVote(rpc)).await?;
+        if is_connected {
+            self.link.record_round_trip(sent.elapsed());
+        }
+        Ok(response)
     }
 
     async fn full_snapshot(

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::{LinearizerOption, ReadPolicy};
 use tokio::time::Instant;
 use trireme_proto::raft::Payload;
 use trireme_state::{ClusterVersion, Command, Reply, Revision};
@@ -206,8 +206,20 @@ impl Core {
                 None => ProposeResponse::DiskFull { reason },
             };
         }
+        if self.is_disk_blocked() {
+            return ProposeResponse::NotLeader { leader: None };
+        }
+        self.wait_for_lease().await;
         let written = async { self.proposals.enqueue(Proposal(command)).await.await };
-        let written = match tokio::time::timeout(self.timing.propose(), written).await {
+        let written = tokio::select! {
+            biased;
+            written = tokio::time::timeout(self.timing.propose(), written) => written,
+            () = self.wait_until_disk_blocked() => {
+                let reason = "the leader's disk stalled, and leadership has moved".into();
+                return ProposeResponse::Unknown { reason };
+            }
+        };
+        let written = match written {
             Ok(Ok(written)) => written,
             Ok(Err(_)) => {
                 let reason = "Raft has stopped".into();
@@ -339,7 +351,8 @@ impl Core {
         let mut client = self.links.get(leader, &member, Purpose::Log).client();
         // Limit the wait, so that the read is retried on a new leader if the current leader has failed. A new leader is
         // elected well within this time.
-        let limit = deadline.min(Instant::now() + 2 * self.timing.election());
+        let limit = 2 * (self.timing.election() + self.heartbeat_round());
+        let limit = deadline.min(Instant::now() + limit);
         match tokio::time::timeout_at(limit, client.read_index(Payload::default())).await {
             Ok(Ok(response)) => {
                 parse(response.get_ref()).unwrap_or_else(|status| ReadIndexResponse::Failed {
@@ -358,8 +371,11 @@ impl Core {
     pub async fn read_index_as_leader(&self) -> ReadIndexResponse {
         // The leader confirms a ReadIndex request by contacting a quorum. If this server has lost its quorum or its
         // leadership, that never completes, so apply a timeout.
-        let limit = self.timing.election();
-        let confirmed = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
+        let round = self.heartbeat_round();
+        let limit = self.timing.election() + round;
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex);
+        let option = option.with_wait_timeout(self.timing.lease() + round);
+        let confirmed = self.raft.get_read_log_id(option);
         match tokio::time::timeout(limit, confirmed).await {
             Ok(Ok((read, _))) => ReadIndexResponse::Index(read.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {

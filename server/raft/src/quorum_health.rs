@@ -14,6 +14,10 @@ use tokio::time::Instant;
 
 use crate::replica::Core;
 
+/// The part of the leader lease that must remain when a write is queued, so that the lease is still valid when openraft
+/// processes the write.
+const LEASE_RESERVE: Duration = Duration::from_millis(10);
+
 pub struct LeaderContact {
     start: Instant,
     /// Time of the last message from a leader, in milliseconds since `start`.
@@ -43,6 +47,38 @@ impl LeaderContact {
 }
 
 impl Core {
+    /// Returns the network time that the leader needs to have a new heartbeat acknowledged. openraft waits for the
+    /// response to the previous heartbeat first, so this is two round trips.
+    pub fn heartbeat_round(&self) -> Duration {
+        2 * self.links.round_trips.slowest()
+    }
+
+    /// On a slow network, waits for at most one heartbeat round until the leader lease is valid.
+    ///
+    /// openraft rejects writes while the lease is expired, which happens between two acknowledgements if the RTT is a
+    /// large part of the lease. Waiting here is faster than a retry by the server that forwarded the write.
+    pub async fn wait_for_lease(&self) {
+        let round = self.heartbeat_round();
+        let usable = self.timing.lease().saturating_sub(LEASE_RESERVE);
+        if round + Duration::from_millis(self.timing.heartbeat_ms) < usable {
+            return;
+        }
+        let mut metrics = self.raft.metrics();
+        let renewed = async {
+            loop {
+                let is_expired = {
+                    let metrics = metrics.borrow_and_update();
+                    let acked = metrics.last_quorum_acked.as_ref();
+                    metrics.state.is_leader() && acked.is_none_or(|at| at.elapsed() >= usable)
+                };
+                if !is_expired || metrics.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::time::timeout(round, renewed).await.ok();
+    }
+
     /// Returns the peers that have not responded to this leader for half of the proposal timeout, or have not responded
     /// at all in the current term.
     pub fn unresponsive_peers<'a, T: openraft::Instant + 'a>(
@@ -59,8 +95,11 @@ impl Core {
     }
 
     /// Returns true if this server has had no leader, or has been the leader without a quorum, for longer than the
-    /// proposal timeout.
+    /// proposal timeout. Also returns true while its disk has stalled and another server is the leader.
     pub fn has_lost_quorum(&self) -> bool {
+        if self.is_disk_blocked() {
+            return true;
+        }
         let is_leader = self.leadership.borrow().is_leader;
         let since_contact = match is_leader {
             true => {

@@ -24,6 +24,7 @@ use crate::applied::Applied;
 use crate::damage::Failure;
 use crate::dial::{Dial, NoDial};
 use crate::disk_space::{DiskMonitor, FreeSpace};
+use crate::election::ElectionTimer;
 use crate::encryption_at_rest::{Encryption, decrypt_all, decrypt_reply};
 use crate::engine::Engine;
 use crate::entry::Types;
@@ -104,6 +105,9 @@ pub(crate) struct Core {
     pub links: Arc<Links>,
     pub space: Arc<DiskMonitor>,
     pub contact: LeaderContact,
+    pub election: ElectionTimer,
+    /// True while this server rejects requests because its disk has stalled and another server is the leader.
+    pub disk_blocked: watch::Sender<bool>,
     pub timing: Timing,
     pub read_index_batcher: Arc<ReadIndexBatcher>,
     pub cluster: Option<String>,
@@ -131,6 +135,8 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
         enable_pre_vote: Some(true),
+        // `Core::run_election_timer` starts elections instead of openraft's timer.
+        enable_elect: false,
         // Disable openraft's leader restore, so that a restarted leader must win a new election. If it resumed its old
         // term after losing unsynced entries, it could append a different entry at an index for which the followers
         // have already committed an entry.
@@ -216,6 +222,8 @@ impl Replica {
                 links,
                 space,
                 contact: LeaderContact::default(),
+                election: ElectionTimer::default(),
+                disk_blocked: watch::Sender::default(),
                 timing,
                 read_index_batcher: Arc::default(),
                 cluster,
@@ -248,6 +256,8 @@ impl Replica {
             core.tasks.spawn(core.clone().run_version_finalizer());
             core.tasks.spawn(core.clone().complete_joint_consensus());
             core.tasks.spawn(core.clone().transfer_when_disk_full());
+            core.tasks.spawn(core.clone().run_election_timer());
+            core.tasks.spawn(core.clone().monitor_disk_latency());
             Ok(Arc::new(Replica {
                 core,
                 encryption: OnceLock::new(),
@@ -492,7 +502,7 @@ impl Replica {
     }
 
     /// Returns true if this server has had no leader, or has been the leader without a quorum, for longer than the
-    /// proposal timeout.
+    /// proposal timeout. Also returns true while its disk has stalled and another server is the leader.
     pub fn has_lost_quorum(&self) -> bool {
         self.core.has_lost_quorum()
     }

@@ -19,10 +19,12 @@ use trireme_state::ClusterVersion;
 use crate::cluster_version::Release;
 use crate::describe;
 use crate::dial::{PeerStream, buffered};
+use crate::election::LeaderStream;
 use crate::entry::Types;
 use crate::link::{ENCODING_VERSION_HEADER, MAX_MESSAGE_BYTES, REJECTED_CODE, SERVER_ID_HEADER};
 use crate::message::{ChangeMessage, ProposeMessage, SnapshotHeader, VoteMessage, parse, payload};
 use crate::replica::Core;
+use crate::round_trip::to_micros;
 use crate::state_machine::snapshot;
 
 /// The Raft service of one replica. Mount it only on a listener that is restricted to peers.
@@ -121,7 +123,13 @@ impl Raft for RaftService {
         self.check_headers(&request)?;
         let response = match parse(request.get_ref())? {
             VoteMessage::Vote(vote) => self.core.raft.vote(vote).await,
-            VoteMessage::PreVote(vote) => self.core.raft.pre_vote(vote).await,
+            VoteMessage::PreVote(vote) => {
+                let response = self.core.raft.pre_vote(vote).await;
+                if response.as_ref().is_ok_and(|it| it.vote_granted) {
+                    self.core.election.record_pre_vote_granted();
+                }
+                response
+            }
         };
         Ok(Response::new(payload(&response.map_err(internal)?)))
     }
@@ -129,6 +137,8 @@ impl Raft for RaftService {
     async fn transfer_leader(&self, request: Request<Payload>) -> RpcResult {
         self.check_headers(&request)?;
         let message: TransferLeaderRequest<Types> = parse(request.get_ref())?;
+        let term = message.from_leader().leader_id.term;
+        self.core.election.record_transfer(term);
         let response = self
             .core
             .raft
@@ -146,7 +156,9 @@ impl Raft for RaftService {
         let core = self.core.clone();
         let rejected = Arc::new(AtomicBool::new(false));
         let reject = rejected.clone();
+        let mut leader = LeaderStream::new(core.clone());
         let requests = request.into_inner().scan((), move |(), message| {
+            let round_trip_us = message.as_ref().map_or(0, |it| it.round_trip_us);
             let message =
                 message.and_then(|message| parse::<AppendEntriesRequest<Types>>(&message));
             let accepted = match message {
@@ -155,7 +167,7 @@ impl Raft for RaftService {
                     None
                 }
                 Ok(message) => {
-                    core.contact.record();
+                    leader.record(&message.vote, round_trip_us);
                     Some(message)
                 }
                 Err(status) => {
@@ -165,11 +177,12 @@ impl Raft for RaftService {
             };
             std::future::ready(accepted)
         });
-        let space = self.core.space.clone();
+        let (space, syncs) = (self.core.space.clone(), self.core.log.syncs.clone());
         let responses = self.core.raft.stream_append(requests).map(move |response| {
             let response = payload(&response.map_err(internal)?);
             Ok(Payload {
                 disk_full: space.low(),
+                sync_latency_us: to_micros(syncs.expected()),
                 ..response
             })
         });

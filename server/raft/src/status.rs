@@ -11,6 +11,8 @@ use crate::replica::Core;
 
 impl Core {
     pub fn status(&self) -> ReplicaStatus {
+        self.update_stall_alarm();
+        let is_blocked = self.is_disk_blocked();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let progress = self.applied.progress();
@@ -19,9 +21,12 @@ impl Core {
         let matched = metrics.replication.iter().flatten();
         ReplicaStatus {
             id: self.id,
-            role: role(metrics.state),
+            role: match role(metrics.state) {
+                Role::Leader if is_blocked => Role::Follower,
+                role => role,
+            },
             term: metrics.current_term,
-            leader: metrics.current_leader,
+            leader: metrics.current_leader.filter(|_| !is_blocked),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: progress.index,
             snapshot_index: index(&metrics.snapshot),
@@ -51,13 +56,15 @@ impl Core {
 
     pub async fn publish_leadership(self: Arc<Self>, sender: watch::Sender<Leadership>) {
         let mut metrics = self.raft.server_metrics();
+        let mut blocked = self.disk_blocked.subscribe();
         loop {
+            let is_blocked = *blocked.borrow_and_update();
             let now = {
                 let metrics = metrics.borrow_and_update();
                 Leadership {
-                    leader: metrics.current_leader,
+                    leader: metrics.current_leader.filter(|_| !is_blocked),
                     term: metrics.vote.leader_id.term,
-                    is_leader: metrics.state == ServerState::Leader,
+                    is_leader: metrics.state == ServerState::Leader && !is_blocked,
                 }
             };
             sender.send_if_modified(|published| {
@@ -67,6 +74,7 @@ impl Core {
             });
             tokio::select! {
                 () = self.stop.cancelled() => break,
+                _ = blocked.changed() => {}
                 changed = metrics.changed() => if changed.is_err() { break },
             }
         }

@@ -1,8 +1,8 @@
 //! The async runtime for openraft: Tokio with coarser timers.
 //!
 //! openraft checks its timeouts five times per heartbeat interval. Each tick wakes the process, and these wakeups
-//! account for a quarter of the CPU use of an idle server. Ticking every half heartbeat interval delays the detection
-//! of a dead leader by at most 35 ms.
+//! account for a quarter of the CPU use of an idle server. Ticking every half heartbeat interval is enough, because
+//! the ticks only trigger heartbeats.
 
 use std::time::Duration;
 
@@ -25,8 +25,9 @@ const MIN_TICK_SLEEP: Duration = Duration::from_micros(10);
 /// linearizable read.
 ///
 /// The minimum also applies to vote and leader transfer RPCs. It does not delay elections, because a longer timeout for
-/// those RPCs only means that a later response can still be used.
-const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(500);
+/// those RPCs only means that a later response can still be used. The value allows for a new connection to a distant
+/// peer, followed by a slow fsync on that peer.
+const MIN_RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The async runtime that openraft uses. It behaves like Tokio's runtime, with two exceptions.
 /// [`sleep_until`](AsyncRuntime::sleep_until) lengthens short sleeps to reduce idle wakeups, and

@@ -7,23 +7,30 @@ use crate::cluster_version::Release;
 /// Minimum heartbeat interval. The timer does not tick often enough to support a shorter interval.
 pub const HEARTBEAT_MIN_MS: u64 = 70;
 
-/// Timings and limits of a replica. The defaults suit servers on one local network.
+/// An adaptive election timeout is at least this multiple of the measured latency. A campaign takes up to four round
+/// trips before the candidate requests votes: TCP, TLS, the pre-vote, and one to spare for a retransmission.
+const LATENCIES_PER_ELECTION_TIMEOUT: u32 = 4;
+
+/// Timings and limits of a replica. The defaults suit round-trip times of up to 200 ms between servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Heartbeat interval. Must be at least [`HEARTBEAT_MIN_MS`].
     pub heartbeat_ms: u64,
     /// Lower and upper bounds of the randomized election timeout. A follower first waits for the leader lease to
     /// expire, and then for the election timeout. The lease duration equals the upper bound. A dead leader is therefore
-    /// replaced after about the sum of the two bounds.
+    /// replaced after about the sum of the two bounds, or after the lease alone if its connections were closed.
     pub election_min_ms: u64,
     pub election_max_ms: u64,
+    /// If true, the election timeout grows beyond its bounds when the measured RTT and fsync latency require it.
+    pub adaptive_election: bool,
     /// How long a proposal waits for a leader, and then for its outcome.
     pub propose_ms: u64,
     /// How long a linearizable read waits for a leader and for the local state to catch up.
     pub read_ms: u64,
-    /// Timeout for connecting to a peer.
+    /// Timeout for connecting to a peer on a local network. It is extended according to the RTT.
     pub dial_ms: u64,
-    /// HTTP/2 keep-alive: a ping is sent after this long without traffic, and times out after the same duration.
+    /// HTTP/2 keep-alive: a ping is sent after this long without traffic, and times out after the same duration,
+    /// extended according to the RTT.
     pub keep_alive_ms: u64,
     /// Interval at which a watch without new events sends a progress notification, which tells the client the revision
     /// that the watch has reached.
@@ -63,6 +70,7 @@ impl Default for Timing {
             heartbeat_ms: HEARTBEAT_MIN_MS,
             election_min_ms: 210,
             election_max_ms: 350,
+            adaptive_election: true,
             propose_ms: 10_000,
             read_ms: 5_000,
             dial_ms: 300,
@@ -111,7 +119,44 @@ impl Timing {
         Duration::from_millis(2 * self.election_max_ms)
     }
 
+    /// Returns the duration of the leader lease, for which a follower rejects votes after a message from its leader.
+    pub(crate) fn lease(&self) -> Duration {
+        Duration::from_millis(self.election_max_ms)
+    }
+
+    /// Returns the election timeout for a measured latency. `jitter`, from 0 to 1, selects a value between the bounds.
+    pub(crate) fn election_timeout(&self, latency: Duration, jitter: f64) -> Duration {
+        let min = Duration::from_millis(self.election_min_ms);
+        let max = Duration::from_millis(self.election_max_ms);
+        let needed = match self.adaptive_election {
+            true => LATENCIES_PER_ELECTION_TIMEOUT * latency,
+            false => Duration::ZERO,
+        };
+        let (min, max) = (min.max(needed), max.max(needed * 5 / 3));
+        min + max.saturating_sub(min).mul_f64(jitter)
+    }
+
     pub(crate) fn read(&self) -> Duration {
         Duration::from_millis(self.read_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn election_timeout_adapts_only_to_high_latency_and_only_if_enabled() {
+        let bounds = |adaptive_election, latency_ms| {
+            let timing = Timing {
+                adaptive_election,
+                ..Timing::default()
+            };
+            let latency = Duration::from_millis(latency_ms);
+            [0.0, 1.0].map(|jitter| timing.election_timeout(latency, jitter).as_millis())
+        };
+        assert_eq!(bounds(true, 20), [210, 350]);
+        assert_eq!(bounds(true, 150), [600, 1_000]);
+        assert_eq!(bounds(false, 150), [210, 350]);
     }
 }

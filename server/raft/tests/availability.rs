@@ -1,4 +1,4 @@
-//! Tests that the cluster keeps its quorum with slow links and during membership changes.
+//! Tests that the cluster keeps its quorum with slow links, after the loss of its leader and during membership changes.
 
 mod fleet;
 
@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fleet::slow_link::SlowLink;
-use fleet::{Fleet, put, wait_until};
-use trireme_raft::Timing;
+use fleet::{Fleet, TIMEOUT, put, wait_until};
+use trireme_raft::{ElectionCause, Timing};
 
 /// Returns timings with the default heartbeat interval, and with election timeouts that are too long to expire by
 /// accident on a busy test machine.
@@ -21,7 +21,7 @@ fn stable_leader() -> Timing {
 
 /// Checks that reads and writes work on slow network links after all traffic was paused. With a round-trip time of 44
 /// ms, two round trips exceed the heartbeat interval. With 100 ms, one round trip exceeds it. The 700 ms pause also
-/// exceeds the heartbeat timeout, so some responses arrive after their heartbeat has timed out.
+/// exceeds several heartbeat intervals, so the responses to repeated heartbeats arrive late.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_and_writes_resume_after_a_pause_on_slow_links() {
     let link = SlowLink::default();
@@ -112,5 +112,91 @@ async fn a_new_leader_reports_its_dead_predecessor_as_unresponsive() {
         |status| status.unresponsive == [dead],
     )
     .await;
+    fleet.kill_all().await;
+}
+
+/// Returns the causes of the elections that a server has won, once it has won one.
+async fn election_causes(fleet: &Fleet, id: u64) -> Vec<ElectionCause> {
+    let causes = || Vec::from_iter(fleet.at(id).measurements().elections.into_keys());
+    wait_until(fleet.at(id), "an election is counted", |_| {
+        !causes().is_empty()
+    })
+    .await;
+    causes()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_disconnects_is_replaced() {
+    let mut fleet = Fleet::of_three(stable_leader()).await;
+    assert_eq!(election_causes(&fleet, 1).await, [ElectionCause::Startup]);
+    // A read barrier needs a heartbeat, and the first heartbeats open the streams whose closing is detected.
+    for id in [2, 3, 2, 3] {
+        fleet.at(id).read_barrier().await.unwrap();
+    }
+    fleet.kill(1).await;
+    let causes = election_causes(&fleet, fleet.leader().await).await;
+    assert_eq!(causes, [ElectionCause::LeaderDisconnected]);
+    fleet.kill_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_falls_silent_is_replaced() {
+    let mut fleet = Fleet::new(stable_leader());
+    let link = SlowLink::default();
+    fleet.link = Some(link.clone());
+    fleet.start(1).await;
+    fleet.at(1).initialize(fleet.members.clone()).await.unwrap();
+    fleet.leader().await;
+    // Only server 1's outgoing connections use the link that is paused.
+    fleet.link = None;
+    for id in [2, 3] {
+        fleet.start(id).await;
+        let member = fleet.members[&id].clone();
+        fleet.at(1).add_learner(id, member).await.unwrap();
+        fleet.at(1).promote(id).await.unwrap();
+    }
+    // A membership change closes streams. Send further heartbeats, so that the leader's last message is not a close.
+    for id in [2, 3, 2, 3] {
+        fleet.at(id).read_barrier().await.unwrap();
+    }
+    let replaced = wait_until(fleet.at(2), "there is a new leader", |status| {
+        matches!(status.leader, Some(2 | 3))
+    });
+    tokio::select! {
+        () = link.pause(2 * TIMEOUT) => {}
+        () = replaced => {}
+    }
+    let causes = election_causes(&fleet, fleet.leader().await).await;
+    assert_eq!(causes, [ElectionCause::HeartbeatTimeout]);
+    fleet.kill_all().await;
+}
+
+/// Checks that servers with the default timings, none of which has measured the RTT yet, elect a leader and serve
+/// requests at an RTT of 200 ms.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_default_timings_work_from_a_cold_start_on_slow_links() {
+    let round_trip = Duration::from_millis(200);
+    let link = SlowLink::default();
+    let mut fleet = Fleet::new(Timing::default());
+    fleet.link = Some(link.clone());
+    fleet.form_three().await;
+    fleet.converged().await;
+    fleet.kill_all().await;
+    link.set_round_trip(round_trip);
+    for id in 1..=3 {
+        fleet.start(id).await;
+    }
+    fleet.leader().await;
+    for id in 1..=3 {
+        fleet.at(id).read_barrier().await.unwrap();
+        fleet.at(id).propose(put("/a", "1")).await.unwrap();
+    }
+    for id in 1..=3 {
+        wait_until(fleet.at(id), "the RTT is measured", |_| {
+            let measured = fleet.at(id).measurements().round_trips;
+            !measured.is_empty() && measured.values().all(|it| *it >= round_trip)
+        })
+        .await;
+    }
     fleet.kill_all().await;
 }
