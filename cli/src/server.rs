@@ -68,6 +68,10 @@ pub struct Options {
     /// How long overwritten revisions stay readable, for resumed watches and paginated lists
     #[arg(long, alias = "history-seconds", value_name = "SECONDS", env = "TRIREME_HISTORY_SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
     history_retention_seconds: u64,
+    /// Size of the store, in MiB, at which writes that grow it are rejected; 0 disables the quota. Use the same value on
+    /// all servers
+    #[arg(long, value_name = "MIB", env = "TRIREME_STORE_QUOTA_MIB", default_value_t = Timing::default().quota_bytes >> 20)]
+    store_quota_mib: u64,
     /// How long all servers must run a newer release before the upgrade is finalized and the cluster version increases.
     /// Until then, servers can be rolled back
     #[arg(long, alias = "raise-seconds", value_name = "SECONDS", env = "TRIREME_RAISE_SECONDS", default_value_t = Timing::default().finalize_ms / 1000)]
@@ -143,6 +147,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             election_max_ms: election_ms * 5 / 3,
             adaptive_election: options.election_ms.is_none(),
             finalize_ms: options.upgrade_finalize_seconds.saturating_mul(1000),
+            quota_bytes: options.store_quota_mib.saturating_mul(1 << 20),
             ..Timing::default()
         },
         history: Duration::from_secs(options.history_retention_seconds),

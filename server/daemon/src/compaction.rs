@@ -1,5 +1,5 @@
 //! Compaction: the leader discards revisions that are older than the retention period (five minutes by default), as
-//! kube-apiserver does with etcd.
+//! kube-apiserver does with etcd. When space is short, the Raft replica compacts earlier by itself.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

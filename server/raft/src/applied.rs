@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use trireme_state::{ClusterVersion, Event, Meta, Revision, in_range};
 
+use crate::history_size::HistorySize;
 use crate::read_cache::ReadCache;
 
 /// Size limit of the in-memory event buffer. A watcher that is further behind reads from the store.
@@ -74,6 +75,7 @@ pub struct Applied {
     progress: tokio::sync::watch::Sender<Progress>,
     recent: Mutex<EventBuffer>,
     pub read_cache: ReadCache,
+    pub history: HistorySize,
 }
 
 #[derive(Default)]
@@ -113,6 +115,7 @@ impl Applied {
             progress: tokio::sync::watch::Sender::new(Progress::new(index, meta)),
             recent: Mutex::new(recent),
             read_cache: ReadCache::default(),
+            history: HistorySize::default(),
         }
     }
 
@@ -133,6 +136,7 @@ impl Applied {
     /// Called after a write to the store. Publishes the new apply progress and the write's events in revision order,
     /// and wakes the watchers whose key range matches.
     pub fn publish(&self, index: u64, meta: Meta, revision_events: Vec<RevisionEvents>) {
+        self.history.record(meta, &revision_events);
         {
             let mut recent = self.recent();
             for revision_events in revision_events {

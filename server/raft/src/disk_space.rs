@@ -3,8 +3,8 @@
 //! A failed disk write would stop the replica, so two thresholds keep the disk from filling up.
 //!
 //! Below [`RESERVE_BYTES`], a replica reports that it is low on space. A leader that is low on space transfers
-//! leadership (`leader_transfer.rs`). The leader rejects proposals if the members that still have space do not form a
-//! quorum.
+//! leadership (`leader_transfer.rs`). If the members that still have space do not form a quorum, the leader rejects
+//! proposals that grow the store (`admission.rs`).
 //!
 //! Below [`CRITICAL_BYTES`], a replica also stops accepting log entries from the leader. It fails requests that would
 //! wait for those entries. Raft votes are small enough to be written even below that threshold.
@@ -13,18 +13,26 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The free space threshold below which proposals are rejected. It leaves room for flushing all memtables, a WAL at its
+/// The free space threshold below which the store may not grow. It leaves room for flushing all memtables, a WAL at its
 /// size limit, and the output of a compaction.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 /// The free space threshold below which log entries are rejected. It leaves room for writing votes and the data that is
 /// already in memory.
 pub const CRITICAL_BYTES: u64 = 24 << 20;
+/// The free space that the leader needs to propose a delete. It exceeds `CRITICAL_BYTES`, so that followers with equally
+/// full disks still accept the entry.
+pub const MIN_DELETE_BYTES: u64 = 32 << 20;
+/// The free space that a replica needs to reclaim space, which begins with a flush of all memtables.
+pub const MIN_RECLAIM_BYTES: u64 = 16 << 20;
+/// How long space is still reclaimed urgently after a shortage has ended. Without this period, reclaiming would stop as
+/// soon as there is room for one write, and the next write would be rejected again.
+pub(crate) const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// Interval between checks of the free disk space. It is short enough that even a fast disk cannot fill the reserved
 /// space (`RESERVE_BYTES`) between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,14 +40,38 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A function that returns the free disk space in bytes.
 pub type FreeSpace = Arc<dyn Fn() -> io::Result<u64> + Send + Sync>;
 
-#[derive(Default)]
 pub struct DiskMonitor {
+    source: FreeSpace,
+    free_bytes: AtomicU64,
     low: AtomicBool,
     critical: AtomicBool,
     changed: Notify,
 }
 
 impl DiskMonitor {
+    pub fn new(source: FreeSpace) -> DiskMonitor {
+        let monitor = DiskMonitor {
+            source,
+            free_bytes: AtomicU64::new(u64::MAX),
+            low: AtomicBool::default(),
+            critical: AtomicBool::default(),
+            changed: Notify::new(),
+        };
+        monitor.refresh();
+        monitor
+    }
+
+    /// Returns the free disk space as of the last check.
+    pub fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Acquire)
+    }
+
+    /// Checks the free disk space now, and returns it.
+    pub fn measure(&self) -> u64 {
+        self.refresh();
+        self.free_bytes()
+    }
+
     /// Returns true if free space is below the reserve, so that proposals are rejected.
     pub fn low(&self) -> bool {
         self.low.load(Ordering::Acquire)
@@ -70,14 +102,15 @@ impl DiskMonitor {
         self.critical.load(Ordering::Acquire)
     }
 
-    pub fn refresh(&self, free: &FreeSpace) {
-        let free = match free() {
+    fn refresh(&self) {
+        let free = match (self.source)() {
             Ok(free) => free,
             Err(error) => {
                 tracing::warn!(%error, "failed to query the free disk space");
                 return;
             }
         };
+        self.free_bytes.store(free, Ordering::Release);
         let low = free < RESERVE_BYTES;
         if self.low.swap(low, Ordering::AcqRel) != low {
             self.changed.notify_waiters();
@@ -93,13 +126,13 @@ impl DiskMonitor {
         }
     }
 
-    pub async fn run(&self, free: FreeSpace, stop: CancellationToken) {
+    pub async fn run(&self, stop: CancellationToken) {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = ticks.tick() => self.refresh(&free),
+                _ = ticks.tick() => self.refresh(),
             }
         }
     }

@@ -108,6 +108,24 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Returns the free disk space in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
+
+    /// Returns the disk space that the `State` column family uses, including deleted data that is still on disk. Returns
+    /// `None` if the engine does not manage its disk space. The replica then has no quota, reclaims no space, and
+    /// rejects every write on a full disk.
+    fn state_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Removes deleted data from about `step_bytes` of a column's files, beginning at the key `start`. Calls `done` with
+    /// the key at which to continue, or with `None` at the end of the column.
+    fn compact(&self, _column: Column, _start: Bytes, _step_bytes: u64, done: Done<Option<Bytes>>) {
+        done(Ok(None));
+    }
+
+    /// Sets whether background work must use little temporary disk space, at the cost of more disk writes.
+    fn conserve_space(&self, _is_enabled: bool, done: Done) {
+        done(Ok(()));
+    }
 }
 
 /// A durable, immutable copy of the store, which is sent to other replicas as a Raft snapshot.

@@ -12,6 +12,9 @@ pub enum ProposeError {
     /// members that still have space do not form a quorum.
     #[error("disk full: {0}")]
     DiskFull(String),
+    /// The command was not proposed because it would grow a store that has reached its quota.
+    #[error("{0}")]
+    QuotaExceeded(String),
     /// The command exceeds the maximum size of a log entry. It was not proposed.
     #[error("the Raft command has {bytes} bytes, which exceeds the limit of {limit}")]
     TooLarge { bytes: usize, limit: usize },

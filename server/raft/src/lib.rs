@@ -8,7 +8,7 @@
 //! - After [`read_barrier`](Replica::read_barrier), a read sees every write that was acknowledged before the call.
 //! - Any error other than [`Unknown`](ProposeError::Unknown) means that the command had no effect.
 //! - A watch has no gaps or duplicates, even when it resumes on another replica.
-//! - When the disk is almost full, writes are rejected before any data can be damaged. Reads continue.
+//! - At the quota or on an almost full disk, writes that grow the store are rejected. Reads and deletes continue.
 //! - A replica whose store is found to be damaged or to differ from a quorum stops, and can then be [`repair`]ed.
 //! - Values that an [`Encryption`] encrypts on write are stored encrypted on every replica, and decrypted on read.
 //!
@@ -16,7 +16,8 @@
 //! Outgoing connections come from a [`Dial`](dial::Dial). Incoming connections come from the listener that the
 //! [`service`](Replica::service) is mounted on. No task blocks on the disk, and only the engine starts threads.
 //!
-//! Out of scope: the meaning of keys, TLS identities, and deciding when to change the membership or to compact.
+//! Out of scope: the meaning of keys, TLS identities, and deciding when to change the membership, and the history's
+//! retention period.
 
 #![forbid(unsafe_code)]
 
@@ -28,6 +29,7 @@ mod quorum_health;
 pub mod repair;
 pub mod rocks;
 
+mod admission;
 mod alarm;
 mod applied;
 mod batch_delay;
@@ -47,6 +49,8 @@ mod forward;
 #[cfg(test)]
 mod golden;
 mod heartbeat;
+mod history_limit;
+mod history_size;
 mod integrity;
 mod joint_consensus;
 mod leader_transfer;
@@ -64,8 +68,10 @@ mod proposal_queue;
 mod propose;
 mod quarantine;
 mod quorum_check;
+mod quota;
 mod read_cache;
 mod read_index;
+mod reclaim;
 mod replica;
 mod round_trip;
 mod service;

@@ -184,6 +184,11 @@ impl LogStore {
         )
     }
 
+    /// Returns the index up to which the log must be purged to fit in `limit` bytes, or `None` if it already fits.
+    pub fn excess(&self, limit: u64) -> Option<u64> {
+        self.shared().log_size.excess(limit)
+    }
+
     /// Returns the term of the stored vote and the index of the last entry.
     pub fn position(&self) -> (u64, u64) {
         let shared = self.shared();

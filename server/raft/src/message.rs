@@ -34,7 +34,7 @@ pub enum ProposeResponse {
     NotLeader {
         leader: Option<u64>,
     },
-    /// The command was not proposed because of a lack of disk space.
+    /// The command was not proposed because of a lack of disk space, or because of the store quota.
     DiskFull {
         reason: String,
     },

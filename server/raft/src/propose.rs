@@ -16,6 +16,7 @@ use crate::entry::Proposal;
 use crate::error::{ProposeError, ReadError};
 use crate::link::{Purpose, not_sent};
 use crate::message::{ProposeMessage, ProposeResponse, ReadIndexResponse, parse, payload};
+use crate::quota;
 use crate::replica::Core;
 
 /// Maximum size of a log entry. The limit allows for the largest Kubernetes object (1.5 MiB), and for a transaction of
@@ -151,6 +152,9 @@ impl Core {
                 Some(leader) => format!("leadership is moving to server {leader}"),
                 None => "an election is in progress".into(),
             })),
+            ProposeResponse::DiskFull { reason } if reason.starts_with(quota::REASON_PREFIX) => {
+                Err(ProposeError::QuotaExceeded(reason))
+            }
             ProposeResponse::DiskFull { reason } => Err(ProposeError::DiskFull(reason)),
             ProposeResponse::Unknown { reason } => Err(ProposeError::Unknown(reason)),
         }
@@ -198,19 +202,19 @@ impl Core {
     }
 
     pub async fn propose_as_leader(&self, command: Bytes) -> ProposeResponse {
-        if let Some(reason) = self.disk_full_reason() {
-            return match self.transfer_target() {
-                // This leader's disk is full, and it is about to transfer leadership to a server with free space.
-                // Respond with `NotLeader`, so that the caller retries there.
-                Some(_) => ProposeResponse::NotLeader { leader: None },
-                None => ProposeResponse::DiskFull { reason },
-            };
-        }
         if self.is_disk_blocked() {
             return ProposeResponse::NotLeader { leader: None };
         }
+        match self.admit(&command).await {
+            Ok(()) => self.commit(Proposal(command)).await,
+            Err(response) => response,
+        }
+    }
+
+    /// Appends a proposal to the leader's log, regardless of the quota and the free space, and waits for its outcome.
+    pub async fn commit(&self, proposal: Proposal) -> ProposeResponse {
         self.wait_for_lease().await;
-        let written = async { self.proposals.enqueue(Proposal(command)).await.await };
+        let written = async { self.proposals.enqueue(proposal).await.await };
         let written = tokio::select! {
             biased;
             written = tokio::time::timeout(self.timing.propose(), written) => written,
@@ -253,8 +257,8 @@ impl Core {
         }
     }
 
-    /// Returns the reason if proposals must be rejected for lack of disk space.
-    fn disk_full_reason(&self) -> Option<String> {
+    /// Returns the reason if writes that grow the store must be rejected for lack of disk space.
+    pub fn disk_full_reason(&self) -> Option<String> {
         if self.space.low() {
             let reserve = crate::disk_space::RESERVE_BYTES >> 20;
             let id = self.id;

@@ -19,6 +19,7 @@ use trireme_state::{
     ClusterVersion, Command, RangeError, RangeReply, RangeRequest, Reply, Revision,
 };
 
+use crate::admission::Throttle;
 use crate::alarm::Alarms;
 use crate::applied::Applied;
 use crate::damage::Failure;
@@ -38,6 +39,7 @@ use crate::member::{Finalization, Leadership, Member, ReplicaStatus};
 use crate::network::Network;
 use crate::proposal_queue::ProposalQueue;
 use crate::quorum_health::LeaderContact;
+use crate::quota::Quota;
 use crate::read_index::ReadIndexBatcher;
 use crate::rocks::{Owner, RocksEngine};
 use crate::service::RaftService;
@@ -104,6 +106,8 @@ pub(crate) struct Core {
     pub forward_queue: ForwardQueue,
     pub links: Arc<Links>,
     pub space: Arc<DiskMonitor>,
+    pub quota: Quota,
+    pub throttle: tokio::sync::Mutex<Throttle>,
     pub contact: LeaderContact,
     pub election: ElectionTimer,
     /// True while this server rejects requests because its disk has stalled and another server is the leader.
@@ -206,8 +210,7 @@ impl Replica {
                 let engine = engine.clone();
                 Arc::new(move || engine.free_bytes())
             });
-            let space = Arc::new(DiskMonitor::default());
-            space.refresh(&free_space);
+            let space = Arc::new(DiskMonitor::new(free_space));
             let (sender, leadership) = watch::channel(Leadership::default());
             let (proposal_queue, proposals) = ProposalQueue::new();
             let (forward_queue, forward_worker) = ForwardQueue::new();
@@ -221,6 +224,8 @@ impl Replica {
                 forward_queue,
                 links,
                 space,
+                quota: Quota::default(),
+                throttle: tokio::sync::Mutex::default(),
                 contact: LeaderContact::default(),
                 election: ElectionTimer::default(),
                 disk_blocked: watch::Sender::default(),
@@ -239,8 +244,7 @@ impl Replica {
             });
             let monitor = core.space.clone();
             let stop = core.stop.clone();
-            core.tasks
-                .spawn(async move { monitor.run(free_space, stop).await });
+            core.tasks.spawn(async move { monitor.run(stop).await });
             core.tasks.spawn(core.clone().publish_leadership(sender));
             let proposal_task = proposals.run(
                 core.raft.clone(),
@@ -251,6 +255,9 @@ impl Replica {
             core.tasks
                 .spawn(forward_worker.run(core.timing.propose(), core.stop.clone()));
             core.tasks.spawn(core.clone().limit_log_size(log));
+            core.tasks.spawn(core.clone().monitor_quota());
+            core.tasks.spawn(core.clone().limit_history());
+            core.tasks.spawn(core.clone().reclaim_space());
             core.tasks.spawn(core.clone().stop_when_damaged());
             core.tasks.spawn(core.clone().compare_replicas());
             core.tasks.spawn(core.clone().run_version_finalizer());

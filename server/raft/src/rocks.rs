@@ -527,4 +527,20 @@ impl Engine for RocksEngine {
     fn free_bytes(&self) -> io::Result<u64> {
         free_bytes(&self.inner.directory)
     }
+
+    fn state_bytes(&self) -> Option<u64> {
+        Some(self.inner.state_bytes())
+    }
+
+    fn compact(&self, column: Column, start: Bytes, step_bytes: u64, done: Done<Option<Bytes>>) {
+        let inner = self.inner.clone();
+        let job = move || done(inner.compact(column, &start, step_bytes));
+        self.worker.run(Box::new(job));
+    }
+
+    fn conserve_space(&self, is_enabled: bool, done: Done) {
+        let inner = self.inner.clone();
+        let job = move || done(inner.conserve_space(is_enabled));
+        self.worker.run(Box::new(job));
+    }
 }

@@ -43,6 +43,9 @@ pub struct Timing {
     /// Size limit of the retained log in bytes, regardless of the number of entries. A snapshot is taken whenever the
     /// log grows by half of this limit.
     pub log_bytes: u64,
+    /// The store quota: the size of the objects and their history on disk at which writes that grow the store are
+    /// rejected. 0 means no quota.
+    pub quota_bytes: u64,
     /// Interval between two rounds of the leader's consistency check.
     pub compare_ms: u64,
     /// Minimum pause between two scrubs of the store.
@@ -84,6 +87,9 @@ impl Default for Timing {
             // 128 MiB is roughly the size of the log at the `snapshot_entries` and `keep_entries` limits, if objects
             // are 1.5 KiB each. A byte limit is also needed because a single entry can be up to 8 MiB.
             log_bytes: 128 << 20,
+            // 8 GiB is the largest size that etcd suggests. 150,000 pods and 5,000 nodes of 20 KiB each take 3 GiB
+            // before compression.
+            quota_bytes: 8 << 30,
             compare_ms: 1_000,
             scrub_ms: 30_000,
             finalize_ms: 3_600_000,

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use fleet::space::{delete, eventually, random_bytes};
 use fleet::{Fleet, prefix, put, value, wait_until};
 use trireme_raft::engine::{Column, Engine, Write};
 use trireme_raft::rocks::{Owner, RocksEngine};
@@ -213,6 +214,56 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     fleet.converged().await;
     fleet.kill_all().await;
     drop(disks);
+}
+
+/// Fills the disks of all servers with live objects, so that no purge of the log or the history can make room. The
+/// objects are larger than the reserve, so their copies in the history do not fit on the disks all at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletes_free_space_when_all_disks_are_full() {
+    const OBJECT_BYTES: usize = 512 << 10;
+    /// The disks count as full once every write has been rejected for this long.
+    const FULL_PERIOD: Duration = Duration::from_secs(2);
+    let mut fleet = Fleet::new(Timing::default());
+    let disks = [1, 2, 3].map(|id| Tmpfs::mount(&fleet.path(id), 160));
+    if disks.iter().any(Option::is_none) {
+        trireme_skip::skip("mounting requires root");
+        return;
+    }
+    fleet.form_three().await;
+    let replica = fleet.at(2);
+    let create = |n| replica.propose(put(format!("/big/{n}"), random_bytes(OBJECT_BYTES)));
+    let (mut stored, mut stored_at) = (0, Instant::now());
+    while stored_at.elapsed() < FULL_PERIOD || stored * OBJECT_BYTES < 64 << 20 {
+        assert!(
+            stored_at.elapsed() < fleet::TIMEOUT,
+            "only {stored} objects fit"
+        );
+        match create(stored).await {
+            Ok(_) => (stored, stored_at) = (stored + 1, Instant::now()),
+            // A leader transfer, which begins when one disk is full before the others, can leave an outcome unknown.
+            Err(ProposeError::DiskFull(_) | ProposeError::Unknown(_)) => {}
+            Err(error) => panic!("{error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    println!("full after {stored} objects");
+    for n in 0..=stored {
+        match replica.propose(delete(format!("/big/{n}"))).await {
+            Ok(_) | Err(ProposeError::Unknown(_)) => {}
+            Err(error) => panic!("failed to delete object {n} of {stored}: {error}"),
+        }
+    }
+    for id in [1, 2, 3] {
+        let is_free = async || {
+            let disk = rustix::fs::statvfs(fleet.path(id)).unwrap();
+            disk.f_bavail * disk.f_frsize > 96 << 20
+        };
+        eventually("the space of the deleted objects is free", is_free).await;
+    }
+    eventually("writes succeed again", async || create(0).await.is_ok()).await;
+    assert_eq!(replica.range(&prefix("/big/")).unwrap().kvs.len(), 1);
+    fleet.converged().await;
+    fleet.kill_all().await;
 }
 
 /// Checks that the storage engine returns an error on a completely full disk, and does not abort the process. The abort

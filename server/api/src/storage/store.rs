@@ -420,8 +420,11 @@ fn propose_error(error: ProposeError) -> Status {
         )),
         ProposeError::DiskFull(location) => Status::unavailable(format!(
             "nothing was written because the disk of a server is full: {location}; writes resume automatically \
-             once space is freed, and reads are not affected"
+             once objects are deleted or other space is freed, and reads are not affected"
         )),
+        ProposeError::QuotaExceeded(reason) => {
+            Status::unavailable(format!("nothing was written because {reason}"))
+        }
         ProposeError::TooLarge { limit, .. } => errors::too_large(limit),
         ProposeError::ClusterVersion { .. } | ProposeError::Encryption(_) => {
             errors::unavailable(error.to_string())

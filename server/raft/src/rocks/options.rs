@@ -16,6 +16,10 @@ const TOTAL_WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// file is small but spans the whole key space, so a compaction rewrites the entire next level, up to 64 MiB. A higher
 /// value means fewer compactions, but makes every read check more files.
 const STATE_COMPACTION_TRIGGER: i32 = 8;
+/// Size of the SST files that a compaction writes.
+const FILE_BYTES: u64 = 16 << 20;
+/// Size limit of the level that flushed files are compacted into.
+const BASE_LEVEL_BYTES: u64 = 64 << 20;
 /// Size of the block cache. It only needs to hold frequently read blocks, because the operating system's page cache
 /// holds the other blocks.
 const BLOCK_CACHE_BYTES: usize = 16 << 20;
@@ -76,8 +80,8 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     let mut options = Options::default();
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_write_buffer_number(WRITE_BUFFERS);
-    options.set_target_file_size_base(16 << 20);
-    options.set_max_bytes_for_level_base(64 << 20);
+    options.set_target_file_size_base(FILE_BYTES);
+    options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
     options.set_level_compaction_dynamic_level_bytes(true);
     let mut table = BlockBasedOptions::default();
     if let Ok(cache) = Cache::new_lru_cache(BLOCK_CACHE_BYTES) {
@@ -98,6 +102,30 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     }
     options.set_block_based_table_factory(&table);
     options
+}
+
+/// Returns the options that determine the size of a compaction, which can be changed while the database is open.
+///
+/// A compaction deletes its input only after it has written all of its output. Small compactions write less than
+/// `CRITICAL_BYTES`, so they fit on a disk that is almost full. Normal ones use the values of `family_options` and
+/// RocksDB's defaults.
+pub(super) fn compaction_options(column: Column, is_small: bool) -> [(&'static str, u64); 4] {
+    let (file_bytes, base_level_bytes, input_bytes, flushes) = match (is_small, column) {
+        (true, _) => (4 << 20, 8 << 20, 12 << 20, 2),
+        (false, Column::State) => (
+            FILE_BYTES,
+            BASE_LEVEL_BYTES,
+            25 * FILE_BYTES,
+            STATE_COMPACTION_TRIGGER as u64,
+        ),
+        (false, _) => (FILE_BYTES, BASE_LEVEL_BYTES, 25 * FILE_BYTES, 4),
+    };
+    [
+        ("target_file_size_base", file_bytes),
+        ("max_bytes_for_level_base", base_level_bytes),
+        ("max_compaction_bytes", input_bytes),
+        ("level0_file_num_compaction_trigger", flushes),
+    ]
 }
 
 /// Returns the options of the empty column family that stops older releases from opening this store. Its custom

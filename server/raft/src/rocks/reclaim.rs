@@ -1,12 +1,16 @@
-//! Reclaims the disk space of purged log entries.
+//! Reclaims the disk space of purged log entries and deleted values.
 //!
-//! RocksDB frees deleted data only when it compacts the files that contain the data. Compaction is driven by writes,
-//! and a purged key range is never written again, so its files would remain forever. This module therefore deletes
-//! those files directly.
+//! RocksDB frees deleted data only when it compacts the files that contain the data. Compaction is driven by writes, so
+//! those files remain if a key range is not written again. This module deletes or compacts such files directly.
 
 use std::io;
 
-use super::{Inner, to_io_error};
+use bytes::Bytes;
+use rocksdb::CompactOptions;
+
+use super::options::compaction_options;
+use super::{Inner, LOG, META, free_bytes, to_io_error};
+use crate::disk_space::RESERVE_BYTES;
 use crate::engine::Column;
 
 impl Inner {
@@ -23,6 +27,81 @@ impl Inner {
         self.database
             .delete_file_in_range_cf(&log, first, last)
             .map_err(to_io_error)
+    }
+
+    /// Returns the size of the state column family's SST files and write buffers.
+    pub(super) fn state_bytes(&self) -> u64 {
+        let Ok(family) = self.family(Column::State) else {
+            return 0;
+        };
+        let properties = [
+            "rocksdb.live-sst-files-size",
+            "rocksdb.cur-size-all-mem-tables",
+        ];
+        let size = |name: &str| self.database.property_int_value_cf(&family, name).ok()?;
+        properties.into_iter().filter_map(size).sum()
+    }
+
+    /// Compacts about `step_bytes` of a column's files from the key `start`, and returns the key at which to continue.
+    /// RocksDB rewrites a file of the last level only if newer data or tombstones overlap it.
+    pub(super) fn compact(
+        &self,
+        column: Column,
+        start: &[u8],
+        step_bytes: u64,
+    ) -> io::Result<Option<Bytes>> {
+        self.check_open()?;
+        let name = match column {
+            Column::Log => LOG.to_owned(),
+            Column::Meta => META.to_owned(),
+            Column::State => self.state_family(),
+        };
+        let files = self.database.live_files().map_err(to_io_error)?.into_iter();
+        let mut files: Vec<(Vec<u8>, u64)> = files
+            .filter(|file| file.column_family_name == name)
+            .filter_map(|file| Some((file.end_key?, file.size as u64)))
+            .filter(|(last_key, _)| last_key.as_slice() >= start)
+            .collect();
+        files.sort();
+        let mut bytes = 0;
+        let end = files.into_iter().find_map(|(last_key, size)| {
+            bytes += size;
+            (bytes >= step_bytes).then_some(last_key)
+        });
+        let mut options = CompactOptions::default();
+        // Let automatic compactions continue, because writes stall if those fall behind.
+        options.set_exclusive_manual_compaction(false);
+        let family = self.family_by_name(&name)?;
+        self.database
+            .compact_range_cf_opt(&family, Some(start), end.as_ref(), &options);
+        Ok(end.map(|end| [&end[..], &[0]].concat().into()))
+    }
+
+    /// Switches the log and state column families between small and normal compactions.
+    pub(super) fn conserve_space(&self, is_enabled: bool) -> io::Result<()> {
+        self.check_open()?;
+        for column in [Column::Log, Column::State] {
+            let options = compaction_options(column, is_enabled)
+                .map(|(name, value)| (name, value.to_string()));
+            let options = options
+                .each_ref()
+                .map(|(name, value)| (*name, value.as_str()));
+            self.database
+                .set_options_cf(&self.family(column)?, &options)
+                .map_err(to_io_error)?;
+        }
+        Ok(())
+    }
+
+    /// Returns an error if the disk is full. A scrub must then end, because its checkpoint keeps replaced files on disk.
+    pub(super) fn check_reserve(&self) -> io::Result<()> {
+        match free_bytes(&self.directory)? < RESERVE_BYTES {
+            true => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "the disk is full",
+            )),
+            false => Ok(()),
+        }
     }
 }
 

@@ -49,6 +49,7 @@ impl Inner {
         let verified = verify_database(&path, &mut |bytes| {
             let due = Duration::from_millis(bytes.saturating_mul(1000) / BYTES_PER_SECOND);
             std::thread::sleep(due.saturating_sub(start.elapsed()));
+            self.check_reserve()?;
             self.check_open()
         });
         std::fs::remove_dir_all(&path)?;

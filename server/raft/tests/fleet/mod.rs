@@ -4,6 +4,7 @@
 
 pub mod recorded;
 pub mod slow_link;
+pub mod space;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
