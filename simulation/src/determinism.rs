@@ -13,9 +13,13 @@ use crate::sim;
 /// Wall-clock time at the start of a simulation: 2026-01-01T00:00:00Z.
 const EPOCH_SECONDS: u64 = 1_767_225_600;
 
+/// The speed of a clock without skew. Clock speeds are in millionths of the speed of simulated time.
+pub const TRUE_RATE_PPM: u64 = 1_000_000;
+
 static SIMULATED: AtomicBool = AtomicBool::new(false);
 static ENTROPY: AtomicU64 = AtomicU64::new(0);
 static ELAPSED_NS: AtomicU64 = AtomicU64::new(0);
+static CLOCK_RATE_PPM: AtomicU64 = AtomicU64::new(TRUE_RATE_PPM);
 
 /// Switches this process to simulated time and to entropy derived from the seed.
 pub fn begin(seed: u64) {
@@ -35,9 +39,24 @@ pub fn elapsed_ns() -> u64 {
     ELAPSED_NS.load(Ordering::Relaxed)
 }
 
+/// Calls `act` while the C library's clocks show the time of a host whose clock runs at the given speed.
+pub fn with_clock_rate<R>(rate_ppm: u64, act: impl FnOnce() -> R) -> R {
+    let previous = CLOCK_RATE_PPM.swap(rate_ppm, Ordering::Relaxed);
+    let result = act();
+    CLOCK_RATE_PPM.store(previous, Ordering::Relaxed);
+    result
+}
+
+fn clock_rate_ppm() -> u128 {
+    CLOCK_RATE_PPM.load(Ordering::Relaxed).into()
+}
+
 /// Converts an absolute time from `clock_gettime` to nanoseconds since the start of the simulation.
 pub fn elapsed_at(time: &libc::timespec) -> u64 {
-    (time.tv_sec as u64).saturating_sub(EPOCH_SECONDS) * 1_000_000_000 + time.tv_nsec as u64
+    let host_ns =
+        (time.tv_sec as u64).saturating_sub(EPOCH_SECONDS) * 1_000_000_000 + time.tv_nsec as u64;
+    // Round up, so that a host never wakes before its own clock has reached its deadline.
+    (u128::from(host_ns) * u128::from(TRUE_RATE_PPM)).div_ceil(clock_rate_ppm()) as u64
 }
 
 fn simulated() -> bool {
@@ -124,7 +143,8 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut libc::timespec) -> c_int {
     if simulated() {
-        let now_ns = elapsed_ns();
+        let now_ns =
+            (u128::from(elapsed_ns()) * clock_rate_ppm() / u128::from(TRUE_RATE_PPM)) as u64;
         // SAFETY: the caller guarantees that `time` is writable.
         unsafe {
             (*time).tv_sec = (EPOCH_SECONDS + now_ns / 1_000_000_000) as libc::time_t;

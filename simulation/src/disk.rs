@@ -1,10 +1,12 @@
 //! A simulated disk. Writes are volatile until they are synced, and a crash keeps only a prefix of the unsynced writes.
-//! The disk can stall, slow down or fill up. On a full disk, a write that does not fit fails.
+//! The disk can stall, slow down or fill up. On a full disk, a write that does not fit fails. The store on the disk can
+//! also be [damaged](damage).
 //!
 //! The disk also maintains an incremental hash of the state machine's data (the `State` column). The hash is cheap
 //! enough that the simulator can compare it between servers each time a batch of log entries has been applied.
 
 mod checkpoint;
+mod damage;
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
@@ -23,6 +25,8 @@ use twox_hash::XxHash64;
 
 use crate::determinism;
 use checkpoint::{CheckpointReceiver, SimulatedCheckpoint};
+pub use damage::Damage;
+use damage::{Condition, sync_error};
 
 /// The free space that a disk reports while no disk-full fault is active.
 const FREE_BYTES: u64 = 1 << 40;
@@ -160,6 +164,7 @@ struct Inner {
     receiving: u64,
     /// Number of fully received snapshots that are being installed.
     installing: u64,
+    condition: Condition,
 }
 
 impl Inner {
@@ -231,6 +236,7 @@ impl Disk {
                 cluster_version: FIRST_CLUSTER_VERSION,
                 receiving: 0,
                 installing: 0,
+                condition: Condition::default(),
             }),
         })
     }
@@ -282,7 +288,7 @@ impl Disk {
         inner.available_bytes = available_bytes;
     }
 
-    /// Clears all disk faults.
+    /// Ends any stall, slowdown or lack of space.
     pub fn heal(&self) {
         let mut inner = self.inner();
         inner.stalled_until_ns = 0;
@@ -354,6 +360,7 @@ impl Disk {
 
     fn write(&self, batch: Vec<Write>) -> io::Result<()> {
         let inner = &mut *self.inner();
+        inner.check_writable()?;
         inner.allocate(bytes_of(&batch))?;
         inner.current.apply(&batch);
         inner.unsynced.push(batch);
@@ -365,14 +372,22 @@ impl Disk {
         inner.synced + inner.unsynced.len() as u64
     }
 
-    /// Marks the first `batches` batches ever written as durable.
-    fn synced_through(&self, batches: u64) {
+    /// Completes a sync of the first `batches` batches ever written, which makes them durable. Returns false if the
+    /// sync fails.
+    fn complete_sync(&self, batches: u64) -> bool {
         let inner = &mut *self.inner();
+        if inner.condition.sync_fails() {
+            return false;
+        }
+        if inner.condition.skips_syncs {
+            return true;
+        }
         let newly_synced = batches.saturating_sub(inner.synced) as usize;
         for batch in inner.unsynced.drain(..newly_synced) {
             inner.durable.apply(&batch);
         }
         inner.synced += newly_synced as u64;
+        true
     }
 }
 
@@ -432,6 +447,7 @@ impl SimulatedEngine {
                 return Err(EngineOpenError::Newer(required_version));
             }
             let inner = &mut *disk.inner();
+            inner.recover()?;
             inner.allocate(OPEN_BYTES)?;
             for batch in inner.unsynced.drain(..) {
                 inner.durable.apply(&batch);
@@ -470,9 +486,9 @@ async fn run_writer(disk: Arc<Disk>, queue: Arc<Queue>) {
         }
         let written = disk.written();
         disk.wait_for_sync().await;
-        disk.synced_through(written);
+        let is_synced = disk.complete_sync(written);
         for done in done {
-            done(Ok(()));
+            done(is_synced.then_some(()).ok_or_else(sync_error));
         }
     }
 }
@@ -535,6 +551,7 @@ impl Engine for SimulatedEngine {
         let (copy, allocation) = {
             let inner = &mut *self.disk.inner();
             let (meta, state) = (inner.current.meta.clone(), inner.current.state.clone());
+            inner.condition.flush();
             let allocation = inner.allocate(bytes_in(&state));
             (Arc::new(SimulatedCheckpoint::new(meta, state)), allocation)
         };
@@ -585,6 +602,7 @@ impl Engine for SimulatedEngine {
                 inner.synced += inner.unsynced.len() as u64;
                 inner.unsynced.clear();
                 inner.checkpoint = Some(Arc::new(copy));
+                inner.condition.replace_state();
                 inner.installed += 1;
             }
             disk.wait_for_sync().await;
@@ -610,11 +628,16 @@ impl Engine for SimulatedEngine {
     }
 
     fn scrub(&self, done: Done) {
-        done(Ok(()));
+        let verified = {
+            let condition = &mut self.disk.inner().condition;
+            condition.flush();
+            condition.verify_tables()
+        };
+        done(verified);
     }
 
     fn damage(&self) -> Option<String> {
-        None
+        self.disk.inner().condition.found.clone()
     }
 
     fn free_bytes(&self) -> io::Result<u64> {

@@ -19,6 +19,9 @@
 //! `--shrink` minimizes a failing run. Faults are numbered and have independent random generators, so any of them can
 //! be omitted.
 //!
+//! [`replicas`] simulates Raft replicas without the API server. It adds damaged stores and their repair, process pauses,
+//! clock skew, distant servers and lasting faults, and has its own planted bugs.
+//!
 //! [`logic`] simulates the state machine, all controllers and the scheduler without servers, at thousands of reconciles
 //! per second, with nodes that are partitioned or lose power. `trireme-controllers` has its own planted bugs.
 //!
@@ -32,8 +35,8 @@
 //! run the same release and finalize its [cluster version](trireme_state::cluster_version).
 //!
 //! Out of scope: TLS (it would dominate the cost of a dial; `server/raft/tests` covers peer authentication over real
-//! TLS), RocksDB's files (its engine is tested against the same contract as the [`disk`]), clock skew, bit flips on
-//! disks or links, the node agents, and the run loop of the controllers and the scheduler.
+//! TLS), RocksDB's files (its engine is tested against the same contract as the [`disk`]), steps of the wall clock,
+//! bit flips on links, the node agents, and the run loop of the controllers and the scheduler.
 
 mod client;
 mod connection;
@@ -47,6 +50,7 @@ mod operator;
 mod plan;
 mod proxies;
 mod record;
+mod replicas;
 mod runner;
 mod server;
 mod shrink;
@@ -105,6 +109,16 @@ enum Action {
         #[command(flatten)]
         reduction: Reduction,
     },
+    /// Simulate Raft replicas with damaged stores, hostile networks and lasting faults, for one or more seeds.
+    Replicas {
+        #[command(flatten)]
+        seeds: Seeds,
+        /// Plant a known bug. With --within, `all` tests each bug in turn.
+        #[arg(long, value_parser = planted_in_replicas)]
+        planted: Option<String>,
+        #[command(flatten)]
+        requirements: replicas::Requirements,
+    },
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
     /// seeds.
     Logic {
@@ -150,6 +164,12 @@ enum ChildKind {
         #[command(flatten)]
         reduction: Reduction,
     },
+    Replicas {
+        #[arg(long)]
+        bug: Option<String>,
+        #[command(flatten)]
+        requirements: replicas::Requirements,
+    },
     Logic {
         #[arg(long)]
         bug: Option<String>,
@@ -175,6 +195,10 @@ fn range(text: &str) -> Result<Range<u64>, String> {
 
 /// The `--planted` value that selects every bug of a simulation.
 const ALL: &str = "all";
+
+fn planted_in_replicas(text: &str) -> Result<String, String> {
+    planted_name(text, replicas::planted_names())
+}
 
 fn planted_in_proxies(text: &str) -> Result<String, String> {
     planted_name(text, proxies::planted_names())
@@ -246,6 +270,7 @@ fn main() -> anyhow::Result<()> {
                     find_planted: planted,
                     reduction,
                 },
+                ChildKind::Replicas { bug, requirements } => Kind::Replicas { bug, requirements },
                 ChildKind::Logic { bug, every_crash } => Kind::Logic { bug, every_crash },
                 ChildKind::Proxies { bug } => Kind::Proxies { bug },
                 ChildKind::Resilience { bug } => Kind::Resilience { bug },
@@ -272,6 +297,14 @@ fn main() -> anyhow::Result<()> {
                 _ => seeds.run(kind),
             }
         }
+        Action::Replicas {
+            seeds,
+            planted,
+            requirements,
+        } => seeds.run_planted(planted, replicas::planted_names(), |bug| Kind::Replicas {
+            bug,
+            requirements,
+        }),
         Action::Logic {
             seeds,
             planted,

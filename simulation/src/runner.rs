@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 
 use crate::plan::{Planted, Reduction};
-use crate::{determinism, logic, proxies, world};
+use crate::{determinism, logic, proxies, replicas, world};
 
 /// Prefix of the last output line of a simulation process. The rest of that line is the run's result as JSON.
 const SUMMARY: &str = "summary ";
@@ -29,6 +29,11 @@ pub enum Kind {
     Servers {
         find_planted: Option<Planted>,
         reduction: Reduction,
+    },
+    /// Raft replicas without the API server.
+    Replicas {
+        bug: Option<String>,
+        requirements: replicas::Requirements,
     },
     /// The state machine, scheduler and controllers, without servers.
     Logic {
@@ -57,6 +62,9 @@ impl Kind {
                 find_planted: planted,
                 reduction,
             } => world::run(seed, *planted, reduction),
+            Kind::Replicas { bug, requirements } => {
+                replicas::run(seed, bug.as_deref(), *requirements)
+            }
             Kind::Logic { bug, every_crash } => logic::run(seed, bug.as_deref(), *every_crash),
             Kind::Proxies { bug } => proxies::run(seed, bug.as_deref()),
             Kind::Resilience { bug } => proxies::resilience::run(seed, bug.as_deref()),
@@ -73,6 +81,12 @@ impl Kind {
                 let mut arguments: Vec<String> = fixed(&["servers"]);
                 arguments.extend(planted.map(|planted| format!("--planted={}", planted.name())));
                 arguments.extend(reduction.arguments());
+                arguments
+            }
+            Kind::Replicas { bug, requirements } => {
+                let mut arguments: Vec<String> = fixed(&["replicas"]);
+                arguments.extend(bug.iter().map(|bug| format!("--bug={bug}")));
+                arguments.extend(requirements.arguments());
                 arguments
             }
             Kind::Logic { bug, every_crash } => {
@@ -108,6 +122,7 @@ impl Kind {
     fn command(&self) -> &'static str {
         match self {
             Kind::Servers { .. } => "world",
+            Kind::Replicas { .. } => "replicas",
             Kind::Logic { .. } => "logic",
             Kind::Proxies { .. } => "proxy",
             Kind::Resilience { .. } => "resilience",

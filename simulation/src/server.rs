@@ -46,7 +46,7 @@ pub struct Server {
 }
 
 /// Opens connections to Raft peers over the simulated network.
-struct SimulatedDial;
+pub struct SimulatedDial;
 
 impl Dial for SimulatedDial {
     fn dial(&self, _id: u64, member: &Member) -> Dialing {
@@ -232,7 +232,7 @@ async fn serve_peers(replica: Arc<Replica>, listener: TcpListener) {
     }
 }
 
-async fn watch_leadership(replica: Arc<Replica>, machine: u64, record: Record) {
+pub async fn watch_leadership(replica: Arc<Replica>, machine: u64, record: Record) {
     let mut leadership = replica.leadership();
     loop {
         let now = *leadership.borrow_and_update();

@@ -35,6 +35,7 @@ struct Process {
     runtime: Runtime,
     tasks: LocalSet,
     main: JoinHandle<Exit>,
+    is_paused: bool,
 }
 
 impl Process {
@@ -50,6 +51,7 @@ impl Process {
             runtime,
             tasks,
             main,
+            is_paused: false,
         })
     }
 }
@@ -71,6 +73,15 @@ pub struct NetworkConfig {
 pub struct Sim<'a> {
     hosts: BTreeMap<usize, Host<'a>>,
     now_ns: u64,
+    /// The clock speed of each host that has a skewed clock, by host name.
+    clock_rates_ppm: BTreeMap<String, u64>,
+}
+
+fn clock_rate(rates_ppm: &BTreeMap<String, u64>, host: &str) -> u64 {
+    rates_ppm
+        .get(host)
+        .copied()
+        .unwrap_or(determinism::TRUE_RATE_PPM)
 }
 
 impl<'a> Sim<'a> {
@@ -80,7 +91,14 @@ impl<'a> Sim<'a> {
         Sim {
             hosts: BTreeMap::new(),
             now_ns: 0,
+            clock_rates_ppm: BTreeMap::new(),
         }
+    }
+
+    /// Sets the speed of a host's clock, in millionths of the true speed. Call it before adding the host.
+    pub fn set_clock_rate(&mut self, name: impl AsRef<str>, rate_ppm: u64) {
+        self.clock_rates_ppm
+            .insert(name.as_ref().to_owned(), rate_ppm);
     }
 
     fn install(&mut self, name: &str, host: Host<'a>) {
@@ -99,7 +117,8 @@ impl<'a> Sim<'a> {
     {
         let program: Box<dyn Fn() -> Program + 'a> = Box::new(move || Box::pin(program()));
         let name = name.as_ref();
-        let process = Process::start(&program).ok();
+        let rate_ppm = clock_rate(&self.clock_rates_ppm, name);
+        let process = determinism::with_clock_rate(rate_ppm, || Process::start(&program).ok());
         let host = Host {
             name: name.to_owned(),
             program: Some(program),
@@ -156,14 +175,16 @@ impl<'a> Sim<'a> {
     fn run(&mut self, machine: usize) -> Result<(), String> {
         let host = self.hosts.get_mut(&machine);
         let Some((host, process)) = host.and_then(|host| {
-            let process = host.process.take()?;
+            let process = host.process.take_if(|process| !process.is_paused)?;
             Some((host, process))
         }) else {
             with(|network| network.schedule_host(machine, u64::MAX));
             return Ok(());
         };
         with(|network| network.current = machine);
-        let due_ns = idle::run(&process.runtime, &process.tasks);
+        let rate_ppm = clock_rate(&self.clock_rates_ppm, &host.name);
+        let due_ns =
+            determinism::with_clock_rate(rate_ppm, || idle::run(&process.runtime, &process.tasks));
         with(|network| network.schedule_host(machine, due_ns.min(self.now_ns + IDLE_POLL_NS)));
         if !process.main.is_finished() {
             host.process = Some(process);
@@ -206,6 +227,7 @@ impl<'a> Sim<'a> {
 
     /// Restarts a host's program, and powers the host on if necessary.
     pub fn bounce(&mut self, name: impl AsRef<str>) {
+        let rate_ppm = clock_rate(&self.clock_rates_ppm, name.as_ref());
         if let Some((machine, host)) = self.host_mut(name.as_ref()) {
             host.process = None;
             with(|network| {
@@ -213,8 +235,37 @@ impl<'a> Sim<'a> {
                 network.schedule_now(machine);
             });
             let program = host.program.as_ref();
-            host.process = program.and_then(|program| Process::start(program).ok());
+            let start = || program.and_then(|program| Process::start(program).ok());
+            host.process = determinism::with_clock_rate(rate_ppm, start);
         }
+    }
+
+    /// Pauses or resumes a host's program, like `SIGSTOP` and `SIGCONT`. The host keeps accepting connections and data.
+    pub fn set_paused(&mut self, name: impl AsRef<str>, is_paused: bool) {
+        if let Some((machine, host)) = self.host_mut(name.as_ref())
+            && let Some(process) = &mut host.process
+        {
+            process.is_paused = is_paused;
+            with(|network| network.schedule_now(machine));
+        }
+    }
+
+    /// Adds half of `rtt` to the latency of every packet.
+    pub fn set_round_trip_time(&mut self, rtt: Duration) {
+        with(|network| network.propagation_ns = rtt.as_nanos() as u64 / 2);
+    }
+
+    /// Limits the bandwidth of each connection between two hosts, or removes the limit.
+    pub fn set_link_bandwidth(
+        &mut self,
+        one: impl AsRef<str>,
+        other: impl AsRef<str>,
+        bytes_per_s: Option<u64>,
+    ) {
+        with(|network| {
+            network.link(one.as_ref(), other.as_ref()).bytes_per_s = bytes_per_s;
+            network.link(other.as_ref(), one.as_ref()).bytes_per_s = bytes_per_s;
+        });
     }
 
     /// Partitions the link in one direction. Data that is sent during the partition is delivered after the link is

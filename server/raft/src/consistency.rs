@@ -22,6 +22,7 @@ use trireme_proto::raft::{CompareReply, CompareRequest, QuarantineRequest, Slice
 use trireme_state::{KeyValue, RangeError, RangeRequest};
 
 use crate::alarm::Alarm;
+use crate::fault_point::FaultPoint;
 use crate::link::Purpose;
 use crate::member::ReplicaStatus;
 use crate::replica::Core;
@@ -114,6 +115,7 @@ impl Core {
         }
         let own = start.and_then(|start| self.next_slice(start).ok());
         let slice = own.as_ref().map(|(slice, _)| slice.clone());
+        FaultPoint::DelayComparison.delay().await;
         let replies = self.query_members(&status, slice).await;
         for (id, reply) in &replies {
             // `status` predates the request, and a follower removes no entry of the current leader from its log.
@@ -234,6 +236,7 @@ impl Core {
     }
 
     async fn quarantine_member(&self, id: u64, reason: String) {
+        FaultPoint::DelayQuarantine.delay().await;
         let Some(member) = self.member(id) else {
             return;
         };

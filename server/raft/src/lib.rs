@@ -25,6 +25,8 @@ pub mod damage;
 pub mod dial;
 pub mod disk_space;
 pub mod engine;
+#[doc(hidden)]
+pub mod fault_point;
 mod quorum_health;
 pub mod repair;
 pub mod rocks;

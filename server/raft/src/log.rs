@@ -17,6 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::codec::{decode, encode};
 use crate::engine::{Column, Done, Engine, Write};
 use crate::entry::{Entry, LogId, Types, Vote};
+use crate::fault_point::FaultPoint;
 use crate::log_size::LogSize;
 use crate::sync_latency::SyncLatency;
 
@@ -98,6 +99,7 @@ impl Shared {
     /// can be evicted.
     fn evict(&mut self, written: LogId) {
         while (self.recent.len() > MAX_CACHED_ENTRIES
+            || FaultPoint::EvictLogEntry.fires()
             || (self.recent_bytes > MAX_CACHED_BYTES && self.recent.len() > 1))
             && self
                 .first_recent()
@@ -317,6 +319,9 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        if FaultPoint::ShortLogRead.fires() {
+            return self.read(start, end, 1);
+        }
         self.read(start, end, MAX_READ_BYTES)
     }
 

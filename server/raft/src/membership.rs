@@ -13,6 +13,7 @@ use crate::cluster_version::Release;
 use crate::describe;
 use crate::entry::Types;
 use crate::error::MembershipError;
+use crate::fault_point::FaultPoint;
 use crate::link::{Purpose, not_sent};
 use crate::member::Member;
 use crate::message::{ChangeMessage, ChangeResponse, parse, payload};
@@ -133,9 +134,12 @@ impl Core {
                         })
                 }
                 ChangeMessage::Promote { id } => {
-                    if let Err(failure) = self.wait_until_caught_up(id).await {
+                    if !FaultPoint::PromoteEarly.fires()
+                        && let Err(failure) = self.wait_until_caught_up(id).await
+                    {
                         return failure;
                     }
+                    FaultPoint::DelayPromotion.delay().await;
                     self.promote_as_leader(id).await
                 }
                 ChangeMessage::Remove { id } => self.remove_as_leader(id).await,
@@ -208,7 +212,10 @@ impl Core {
             }
             voters.contains(&id)
         };
-        if is_voter && let Err(rejection) = self.check_removal(id).await {
+        if is_voter
+            && !FaultPoint::RemoveUnchecked.fires()
+            && let Err(rejection) = self.check_removal(id).await
+        {
             return rejection;
         }
         let members = BTreeSet::from([id]);

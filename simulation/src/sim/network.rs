@@ -75,6 +75,8 @@ pub struct Link {
     pub latency_ns: u64,
     pub cut: bool,
     pub loss: f64,
+    /// The bandwidth of each connection on this link, if it is limited.
+    pub bytes_per_s: Option<u64>,
 }
 
 #[derive(Default)]
@@ -85,6 +87,8 @@ pub struct Network {
     pub connections: BTreeMap<u64, Connection>,
     /// Total number of connections ever opened.
     pub connections_opened: u64,
+    /// A fixed delay that is added to the latency of every packet.
+    pub propagation_ns: u64,
     random: Option<ChaCha8Rng>,
     latency_ns: u64,
     /// Settings of the links that have had a fault injected, by source and destination host. All other links use the
@@ -153,6 +157,7 @@ impl Network {
             latency_ns: self.latency_ns,
             cut: false,
             loss: 0.0,
+            bytes_per_s: None,
         })
     }
 
@@ -218,6 +223,12 @@ impl Network {
         Some((machines[event.side], machines[1 - event.side]))
     }
 
+    /// Returns the time that it takes to transmit `bytes` of a segment, or `None` if the bandwidth is unlimited.
+    pub fn transmission_ns(&self, event: &Event, bytes: usize) -> Option<u64> {
+        let bytes_per_s = self.links.get(&self.path(event)?)?.bytes_per_s?;
+        Some(bytes as u64 * 1_000_000_000 / bytes_per_s)
+    }
+
     /// Sends a packet and returns its arrival time. Most packets are fast, and a few approach the link's maximum
     /// latency.
     pub fn send(&mut self, not_before_ns: u64, event: Event) -> u64 {
@@ -225,7 +236,7 @@ impl Network {
         let slowest_ns = link.map_or(self.latency_ns, |link| link.latency_ns);
         let share: f64 = self.random().random();
         let more_ns = slowest_ns.saturating_sub(LATENCY_NS) as f64 * share.powi(4);
-        let at_ns = determinism::elapsed_ns() + LATENCY_NS + more_ns as u64;
+        let at_ns = determinism::elapsed_ns() + self.propagation_ns + LATENCY_NS + more_ns as u64;
         let at_ns = at_ns
             .max(not_before_ns)
             .next_multiple_of(ARRIVAL_GRANULARITY_NS);

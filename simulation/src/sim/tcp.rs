@@ -18,7 +18,7 @@ const WINDOW_BYTES: usize = 256 << 10;
 const FIRST_PORT: u64 = 32_768;
 const PORTS: u64 = 28_000;
 
-/// A TCP segment. All data that is written at the same instant is coalesced into a single segment.
+/// A TCP segment. On a link with unlimited bandwidth, all data that is written at the same instant is one segment.
 #[derive(Default)]
 struct Segment {
     bytes: BytesMut,
@@ -112,6 +112,12 @@ impl Network {
 
     /// Sends data, or the FIN if `last` is true.
     fn send_data(&mut self, id: u64, side: usize, bytes: &[u8], last: bool) {
+        let event = Event {
+            connection: id,
+            side,
+            packet: Packet::Segment,
+        };
+        let transmission_ns = self.transmission_ns(&event, bytes.len());
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
@@ -120,6 +126,7 @@ impl Network {
         pipe.fin_sent |= last;
         let now_ns = determinism::elapsed_ns();
         if pipe.sent_ns == now_ns
+            && transmission_ns.is_none()
             && let Some(segment) = pipe.in_flight.back_mut()
         {
             segment.bytes.extend_from_slice(bytes);
@@ -131,11 +138,9 @@ impl Network {
             last,
         });
         pipe.sent_ns = now_ns;
-        let after_ns = pipe.arrives_ns;
-        let event = Event {
-            connection: id,
-            side,
-            packet: Packet::Segment,
+        let after_ns = match transmission_ns {
+            Some(duration_ns) => pipe.arrives_ns.max(now_ns + self.propagation_ns) + duration_ns,
+            None => pipe.arrives_ns,
         };
         let arrives_ns = self.send(after_ns, event);
         if let Some(connection) = self.connections.get_mut(&id) {

@@ -1,0 +1,52 @@
+//! Fault points, like FoundationDB's `BUGGIFY`: places where the simulator makes a replica take a rare but legal path.
+//!
+//! Only the simulator installs a hook. Without one, a fault point costs one load and one branch. The points are not
+//! behind a Cargo feature, so that the simulator tests the build that ships.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+/// Upper bound of an injected delay. It is longer than an election, so the leader can change during the delay.
+const MAX_DELAY_MS: u64 = 1_500;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FaultPoint {
+    /// A durable entry is evicted from the log cache early, so that it must be read from the disk.
+    EvictLogEntry,
+    /// A read of the log for replication returns a single entry.
+    ShortLogRead,
+    /// The leader waits between finding that a learner has caught up and promoting it.
+    DelayPromotion,
+    /// The consistency check waits between reading the leader's state and querying the other members.
+    DelayComparison,
+    /// The leader waits between finding damage and quarantining the damaged server.
+    DelayQuarantine,
+    /// A planted bug: a learner is promoted before it has caught up.
+    PromoteEarly,
+    /// A planted bug: a voter is removed although the remaining voters have no quorum.
+    RemoveUnchecked,
+}
+
+type Hook = Box<dyn Fn(FaultPoint) -> bool + Send + Sync>;
+
+static HOOK: OnceLock<Hook> = OnceLock::new();
+
+/// Installs the function that decides whether a fault point fires, for all replicas in this process. Only the first
+/// call has an effect.
+pub fn install(hook: impl Fn(FaultPoint) -> bool + Send + Sync + 'static) {
+    HOOK.get_or_init(|| Box::new(hook));
+}
+
+impl FaultPoint {
+    pub(crate) fn fires(self) -> bool {
+        HOOK.get().is_some_and(|hook| hook(self))
+    }
+
+    /// Sleeps for a random time if the fault point fires.
+    pub(crate) async fn delay(self) {
+        if self.fires() {
+            let delay_ms = rand::random_range(1..=MAX_DELAY_MS);
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        }
+    }
+}

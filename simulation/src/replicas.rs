@@ -1,0 +1,200 @@
+//! The replica simulation: Raft replicas without the API server, on hostile disks and networks.
+//!
+//! A run has these phases, and ends at its first violation:
+//!
+//! 1. Random [faults](fault) overlap, including damage that a server detects by itself.
+//! 2. A minority has lasting faults, and the rest must make progress ([`liveness`]).
+//! 3. One store is damaged in a way that only the leader's consistency check can find.
+//! 4. The checkers verify the clients' history against the final state.
+//! 5. All stores are damaged, and every server must keep its files.
+//!
+//! After each of the first three phases, every server must become an intact voter without an operator. At no time may a
+//! server with a healthy store be quarantined.
+
+mod client;
+mod fault;
+mod liveness;
+mod plan;
+mod server;
+mod world;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use trireme_check::history;
+
+use crate::disk::Damage;
+use crate::machine::name;
+use crate::runner::Outcome;
+use crate::sim::{NetworkConfig, Sim};
+use crate::{determinism, verdict};
+pub use plan::Requirements;
+use plan::{BUGS, Plan};
+use server::Cluster;
+use world::{Checked, World};
+
+/// The key whose value the simulator changes on one server. No client reads it, because a server returns a changed
+/// value until the consistency check finds the change.
+const CANARY_KEY: &str = "/canary";
+/// Maximum random delay of a packet, in addition to half of the RTT.
+const JITTER: Duration = Duration::from_millis(2);
+/// Time within which an idle cluster must converge, and within which servers must give up a hopeless repair.
+const SETTLE_MS: u64 = 30_000;
+/// How long a disk ignores fsync before it loses power.
+const IGNORED_SYNCS_MS: u64 = 800;
+
+pub fn planted_names() -> impl Iterator<Item = &'static str> {
+    BUGS.into_iter().map(|(name, _)| name)
+}
+
+/// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
+pub fn run(seed: u64, bug: Option<&str>, requirements: Requirements) -> anyhow::Result<Outcome> {
+    determinism::begin(seed);
+    let mut random = ChaCha8Rng::seed_from_u64(seed);
+    let planted = BUGS.into_iter().find(|(name, _)| Some(*name) == bug);
+    anyhow::ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
+    let plan = Plan::choose(&mut random, planted.map(|(_, bug)| bug), requirements);
+    plan.enable_fault_points();
+    let mut sim = Sim::new(NetworkConfig {
+        seed: random.random(),
+        latency: JITTER,
+    });
+    sim.set_round_trip_time(plan.rtt);
+    let cluster = Rc::new(Cluster::new(plan));
+    let (plan, record) = (&cluster.plan, &cluster.record);
+    record.note("world", format_args!("seed {seed}: {plan:?}"));
+
+    let mut world = World::new(sim, cluster.clone(), random);
+    if world.run_phases().is_err() && record.lock().violations.len() == 1 {
+        // The run ended early. A broken Raft invariant may be the cause of the violation that ended it.
+        verdict::check_consensus(record);
+    }
+    let recorded = std::mem::take(&mut *record.lock());
+    let damaged = recorded.faults.get("damage").copied().unwrap_or(0);
+    Ok(Outcome {
+        trace: recorded.trace,
+        simulated_ms: world.now_ms(),
+        counts: vec![
+            ("servers", plan.servers),
+            ("faults", recorded.faults.values().sum()),
+            ("stores damaged", damaged),
+            ("stores replaced", recorded.replaced),
+            (
+                "snapshots installed",
+                cluster.machines.snapshots_installed(),
+            ),
+            ("writes acknowledged", recorded.writes),
+            ("unknown", recorded.unknown),
+            ("reads", recorded.reads),
+        ],
+        violations: recorded.violations,
+    })
+}
+
+impl World {
+    fn run_phases(&mut self) -> Checked {
+        self.start()?;
+        self.inject_random_faults()?;
+        self.heal();
+        self.wait_until_healthy()?;
+        self.wait_for_progress("after all faults had ended")?;
+        self.check_liveness()?;
+        self.wait_until_healthy()?;
+        if self.cluster.plan.minority() > 0 {
+            self.damage_silently()?;
+            self.wait_until_healthy()?;
+        }
+        self.check_history()?;
+        self.damage_all()
+    }
+
+    fn start(&mut self) -> Checked {
+        for machine in self.servers() {
+            self.add_machine(machine);
+        }
+        self.wait_until_healthy()?;
+        self.cluster.on_leader(|leader| async move {
+            // A mismatch means that the key exists.
+            while client::swap(&leader, CANARY_KEY, 0, 0).await.0 != history::Outcome::Mismatch {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        });
+        self.cluster.clients_enabled.set(true);
+        self.wait_for_progress("in a new cluster")
+    }
+
+    /// Damages one store so that it stays valid, while no other fault is active.
+    ///
+    /// The design does not promise safety if such damage coincides with other faults. Until the leader finds the damage,
+    /// the server can vote without its lost entries, or send its changed value to a peer in a snapshot.
+    fn damage_silently(&mut self) -> Checked {
+        let leader = self.cluster.machines.leader().unwrap_or(1);
+        let followers = self.others(leader);
+        let follower = *followers.choose(&mut self.random).unwrap_or(&leader);
+        if self.random.random() {
+            self.damage(follower, Damage::IgnoredSyncs)?;
+            self.run_for(IGNORED_SYNCS_MS)?;
+            self.power_cycle(follower, 0);
+            return Ok(());
+        }
+        let machine = if self.random.random() {
+            leader
+        } else {
+            follower
+        };
+        let message = format_args!("a value changes on {}", name(machine));
+        self.cluster.record.fault("damage", message);
+        match self.disk(machine)?.diverge(CANARY_KEY.as_bytes()) {
+            true => Ok(()),
+            false => Err(self.violation(format_args!("{CANARY_KEY} is not stored"))),
+        }
+    }
+
+    /// Stops the clients, waits until all replicas are equal, and runs the checkers.
+    fn check_history(&mut self) -> Checked {
+        self.wait_for_progress("after the last repair")?;
+        self.cluster.clients_enabled.set(false);
+        self.wait(SETTLE_MS, "the replicas did not converge", |world| {
+            let machines = &world.cluster.machines;
+            let leader = world.leader_status();
+            let position =
+                |machine: u64, index: u64| Some((index, machines.disk(machine)?.state_hash()));
+            let expected = leader.zip(machines.leader());
+            let expected = expected.and_then(|(it, machine)| position(machine, it.last_log_index));
+            let running = machines.running();
+            running.len() as u64 == world.cluster.plan.servers
+                && running.iter().all(|(machine, replica)| {
+                    position(*machine, replica.status().applied_index) == expected
+                })
+        })?;
+        let stored = verdict::stored(&*self.disk(1)?).map_err(|error| self.violation(error))?;
+        verdict::check(&self.cluster.record, &stored);
+        self.run_for(1)
+    }
+
+    /// Damages every store. The servers must report that no intact copy exists, and must not delete their stores.
+    fn damage_all(&mut self) -> Checked {
+        let cluster = self.cluster.clone();
+        let replaced = || cluster.record.lock().replaced;
+        let (replaced_before, exits_before) = (replaced(), cluster.unrepairable_exits.get());
+        if exits_before > 0 {
+            return Err(self.violation("a server gave up its repair although a quorum was intact"));
+        }
+        cluster.record.note("fault", "damage all stores");
+        for machine in self.servers() {
+            self.power_cycle(machine, 0);
+            self.disk(machine)?.damage(Damage::TableBitRot);
+        }
+        let failure = "no server reported that all stores are damaged";
+        self.wait(SETTLE_MS, failure, |_| {
+            cluster.unrepairable_exits.get() > 0 || replaced() > replaced_before
+        })?;
+        match replaced() > replaced_before {
+            true => Err(self.violation("a store was deleted although no intact copy exists")),
+            false => Ok(()),
+        }
+    }
+}

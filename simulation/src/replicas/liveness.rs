@@ -1,0 +1,154 @@
+//! The liveness phase, like the liveness mode of TigerBeetle's VOPR: a minority of the servers has faults that do not
+//! end, and the connected quorum must make progress.
+//!
+//! Meanwhile, an operator requests two membership changes that would cost the cluster its quorum: the promotion of a
+//! learner that has lost power, and the removal of a healthy voter.
+
+use rand::Rng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use tokio::task::JoinHandle;
+use trireme_raft::ReplicaStatus;
+
+use super::world::{Checked, Remedy, World};
+use crate::machine::name;
+use crate::server::member;
+
+/// Time within which a healthy cluster must add or remove a learner.
+const CHANGE_MS: u64 = 30_000;
+/// Time for a harmful membership change to take effect, if the leader accepts it.
+const HARM_MS: u64 = 1_500;
+const SLOW_LINK_BYTES_PER_S: u64 = 16_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LastingFault {
+    Crashed,
+    PoweredOff,
+    Paused,
+    Isolated,
+    CannotSend,
+    CannotReceive,
+    /// The server can reach only one server of the quorum.
+    PartlyConnected,
+    SlowLinks,
+    HungDisk,
+}
+
+use LastingFault::*;
+
+const LASTING_FAULTS: [LastingFault; 9] = [
+    Crashed,
+    PoweredOff,
+    Paused,
+    Isolated,
+    CannotSend,
+    CannotReceive,
+    PartlyConnected,
+    SlowLinks,
+    HungDisk,
+];
+
+impl World {
+    pub fn check_liveness(&mut self) -> Checked {
+        let cluster = self.cluster.clone();
+        let learner = cluster.plan.servers + 1;
+        self.add_machine(learner);
+        self.set_learner(learner, true)?;
+        self.stop(learner, true);
+
+        let mut quorum = self.servers();
+        quorum.shuffle(&mut self.random);
+        let leader = cluster.machines.leader();
+        if self.random.random() {
+            // Move the leader to the end, which makes it one of the faulty servers.
+            quorum.sort_by_key(|machine| Some(*machine) == leader);
+        }
+        let faulty = quorum.split_off(quorum.len() - cluster.plan.minority());
+        let mut are_all_silent = true;
+        for machine in faulty {
+            let mut fault = *LASTING_FAULTS.choose(&mut self.random).unwrap_or(&Crashed);
+            if fault == HungDisk
+                && Some(machine) == leader
+                && !cluster.plan.requirements.hung_leader
+            {
+                fault = Paused;
+            }
+            are_all_silent &= !matches!(fault, PartlyConnected | SlowLinks | HungDisk);
+            self.inject_lasting(fault, machine, quorum[0])?;
+        }
+        self.wait_for_progress("while a minority had faults")?;
+
+        cluster.record.note("operator", "promotes a dead learner");
+        let promotion = cluster.on_leader(|leader| async move { leader.promote(learner).await });
+        // If a faulty server still responds, the leader may rightly accept the removal.
+        let voter = cluster.machines.installed(quorum[0]);
+        let removal = voter.filter(|_| are_all_silent).and_then(|voter| {
+            cluster.record.note("operator", "removes a healthy voter");
+            cluster.on_leader(|leader| async move { leader.remove(voter.id).await })
+        });
+        self.run_for(HARM_MS)?;
+        self.wait_for_progress("after requests for unsafe membership changes")?;
+        // The removal would become safe once the faults end, so it must be over by then.
+        let is_over = |_: &World| removal.as_ref().is_none_or(JoinHandle::is_finished);
+        self.wait(CHANGE_MS, "an unsafe removal was not rejected", is_over)?;
+        if let Some(promotion) = promotion {
+            promotion.abort();
+        }
+        self.heal();
+        self.set_learner(learner, false)
+    }
+
+    /// Adds or removes a learner, and retries until the leader has committed the change.
+    fn set_learner(&mut self, id: u64, is_member: bool) -> Checked {
+        let mut request: Option<JoinHandle<_>> = None;
+        let is_done = |status: ReplicaStatus| status.members.contains_key(&id) == is_member;
+        let failure = "a learner was not added or removed";
+        self.wait(CHANGE_MS, failure, |world| {
+            if request.as_ref().is_some_and(|it| !it.is_finished()) {
+                return false;
+            }
+            if world.leader_status().is_some_and(is_done) {
+                return true;
+            }
+            request = world.cluster.on_leader(|leader| async move {
+                match is_member {
+                    true => leader.add_learner(id, member(id)).await,
+                    false => leader.remove(id).await,
+                }
+            });
+            false
+        })
+    }
+
+    fn inject_lasting(&mut self, fault: LastingFault, machine: u64, neighbor: u64) -> Checked {
+        let host = name(machine);
+        let message = format_args!("{host} stays {fault:?}");
+        self.cluster.record.fault("lasting", message);
+        match fault {
+            Crashed | PoweredOff => {
+                self.stop(machine, fault == PoweredOff);
+                self.schedule(u64::MAX, Remedy::Start(machine));
+            }
+            Paused => {
+                self.sim.set_paused(&host, true);
+                self.schedule(u64::MAX, Remedy::Resume(machine));
+            }
+            HungDisk => self.disk(machine)?.stall(u64::MAX),
+            Isolated | CannotSend | CannotReceive | PartlyConnected | SlowLinks => {
+                for other in self.others(machine) {
+                    let (peer, sim) = (name(other), &mut self.sim);
+                    match fault {
+                        CannotSend => sim.partition_oneway(&host, peer),
+                        CannotReceive => sim.partition_oneway(peer, &host),
+                        SlowLinks => {
+                            sim.set_link_bandwidth(&host, peer, Some(SLOW_LINK_BYTES_PER_S))
+                        }
+                        PartlyConnected if other == neighbor => {}
+                        _ => sim.partition(&host, peer),
+                    }
+                }
+                self.schedule(u64::MAX, Remedy::RestoreLinks(machine));
+            }
+        }
+        Ok(())
+    }
+}

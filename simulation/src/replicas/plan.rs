@@ -1,0 +1,162 @@
+//! The parameters of a replica simulation: those that the seed determines, and those that the command line sets.
+
+use std::time::Duration;
+
+use clap::{ArgAction, Args, ValueEnum};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha8Rng;
+use trireme_raft::Timing;
+use trireme_raft::fault_point::{self, FaultPoint};
+
+use super::fault::Fault;
+use crate::disk::DiskProfile;
+
+const SERVER_COUNTS: [u64; 6] = [1, 3, 3, 3, 5, 5];
+const RTTS_MS: [u64; 8] = [0, 0, 2, 10, 50, 100, 150, 200];
+/// The fault points that never break a guarantee.
+const FAULT_POINTS: [FaultPoint; 5] = [
+    FaultPoint::EvictLogEntry,
+    FaultPoint::ShortLogRead,
+    FaultPoint::DelayPromotion,
+    FaultPoint::DelayComparison,
+    FaultPoint::DelayQuarantine,
+];
+/// Probability that an enabled fault point fires when it is reached.
+const FIRE_PROBABILITY: f64 = 0.25;
+/// An interval that is longer than any simulation.
+const NEVER_MS: u64 = 86_400_000;
+
+/// Known storage, repair and membership bugs that the simulator must find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// A damaged server deletes its store, and rejoins under its old ID.
+    OldIdReused,
+    /// A server starts although its WAL has lost synced writes.
+    DamageIgnored,
+    /// A damaged server deletes its store before the other servers have confirmed a quorum.
+    WipedUnconfirmed,
+    /// Writes are acknowledged without an fsync.
+    SyncSkipped,
+    /// No server scrubs its store.
+    ScrubSkipped,
+    /// The leader does not compare the replicas.
+    ComparisonSkipped,
+    /// A learner is promoted before it has caught up.
+    PromotedEarly,
+    /// A voter is removed although the remaining voters have no quorum.
+    RemovalUnchecked,
+}
+
+pub const BUGS: [(&str, Bug); 8] = [
+    ("old-id-reused", Bug::OldIdReused),
+    ("damage-ignored", Bug::DamageIgnored),
+    ("wiped-unconfirmed", Bug::WipedUnconfirmed),
+    ("sync-skipped", Bug::SyncSkipped),
+    ("scrub-skipped", Bug::ScrubSkipped),
+    ("comparison-skipped", Bug::ComparisonSkipped),
+    ("promoted-early", Bug::PromotedEarly),
+    ("removal-unchecked", Bug::RemovalUnchecked),
+];
+
+/// Options that require more of the servers.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct Requirements {
+    /// Require progress while the leader's disk hangs.
+    #[arg(long, action = ArgAction::Set, default_value_t = false)]
+    pub hung_leader: bool,
+    /// Use the default timeouts at every RTT, instead of timeouts that are configured for the RTT.
+    #[arg(long, action = ArgAction::Set, default_value_t = false)]
+    pub default_timeouts: bool,
+}
+
+impl Requirements {
+    pub fn arguments(&self) -> [String; 2] {
+        [
+            format!("--hung-leader={}", self.hung_leader),
+            format!("--default-timeouts={}", self.default_timeouts),
+        ]
+    }
+}
+
+#[derive(Debug)]
+pub struct Plan {
+    pub servers: u64,
+    pub rtt: Duration,
+    pub disk: DiskProfile,
+    pub timing: Timing,
+    /// The speed of each server's clock, in millionths of the true speed.
+    pub clock_rates_ppm: Vec<u64>,
+    /// Maximum pause between two operations of a client.
+    pub think_ms: u64,
+    /// The kinds of fault in this run. Each run omits some kinds, so that the others occur more often (swarm testing).
+    pub faults: Vec<Fault>,
+    /// Maximum pause between two faults.
+    pub fault_pause_ms: u64,
+    pub fault_points: Vec<FaultPoint>,
+    pub bug: Option<Bug>,
+    pub requirements: Requirements,
+}
+
+impl Plan {
+    pub fn choose(random: &mut ChaCha8Rng, bug: Option<Bug>, requirements: Requirements) -> Plan {
+        let servers = *SERVER_COUNTS.choose(random).unwrap_or(&3);
+        let rtt_ms = *RTTS_MS.choose(random).unwrap_or(&0);
+        let mut timing = Timing {
+            snapshot_entries: random.random_range(20..200),
+            keep_entries: random.random_range(20..100),
+            compare_ms: random.random_range(100..500),
+            scrub_ms: random.random_range(2_000..6_000),
+            ..Timing::default()
+        };
+        if !requirements.default_timeouts {
+            timing.election_min_ms += 3 * rtt_ms;
+            timing.election_max_ms += 5 * rtt_ms;
+            timing.dial_ms += 3 * rtt_ms;
+            timing.keep_alive_ms += 2 * rtt_ms;
+        }
+        match bug {
+            Some(Bug::ScrubSkipped) => timing.scrub_ms = NEVER_MS,
+            Some(Bug::ComparisonSkipped) => timing.compare_ms = NEVER_MS,
+            _ => {}
+        }
+        let skew_ppm = *[0, 1_000, 200_000].choose(random).unwrap_or(&0);
+        let clock_rates_ppm = (0..servers)
+            .map(|_| random.random_range(1_000_000 - skew_ppm..=1_000_000 + skew_ppm))
+            .collect();
+        let faults = Fault::value_variants().iter().copied();
+        let faults = faults.filter(|_| random.random_bool(0.6)).collect();
+        let fault_points = FAULT_POINTS.into_iter();
+        let fault_points = fault_points.filter(|_| random.random_bool(0.5)).collect();
+        Plan {
+            servers,
+            rtt: Duration::from_millis(rtt_ms),
+            disk: DiskProfile {
+                sync_min_us: 200,
+                sync_max_us: random.random_range(500..20_000),
+            },
+            timing,
+            clock_rates_ppm,
+            think_ms: random.random_range(30..100) * servers,
+            faults,
+            fault_pause_ms: random.random_range(800..3_000),
+            fault_points,
+            bug,
+            requirements,
+        }
+    }
+
+    /// Returns the number of servers that can fail without a loss of quorum.
+    pub fn minority(&self) -> usize {
+        (self.servers as usize - 1) / 2
+    }
+
+    pub fn enable_fault_points(&self) {
+        let (enabled, bug) = (self.fault_points.clone(), self.bug);
+        fault_point::install(move |point| match point {
+            FaultPoint::PromoteEarly => bug == Some(Bug::PromotedEarly),
+            FaultPoint::RemoveUnchecked => bug == Some(Bug::RemovalUnchecked),
+            _ => enabled.contains(&point) && rand::random_bool(FIRE_PROBABILITY),
+        });
+    }
+}

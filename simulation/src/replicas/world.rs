@@ -1,0 +1,269 @@
+//! The machines and the clock of a replica simulation: starts and stops servers, and waits for conditions.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+use trireme_raft::ReplicaStatus;
+
+use super::server::{self, Cluster};
+use crate::disk::Disk;
+use crate::machine::name;
+use crate::sim::Sim;
+
+/// Interval at which the driver checks conditions and ends faults.
+const POLL_MS: u64 = 10;
+/// Maximum time that a server's supervisor takes to restart it.
+const RESTART_MS: u64 = 500;
+/// Time within which all servers must be intact voters after the faults end. It allows for a membership change to time
+/// out once.
+const RECOVERY_MS: u64 = 90_000;
+/// Time within which a connected quorum must acknowledge `PROGRESS_OPERATIONS` writes and as many reads.
+const PROGRESS_MS: u64 = 20_000;
+const PROGRESS_OPERATIONS: u64 = 5;
+
+/// Signals that a violation has been recorded, which ends the run.
+pub struct Violated;
+pub type Checked<T = ()> = Result<T, Violated>;
+
+/// The action that ends a fault.
+#[derive(Clone, Copy, Debug)]
+pub enum Remedy {
+    Start(u64),
+    Resume(u64),
+    /// Removes the partitions, packet loss and bandwidth limits of all links of a machine.
+    RestoreLinks(u64),
+}
+
+pub struct World {
+    pub sim: Sim<'static>,
+    pub cluster: Rc<Cluster>,
+    pub random: ChaCha8Rng,
+    /// The pending remedies, each with the time at which it is due.
+    remedies: Vec<(u64, Remedy)>,
+    /// The machines whose store was damaged and is not yet known to be an intact voter again.
+    pub damaged: BTreeSet<u64>,
+    /// The leader's term and last log index when it was first seen with no repair in progress.
+    repaired_at: Option<(u64, u64)>,
+}
+
+impl World {
+    pub fn new(sim: Sim<'static>, cluster: Rc<Cluster>, random: ChaCha8Rng) -> World {
+        World {
+            sim,
+            cluster,
+            random,
+            remedies: Vec::new(),
+            damaged: BTreeSet::new(),
+            repaired_at: None,
+        }
+    }
+
+    pub fn now_ms(&self) -> u64 {
+        self.sim.elapsed().as_millis() as u64
+    }
+
+    /// Returns the machines of the cluster's permanent servers.
+    pub fn servers(&self) -> Vec<u64> {
+        (1..=self.cluster.plan.servers).collect()
+    }
+
+    pub fn others(&self, machine: u64) -> Vec<u64> {
+        let mut servers = self.servers();
+        servers.retain(|other| *other != machine);
+        servers
+    }
+
+    pub fn disk(&self, machine: u64) -> Checked<Arc<Disk>> {
+        let disk = self.cluster.machines.disk(machine);
+        disk.ok_or_else(|| self.violation(format_args!("machine {machine} has no disk")))
+    }
+
+    pub fn violation(&self, message: impl std::fmt::Display) -> Violated {
+        let record = &self.cluster.record;
+        for (machine, replica) in self.cluster.machines.running() {
+            record.note(&name(machine), format_args!("{:?}", replica.status()));
+        }
+        record.violation(message);
+        Violated
+    }
+
+    /// Adds a machine with an empty store, and starts its server.
+    pub fn add_machine(&mut self, machine: u64) {
+        let cluster = self.cluster.clone();
+        cluster.install(machine, machine);
+        if let Some(rate_ppm) = cluster.plan.clock_rates_ppm.get(machine as usize - 1) {
+            self.sim.set_clock_rate(name(machine), *rate_ppm);
+        }
+        let program = move || server::run(cluster.clone(), machine);
+        self.sim.host(name(machine), program);
+    }
+
+    /// Stops a machine's server. Its disk keeps a prefix of the unsynced writes and discards the torn rest. The peers
+    /// see their connections close only if the machine stays powered.
+    pub fn stop(&mut self, machine: u64, loses_power: bool) {
+        match loses_power {
+            true => self.sim.cut_power(name(machine)),
+            false => self.sim.crash(name(machine)),
+        }
+        self.cluster.machines.stopped(machine);
+        if let Some(disk) = self.cluster.machines.disk(machine) {
+            disk.crash();
+        }
+    }
+
+    pub fn schedule(&mut self, after_ms: u64, remedy: Remedy) {
+        let due_ms = self.now_ms().saturating_add(after_ms);
+        self.remedies.push((due_ms, remedy));
+    }
+
+    fn apply(&mut self, remedy: Remedy) {
+        self.cluster.record.note("fault", format!("{remedy:?}"));
+        match remedy {
+            Remedy::Start(machine) if self.sim.is_host_running(name(machine)) => {}
+            Remedy::Start(machine) => self.sim.bounce(name(machine)),
+            Remedy::Resume(machine) => self.sim.set_paused(name(machine), false),
+            Remedy::RestoreLinks(machine) => {
+                for other in self.others(machine) {
+                    let (one, other) = (name(machine), name(other));
+                    self.sim.repair(&one, &other);
+                    self.sim.set_link_fail_rate(&one, &other, 0.0);
+                    self.sim.set_link_bandwidth(&one, &other, None);
+                }
+            }
+        }
+    }
+
+    /// Ends all faults. Damage to a store remains.
+    pub fn heal(&mut self) {
+        self.cluster.record.note("fault", "heal");
+        for (_, remedy) in std::mem::take(&mut self.remedies) {
+            self.apply(remedy);
+        }
+        for (_, disk) in self.cluster.machines.disks() {
+            disk.heal();
+            disk.fail_next_sync(false);
+        }
+    }
+
+    /// Advances the simulation by `POLL_MS`.
+    fn poll(&mut self) -> Checked {
+        for _ in 0..POLL_MS {
+            self.sim.step().map_err(|error| self.violation(error))?;
+        }
+        for machine in self.cluster.machines.exited() {
+            self.stop(machine, false);
+            let delay_ms = self.random.random_range(0..RESTART_MS);
+            self.schedule(delay_ms, Remedy::Start(machine));
+        }
+        let now_ms = self.now_ms();
+        let due = self
+            .remedies
+            .extract_if(.., |(due_ms, _)| *due_ms <= now_ms);
+        for (_, remedy) in due.collect::<Vec<_>>() {
+            self.apply(remedy);
+        }
+        if !self.damaged.is_empty() {
+            self.track_repairs();
+        }
+        match self.cluster.record.lock().violations.is_empty() {
+            true => Ok(()),
+            false => Err(Violated),
+        }
+    }
+
+    /// Empties `damaged` once all stores are intact and the membership without the old server IDs is committed.
+    fn track_repairs(&mut self) {
+        let leader = self.leader_status();
+        let Some(leader) = leader.filter(|status| self.is_repaired(status)) else {
+            self.repaired_at = None;
+            return;
+        };
+        match self.repaired_at {
+            Some((term, index)) if term == leader.term => {
+                if leader.applied_index >= index {
+                    self.damaged.clear();
+                    self.repaired_at = None;
+                }
+            }
+            _ => self.repaired_at = Some((leader.term, leader.last_log_index)),
+        }
+    }
+
+    pub fn leader_status(&self) -> Option<ReplicaStatus> {
+        Some(self.cluster.machines.leader_replica()?.status())
+    }
+
+    /// Returns true if all stores are intact, and the members in `status` are exactly the current servers, as voters.
+    fn is_repaired(&self, status: &ReplicaStatus) -> bool {
+        let is_intact_voter = |machine: u64| {
+            let directory = self.cluster.directory(machine);
+            let installed = self.cluster.machines.installed(machine);
+            installed.is_some_and(|it| it.disk.is_intact() && status.voters.contains(&it.id))
+                && !directory.is_damaged
+                && !directory.is_refilling
+        };
+        !status.in_joint_consensus
+            && status.members.len() as u64 == self.cluster.plan.servers
+            && self.servers().into_iter().all(is_intact_voter)
+    }
+
+    pub fn run_for(&mut self, duration_ms: u64) -> Checked {
+        (0..duration_ms.div_ceil(POLL_MS)).try_for_each(|_| self.poll())
+    }
+
+    /// Runs the simulation until `is_done` returns true. Records `failure` as a violation on timeout.
+    pub fn wait(
+        &mut self,
+        limit_ms: u64,
+        failure: &str,
+        mut is_done: impl FnMut(&World) -> bool,
+    ) -> Checked {
+        let end_ms = self.now_ms() + limit_ms;
+        while !is_done(self) {
+            if self.now_ms() >= end_ms {
+                return Err(self.violation(format_args!("{failure} within {limit_ms} ms")));
+            }
+            self.poll()?;
+        }
+        Ok(())
+    }
+
+    /// Waits until all servers are intact voters that follow one leader, and have applied the entries that this leader
+    /// had when they first did.
+    pub fn wait_until_healthy(&mut self) -> Checked {
+        let mut target = None;
+        let failure = "the servers did not all become intact voters";
+        self.wait(RECOVERY_MS, failure, |world| {
+            let leader = world.leader_status();
+            let Some(leader) = leader.filter(|status| world.is_repaired(status)) else {
+                target = None;
+                return false;
+            };
+            let target = *target.get_or_insert(leader.last_log_index);
+            let running = world.cluster.machines.running();
+            running.len() as u64 == world.cluster.plan.servers
+                && running.iter().all(|(_, replica)| {
+                    let status = replica.status();
+                    (status.leader, status.term) == (leader.leader, leader.term)
+                        && status.applied_index >= target
+                })
+        })
+    }
+
+    /// Waits until the cluster has acknowledged several more writes and linearizable reads.
+    pub fn wait_for_progress(&mut self, situation: &str) -> Checked {
+        let counts = |world: &World| {
+            let recorded = world.cluster.record.lock();
+            (recorded.writes, recorded.reads)
+        };
+        let (writes, reads) = counts(self);
+        let failure = format!("{situation}, a connected quorum made no progress");
+        self.wait(PROGRESS_MS, &failure, |world| {
+            let now = counts(world);
+            (now.0 - writes).min(now.1 - reads) >= PROGRESS_OPERATIONS
+        })
+    }
+}
