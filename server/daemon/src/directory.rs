@@ -221,3 +221,11 @@ pub(crate) mod tests {
         assert!(error.contains("server.json"), "{error}");
     }
 }
+
+/// Returns the port of a `host:port` address.
+pub fn port_of(address: &str) -> anyhow::Result<u16> {
+    address
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok())
+        .ok_or_else(|| anyhow::anyhow!("{address:?} is not host:port"))
+}

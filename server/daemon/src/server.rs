@@ -1,6 +1,5 @@
-//! Server lifecycle: startup, joining, the leader's tasks, and graceful shutdown.
+//! Server lifecycle: startup, joining and graceful shutdown.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,13 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use tokio::net::TcpSocket;
 use tokio::sync::Notify;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use trireme_api::{Api, ApiConfig, GrpcServices, Limits};
-use trireme_client::{Client, ClientConfig, JoinToken};
+use trireme_api::{ApiConfig, GrpcServices, Limits};
+use trireme_client::JoinToken;
 use trireme_dashboard::Dashboard;
-use trireme_identity::{CertificateAuthority, OptionalClientAuth, ReloadableCertificate};
-use trireme_proto::v1::Server;
+use trireme_identity::{OptionalClientAuth, ReloadableCertificate};
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::mesh_server::MeshServer;
 use trireme_raft::{Failure, Replica, Timing};
@@ -24,37 +21,31 @@ use trireme_xds_server::{MeshSource, Registry};
 
 use crate::assembly::{Assembly, AssemblyInputs, assemble};
 use crate::audit::{AuditBackend, AuditOptions};
+use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::backup::Schedule;
 use crate::bootstrap::bootstrap;
 use crate::cluster::ClusterService;
 use crate::credentials::Credentials;
-use crate::directory::{Directory, Identity, TOKEN_PUBLISHED};
+use crate::directory::{Directory, Identity, port_of};
 use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
 use crate::join::join;
+use crate::leader_tasks::{MeshInputs, supervise_leader_tasks};
+use crate::membership::become_member;
 use crate::mesh_service::MeshService;
 use crate::peers::Peers;
 use crate::removal_detection::wait_until_removed;
 use crate::repair::{self, RepairRecord};
 use crate::replica::PeerTransport;
 use crate::secrets::{Keyring, root};
-use crate::token::TokenRestrictions;
-use crate::{authentication, conditions, control_loop, dual_stack_cidr, token};
+use crate::{authentication, dual_stack_cidr, token};
 
 /// Default API port, as in Kubernetes. The default Raft port is this port plus one.
 pub const API_PORT: u16 = 6443;
 pub const PEER_PORT: u16 = 6444;
-/// Initial backoff for retrying any of these steps: joining the cluster, being added to the Raft group, and the setup
-/// that a new leader performs.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// How often a restarting server checks whether its Raft replica has loaded the member list from the Raft log.
-const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Length of the queue of connections that have not been accepted yet. All nodes reconnect at once after a restart.
 const LISTEN_BACKLOG: u32 = 4096;
 /// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
-/// Timeout for a new cluster to elect its first leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The gRPC methods that allow anonymous callers. Each of these methods either is public or authenticates its requests
 /// itself.
 const ANONYMOUS_METHODS: [&str; 3] = [
@@ -109,14 +100,6 @@ pub struct ServerOptions {
     pub audit: Option<AuditOptions>,
     /// The binary's version and commit, for `trireme status`.
     pub version: String,
-}
-
-/// The inputs of the service mesh tasks that run on the leader. `source` provides this server's mesh state. `changes`
-/// signals when the status conditions of mesh resources need to be recomputed.
-#[derive(Clone)]
-struct MeshInputs {
-    source: MeshSource,
-    changes: tokio::sync::watch::Receiver<u64>,
 }
 
 /// Runs a server until `shutdown` is cancelled. `ready` is notified once the server is a cluster member and serves
@@ -437,254 +420,6 @@ fn relocate(identity: &mut Identity, options: &ServerOptions) -> Result<bool> {
     Ok(address_changed)
 }
 
-/// Waits until this server is a member of the Raft group. The first server initializes the group; the others request to
-/// be added.
-async fn become_member(
-    directory: &Directory,
-    identity: &mut Identity,
-    replica: &Arc<Replica>,
-    tls: &rustls::ClientConfig,
-    shutdown: &CancellationToken,
-) -> Result<()> {
-    let member = identity.as_member();
-    if identity.member {
-        // The log is loaded asynchronously after the replica is opened.
-        let read = async {
-            while replica.status().members.is_empty() {
-                tokio::time::sleep(LOG_POLL_INTERVAL).await;
-            }
-        };
-        let _ = tokio::time::timeout(LEADER_TIMEOUT, read).await;
-    }
-    let known = replica.member(identity.id);
-    let address_changed = known.is_some_and(|known| known != member);
-    if identity.member && !address_changed {
-        return Ok(());
-    }
-    if identity.bootstrap && !address_changed {
-        if replica.status().members.is_empty() {
-            replica
-                .initialize(BTreeMap::from([(identity.id, member)]))
-                .await?;
-        }
-        // Set `identity.member` on disk only after this server has become the leader, because only then is its Raft
-        // store guaranteed to be non-empty. If no leader is elected in time, the flag is set at the next start.
-        if replica.wait_for_leader(LEADER_TIMEOUT).await.is_none() {
-            return Ok(());
-        }
-        // Set the cluster version before any write, so that even the first Secret is encrypted.
-        let started = async {
-            while !replica.start_at_max_cluster_version().await {
-                tokio::time::sleep(LOG_POLL_INTERVAL).await;
-            }
-        };
-        if tokio::time::timeout(LEADER_TIMEOUT, started).await.is_err() {
-            tracing::warn!(
-                "timed out setting the initial cluster version; the cluster starts at an older version and is upgraded later"
-            );
-        }
-    } else {
-        // Collect the API addresses to which the membership request can be sent. Include this server's own new address:
-        // if this server is the only member and its address has changed, none of the stored addresses is reachable.
-        let cluster_members = replica.status().members.into_values();
-        let mut servers: Vec<String> = cluster_members.map(|member| member.api_address).collect();
-        servers.extend(identity.others.iter().cloned());
-        servers.push(identity.api_address.clone());
-        servers.sort();
-        servers.dedup();
-        let client = Client::new(ClientConfig::new(servers, tls.clone(), "trireme-server"))?;
-        let mut backoff = INITIAL_BACKOFF;
-        loop {
-            let server = Server {
-                id: identity.id,
-                name: identity.name.clone(),
-                api_address: identity.api_address.clone(),
-                peer_address: identity.peer_address.clone(),
-            };
-            match client.add_server(server).await {
-                Ok(_) => break,
-                Err(error) => tracing::warn!(%error, "failed to become a Raft member; retrying"),
-            }
-            sleep_with_backoff(&mut backoff, shutdown).await?;
-        }
-    }
-    identity.member = true;
-    directory.write_identity(identity)?;
-    Ok(())
-}
-
-/// Starts the leader's tasks when this server becomes the leader, and stops them when it loses leadership.
-async fn supervise_leader_tasks(
-    directory: &Directory,
-    identity: &Identity,
-    replica: &Arc<Replica>,
-    api: &Arc<Api>,
-    credentials: &Credentials,
-    tls: &rustls::ClientConfig,
-    mesh_inputs: &MeshInputs,
-    shutdown: &CancellationToken,
-) {
-    let mut leadership = replica.leadership();
-    // Restart the leader's tasks after a CA rotation, so that the controllers publish the new CA certificate.
-    let mut ca_rotations = credentials.ca_rotations();
-    let mut leader_tasks: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
-    loop {
-        let now = *leadership.borrow_and_update();
-        let epoch = (now.term, *ca_rotations.borrow_and_update());
-        let same_term = leader_tasks
-            .as_ref()
-            .is_some_and(|(local, ..)| now.is_leader && *local == epoch);
-        if !same_term && let Some((_, stop, tasks)) = leader_tasks.take() {
-            stop.cancel();
-            // The panic hook has already reported any panic.
-            let _ = tasks.await;
-        }
-        if now.is_leader && leader_tasks.is_none() {
-            tracing::info!(term = now.term, "leading");
-            let stop = shutdown.child_token();
-            let tasks = tokio::spawn(run_leader_tasks(
-                replica.clone(),
-                api.clone(),
-                identity.clone(),
-                directory.clone(),
-                credentials.ca(),
-                tls.clone(),
-                mesh_inputs.clone(),
-                stop.clone(),
-            ));
-            leader_tasks = Some((epoch, stop, tasks));
-        }
-        tokio::select! {
-            changed = leadership.changed() => if changed.is_err() { break },
-            Ok(()) = ca_rotations.changed() => {}
-            () = shutdown.cancelled() => break,
-        }
-    }
-    if let Some((_, stop, tasks)) = leader_tasks {
-        stop.cancel();
-        let _ = tasks.await;
-    }
-}
-
-/// Runs the leader's tasks: creates the bootstrap objects, then runs the controllers and publishes the API endpoints.
-async fn run_leader_tasks(
-    replica: Arc<Replica>,
-    api: Arc<Api>,
-    identity: Identity,
-    directory: Directory,
-    ca: Arc<CertificateAuthority>,
-    tls: rustls::ClientConfig,
-    mesh_inputs: MeshInputs,
-    stop: CancellationToken,
-) {
-    let local = format!(
-        "127.0.0.1:{}",
-        port_of(&identity.api_address).unwrap_or(6443)
-    );
-    // Write through this server's own API, like any other client.
-    let client = match Client::fixed(ClientConfig::new(vec![local], tls, "trireme")) {
-        Ok(client) => client,
-        Err(error) => {
-            tracing::error!(%error, "failed to create the leader's API client");
-            return;
-        }
-    };
-    let mut backoff = INITIAL_BACKOFF;
-    loop {
-        match api.ensure_bootstrap().await {
-            Ok(()) => break,
-            Err(error) => {
-                tracing::warn!(%error, "failed to create the bootstrap objects; retrying")
-            }
-        }
-        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
-            return;
-        }
-    }
-    let (recorder, writer) = trireme_client::events(client.clone(), &identity.name);
-    let ca_pem = ca.certificate_pem().to_owned();
-    let configuration = trireme_controllers::Configuration {
-        ca_pem: ca_pem.clone(),
-        cluster_cidr: identity.cluster_cidr.clone(),
-        ipv6: identity.ipv6.parse().ok(),
-        ..trireme_controllers::Configuration::default()
-    };
-    let writing = stop.clone();
-    tokio::join!(
-        writing.run_until_cancelled(writer.run()),
-        api.run_api_service_controller(&ca_pem, &writing),
-        crate::jwks::run(
-            api.clone(),
-            client.clone(),
-            mesh_inputs.source.clone(),
-            stop.clone()
-        ),
-        conditions::run(
-            client.clone(),
-            recorder.clone(),
-            mesh_inputs.source,
-            mesh_inputs.changes,
-            stop.clone(),
-        ),
-        control_loop::run(
-            api.clone(),
-            client.clone(),
-            recorder,
-            configuration,
-            ca,
-            replica.clone(),
-            api.subscribe_kinds(),
-            stop.clone()
-        ),
-        crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
-        crate::api_endpoints::publish(replica, api.clone(), stop.clone()),
-        publish_initial_token(client, directory, identity.restored, stop),
-    );
-}
-
-/// Publishes the initial join token as a Secret. This happens only once, so that deleting the Secret revokes the token.
-async fn publish_initial_token(
-    client: Client,
-    directory: Directory,
-    restored: bool,
-    stop: CancellationToken,
-) {
-    let token = match (directory.read(TOKEN_PUBLISHED), directory.read("token")) {
-        (Ok(None), Ok(Some(text))) => text.parse::<JoinToken>(),
-        _ => return,
-    };
-    let Ok(token) = token else {
-        tracing::error!(
-            "the token file in the data directory is corrupt; no machine can join with it"
-        );
-        return;
-    };
-    let name = token::first_name(&token, restored);
-    let object = token::object(
-        &name,
-        &token,
-        &TokenRestrictions::default(),
-        "made when the cluster began",
-    );
-    let mut backoff = INITIAL_BACKOFF;
-    loop {
-        let created = client
-            .create(trireme_model::kinds::SECRET, token::NAMESPACE, &object)
-            .await;
-        match created {
-            Ok(_) => break,
-            Err(error) if error.is_already_exists() => break,
-            Err(error) => tracing::warn!(%error, "failed to publish the join token; retrying"),
-        }
-        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
-            return;
-        }
-    }
-    if let Err(error) = directory.write(TOKEN_PUBLISHED, "") {
-        tracing::warn!(%error, "failed to record that the join token was published");
-    }
-}
-
 /// Waits until the `kube-system` namespace exists. A new cluster creates this namespace after electing a leader, and
 /// clients write to the namespace as soon as the server reports that it is ready.
 async fn wait_for_bootstrap(replica: &Replica, stopped: &CancellationToken) -> Result<()> {
@@ -747,20 +482,4 @@ fn bind(port: u16) -> Result<TcpSocket> {
     let bound = socket.bind((std::net::Ipv6Addr::UNSPECIFIED, port).into());
     bound.with_context(|| format!("failed to listen on port {port} (is it in use?)"))?;
     Ok(socket)
-}
-
-fn port_of(address: &str) -> Result<u16> {
-    address
-        .rsplit_once(':')
-        .and_then(|(_, port)| port.parse().ok())
-        .with_context(|| format!("{address:?} is not host:port"))
-}
-
-async fn sleep_with_backoff(backoff: &mut Duration, shutdown: &CancellationToken) -> Result<()> {
-    let now = *backoff;
-    *backoff = (now * 2).min(MAX_BACKOFF);
-    tokio::select! {
-        () = tokio::time::sleep(now) => Ok(()),
-        () = shutdown.cancelled() => bail!("the server was stopped before joining the cluster"),
-    }
 }

@@ -1,0 +1,197 @@
+//! The tasks that run only on the Raft leader, such as the controllers.
+
+use std::sync::Arc;
+
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use trireme_api::Api;
+use trireme_client::{Client, ClientConfig, JoinToken};
+use trireme_identity::CertificateAuthority;
+use trireme_raft::Replica;
+use trireme_xds_server::MeshSource;
+
+use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
+use crate::credentials::Credentials;
+use crate::directory::{Directory, Identity, TOKEN_PUBLISHED, port_of};
+use crate::token::TokenRestrictions;
+use crate::{conditions, control_loop, token};
+
+/// The inputs of the service mesh tasks that run on the leader. `source` provides this server's mesh state. `changes`
+/// signals when the status conditions of mesh resources need to be recomputed.
+#[derive(Clone)]
+pub struct MeshInputs {
+    pub source: MeshSource,
+    pub changes: tokio::sync::watch::Receiver<u64>,
+}
+
+/// Starts the leader's tasks when this server becomes the leader, and stops them when it loses leadership.
+pub async fn supervise_leader_tasks(
+    directory: &Directory,
+    identity: &Identity,
+    replica: &Arc<Replica>,
+    api: &Arc<Api>,
+    credentials: &Credentials,
+    tls: &rustls::ClientConfig,
+    mesh_inputs: &MeshInputs,
+    shutdown: &CancellationToken,
+) {
+    let mut leadership = replica.leadership();
+    // Restart the leader's tasks after a CA rotation, so that the controllers publish the new CA certificate.
+    let mut ca_rotations = credentials.ca_rotations();
+    let mut leader_tasks: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
+    loop {
+        let now = *leadership.borrow_and_update();
+        let epoch = (now.term, *ca_rotations.borrow_and_update());
+        let same_term = leader_tasks
+            .as_ref()
+            .is_some_and(|(local, ..)| now.is_leader && *local == epoch);
+        if !same_term && let Some((_, stop, tasks)) = leader_tasks.take() {
+            stop.cancel();
+            // The panic hook has already reported any panic.
+            let _ = tasks.await;
+        }
+        if now.is_leader && leader_tasks.is_none() {
+            tracing::info!(term = now.term, "leading");
+            let stop = shutdown.child_token();
+            let tasks = tokio::spawn(run_leader_tasks(
+                replica.clone(),
+                api.clone(),
+                identity.clone(),
+                directory.clone(),
+                credentials.ca(),
+                tls.clone(),
+                mesh_inputs.clone(),
+                stop.clone(),
+            ));
+            leader_tasks = Some((epoch, stop, tasks));
+        }
+        tokio::select! {
+            changed = leadership.changed() => if changed.is_err() { break },
+            Ok(()) = ca_rotations.changed() => {}
+            () = shutdown.cancelled() => break,
+        }
+    }
+    if let Some((_, stop, tasks)) = leader_tasks {
+        stop.cancel();
+        let _ = tasks.await;
+    }
+}
+
+/// Runs the leader's tasks: creates the bootstrap objects, then runs the controllers and publishes the API endpoints.
+async fn run_leader_tasks(
+    replica: Arc<Replica>,
+    api: Arc<Api>,
+    identity: Identity,
+    directory: Directory,
+    ca: Arc<CertificateAuthority>,
+    tls: rustls::ClientConfig,
+    mesh_inputs: MeshInputs,
+    stop: CancellationToken,
+) {
+    let local = format!(
+        "127.0.0.1:{}",
+        port_of(&identity.api_address).unwrap_or(6443)
+    );
+    // Write through this server's own API, like any other client.
+    let client = match Client::fixed(ClientConfig::new(vec![local], tls, "trireme")) {
+        Ok(client) => client,
+        Err(error) => {
+            tracing::error!(%error, "failed to create the leader's API client");
+            return;
+        }
+    };
+    let mut backoff = INITIAL_BACKOFF;
+    loop {
+        match api.ensure_bootstrap().await {
+            Ok(()) => break,
+            Err(error) => {
+                tracing::warn!(%error, "failed to create the bootstrap objects; retrying")
+            }
+        }
+        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
+            return;
+        }
+    }
+    let (recorder, writer) = trireme_client::events(client.clone(), &identity.name);
+    let ca_pem = ca.certificate_pem().to_owned();
+    let configuration = trireme_controllers::Configuration {
+        ca_pem: ca_pem.clone(),
+        cluster_cidr: identity.cluster_cidr.clone(),
+        ipv6: identity.ipv6.parse().ok(),
+        ..trireme_controllers::Configuration::default()
+    };
+    let writing = stop.clone();
+    tokio::join!(
+        writing.run_until_cancelled(writer.run()),
+        api.run_api_service_controller(&ca_pem, &writing),
+        crate::jwks::run(
+            api.clone(),
+            client.clone(),
+            mesh_inputs.source.clone(),
+            stop.clone()
+        ),
+        conditions::run(
+            client.clone(),
+            recorder.clone(),
+            mesh_inputs.source,
+            mesh_inputs.changes,
+            stop.clone(),
+        ),
+        control_loop::run(
+            api.clone(),
+            client.clone(),
+            recorder,
+            configuration,
+            ca,
+            replica.clone(),
+            api.subscribe_kinds(),
+            stop.clone()
+        ),
+        crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
+        crate::api_endpoints::publish(replica, api.clone(), stop.clone()),
+        publish_initial_token(client, directory, identity.restored, stop),
+    );
+}
+
+/// Publishes the initial join token as a Secret. This happens only once, so that deleting the Secret revokes the token.
+async fn publish_initial_token(
+    client: Client,
+    directory: Directory,
+    restored: bool,
+    stop: CancellationToken,
+) {
+    let token = match (directory.read(TOKEN_PUBLISHED), directory.read("token")) {
+        (Ok(None), Ok(Some(text))) => text.parse::<JoinToken>(),
+        _ => return,
+    };
+    let Ok(token) = token else {
+        tracing::error!(
+            "the token file in the data directory is corrupt; no machine can join with it"
+        );
+        return;
+    };
+    let name = token::first_name(&token, restored);
+    let object = token::object(
+        &name,
+        &token,
+        &TokenRestrictions::default(),
+        "made when the cluster began",
+    );
+    let mut backoff = INITIAL_BACKOFF;
+    loop {
+        let created = client
+            .create(trireme_model::kinds::SECRET, token::NAMESPACE, &object)
+            .await;
+        match created {
+            Ok(_) => break,
+            Err(error) if error.is_already_exists() => break,
+            Err(error) => tracing::warn!(%error, "failed to publish the join token; retrying"),
+        }
+        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
+            return;
+        }
+    }
+    if let Err(error) = directory.write(TOKEN_PUBLISHED, "") {
+        tracing::warn!(%error, "failed to record that the join token was published");
+    }
+}
