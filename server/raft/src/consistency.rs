@@ -134,6 +134,8 @@ impl Core {
         let verdict = verdict(&hashes, &status.voters);
         self.alarms
             .set(Alarm::Divergence, verdict != Verdict::Equal);
+        self.health
+            .set_undecided_divergence(verdict == Verdict::Undecided);
         match verdict {
             Verdict::Equal => return Some(slice.end),
             // During joint consensus, `status.voters` is the union of two voter sets, which does not define a quorum.
@@ -165,7 +167,7 @@ impl Core {
             let mut client = self.links.get(*id, member, Purpose::Log).client();
             let slice = slice.clone();
             async move {
-                let query = client.compare(CompareRequest { slice });
+                let query = client.compare(self.health.annotate(CompareRequest { slice }));
                 let reply = tokio::time::timeout(2 * self.timing.election(), query).await;
                 Some((*id, reply.ok()?.ok()?.into_inner()))
             }

@@ -50,6 +50,7 @@ pub mod force_new_cluster;
 mod forward;
 #[cfg(test)]
 mod golden;
+mod health;
 mod heartbeat;
 mod history_limit;
 mod history_size;
@@ -91,6 +92,7 @@ pub use damage::Failure;
 pub use dial::{Dial, NoDial, PeerStream, TcpDial, TlsDial};
 pub use encryption_at_rest::Encryption;
 pub use error::{MembershipError, OpenError, ProposeError, ReadError, WatchError};
+pub use health::{Check, Health, PeerState, Problem, Severity, replication_problem};
 pub use measurements::{ElectionCause, Measurements, SYNC_BUCKETS_MS};
 pub use member::{Finalization, Leadership, Member, ReplicaStatus, Role};
 pub use propose::MAX_COMMAND_BYTES;

@@ -31,6 +31,7 @@ use crate::engine::Engine;
 use crate::entry::Types;
 use crate::error::{MembershipError, OpenError, ProposeError, ReadError};
 use crate::forward::ForwardQueue;
+use crate::health::HealthMonitor;
 use crate::integrity::check_integrity;
 use crate::link::Links;
 use crate::log::LogStore;
@@ -91,7 +92,7 @@ impl ReplicaConfig {
 
 /// One member's copy of the cluster's state.
 pub struct Replica {
-    core: Arc<Core>,
+    pub(crate) core: Arc<Core>,
     encryption: OnceLock<Arc<dyn Encryption>>,
 }
 
@@ -112,6 +113,7 @@ pub(crate) struct Core {
     pub election: ElectionTimer,
     /// True while this server rejects requests because its disk has stalled and another server is the leader.
     pub disk_blocked: watch::Sender<bool>,
+    pub health: HealthMonitor,
     pub timing: Timing,
     pub read_index_batcher: Arc<ReadIndexBatcher>,
     pub cluster: Option<String>,
@@ -229,6 +231,7 @@ impl Replica {
                 contact: LeaderContact::default(),
                 election: ElectionTimer::default(),
                 disk_blocked: watch::Sender::default(),
+                health: HealthMonitor::default(),
                 timing,
                 read_index_batcher: Arc::default(),
                 cluster,
@@ -259,6 +262,7 @@ impl Replica {
             core.tasks.spawn(core.clone().limit_history());
             core.tasks.spawn(core.clone().reclaim_space());
             core.tasks.spawn(core.clone().stop_when_damaged());
+            core.tasks.spawn(core.clone().monitor_health());
             core.tasks.spawn(core.clone().compare_replicas());
             core.tasks.spawn(core.clone().run_version_finalizer());
             core.tasks.spawn(core.clone().complete_joint_consensus());

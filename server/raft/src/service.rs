@@ -284,6 +284,7 @@ impl Raft for RaftService {
     ) -> Result<Response<CompareReply>, Status> {
         self.check_headers(&request)?;
         self.check_implemented()?;
+        self.core.health.observe(&request);
         Ok(Response::new(self.core.compare(request.into_inner()).await))
     }
 

@@ -9,6 +9,22 @@ use tokio::sync::watch;
 use crate::member::{Leadership, ReplicaStatus, Role};
 use crate::replica::Core;
 
+impl ReplicaStatus {
+    /// Returns all IDs under which the server with this ID is a member, voters first. A server has more than one ID while
+    /// it is being [repaired](crate::repair).
+    pub fn ids_of_server(&self, id: u64) -> Vec<u64> {
+        let Some(server) = self.members.get(&id) else {
+            return Vec::new();
+        };
+        let same = self.members.iter().filter(|(_, member)| {
+            member.name == server.name && member.peer_address == server.peer_address
+        });
+        let mut ids: Vec<u64> = same.map(|(id, _)| *id).collect();
+        ids.sort_by_key(|id| !self.voters.contains(id));
+        ids
+    }
+}
+
 impl Core {
     pub fn status(&self) -> ReplicaStatus {
         self.update_stall_alarm();

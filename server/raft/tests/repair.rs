@@ -188,6 +188,14 @@ async fn divergence_without_an_agreeing_quorum_only_raises_an_alarm() {
     let leader = fleet.leader().await;
     let has_alarm = |it: &trireme_raft::ReplicaStatus| it.alarms.contains(&Alarm::Divergence);
     wait_until(fleet.at(leader), "the alarm is raised", has_alarm).await;
+    // The correct copy is unknown, so neither server is healthy. The follower keeps serving requests.
+    assert!(!fleet.at(leader).health().is_ready());
+    let follower = fleet.at(if leader == 1 { 3 } else { 1 });
+    wait_until(follower, "the follower reports the divergence", |_| {
+        let health = follower.health();
+        health.is_ready() && health.problem(trireme_raft::Check::Integrity).is_some()
+    })
+    .await;
     // Make the diverged server the leader. Once the third server breaks the tie, the leader must quarantine itself.
     fleet.at(1).transfer_leader(3).await.unwrap();
     wait_until(fleet.at(3), "the new leader raises the alarm", has_alarm).await;
