@@ -1,8 +1,10 @@
 //! API server metrics in the Prometheus text format, using kube-apiserver's names where they exist.
 
+mod replica;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use trireme_metrics::{Encoder, Family, Labels, MetricType};
@@ -47,8 +49,12 @@ struct Series {
     webhooks: BTreeMap<(String, bool), Histogram>,
 }
 
+/// A function that writes metrics of the program that embeds the API server.
+type ExtraMetrics = Box<dyn Fn(&mut Encoder<'_>) + Send + Sync>;
+
 #[derive(Default)]
 pub(crate) struct Metrics {
+    pub extra: OnceLock<ExtraMetrics>,
     rows: Mutex<Series>,
     connections: Arc<AtomicI64>,
     watchers: Arc<AtomicI64>,
@@ -116,6 +122,10 @@ impl Metrics {
 
     fn write(&self, encoder: &mut Encoder<'_>, replica: &Replica) {
         let status = replica.status();
+        replica::write(encoder, replica, &status);
+        if let Some(write_extra) = self.extra.get() {
+            write_extra(encoder);
+        }
         for (name, help, kind, value) in [
             (
                 "trireme_raft_term",

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use trireme_api::Permission;
 use trireme_client::JoinToken;
@@ -17,26 +16,23 @@ use trireme_proto::v1::cluster_server::Cluster;
 use trireme_proto::v1::{
     AddServerReply, AddServerRequest, AuthorityReply, AuthorityRequest, BackupRequest, JoinReply,
     JoinRequest, RemoveServerReply, RemoveServerRequest, RenewReply, RenewRequest,
-    RotateSecretsReply, RotateSecretsRequest, SecretsReply, SecretsRequest, Server, ServerStatus,
+    RotateSecretsReply, RotateSecretsRequest, SecretsReply, SecretsRequest, Server,
     SetAuthorityReply, SetAuthorityRequest, StatusReply, StatusRequest, join_request,
 };
-use trireme_raft::{Member, MembershipError, Replica, Role};
+use trireme_raft::{Member, MembershipError, Replica};
 
 use crate::backup;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity as ServerIdentity, TOKEN_PUBLISHED};
 use crate::peers::Peers;
 use crate::secrets::{Keyring, root};
+use crate::status::{StatusCollector, to_proto};
 use crate::token::{self as tokens, TokenRejection};
 use crate::{dual_stack_cidr, renewal};
 
-/// Timeout for fetching another server's status.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long to wait for a joining server, a Raft learner, to catch up so that it can be promoted to a voter. After the
 /// timeout, it stays a learner and the caller must retry.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of log entries by which a healthy follower may trail the leader.
-const HEALTHY_LAG_ENTRIES: u64 = 1000;
 
 /// The implementation of the `trireme.v1.Cluster` gRPC service. It holds the cluster settings and keys that are given
 /// to joining machines.
@@ -289,52 +285,14 @@ impl Cluster for ClusterService {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusReply>, Status> {
         Permission::ServerStatus.require(&request)?;
-        let only_this = request.into_inner().only_this_server;
-        let status = self.replica.status();
-        let local = self.own_status();
-        let mut servers = vec![];
-        if only_this {
-            servers.push(local);
-        } else {
-            let pending = status
-                .members
-                .iter()
-                .filter(|(id, _)| **id != status.id)
-                .map(|(id, member)| async move {
-                    let pending = self.peers.status(&member.api_address);
-                    match tokio::time::timeout(STATUS_TIMEOUT, pending).await {
-                        Ok(Ok(status)) => status,
-                        Ok(Err(error)) => unreachable_server(*id, member, error.message()),
-                        Err(_) => unreachable_server(*id, member, "timed out"),
-                    }
-                });
-            servers.extend(futures_util::future::join_all(pending).await);
-            // An unreachable server cannot report its role, so take the role from the Raft membership. Otherwise an
-            // unreachable learner could be counted towards the quorum.
-            for server in &mut servers {
-                if server
-                    .server
-                    .as_ref()
-                    .is_some_and(|it| status.learners.contains(&it.id))
-                {
-                    server.role = Role::Learner.as_str().to_owned();
-                }
-            }
-            servers.push(local);
-            servers.sort_by(|one, other| name(one).cmp(name(other)));
-            let newest = servers.iter().map(|server| server.applied_index).max();
-            for server in &mut servers {
-                let lag = newest.unwrap_or(0).saturating_sub(server.applied_index);
-                if server.healthy && lag > HEALTHY_LAG_ENTRIES {
-                    server.healthy = false;
-                    server.message = format!("{lag} entries behind");
-                }
-            }
-        }
-        Ok(Response::new(StatusReply {
-            servers,
-            answered_by: status.id,
-        }))
+        let collector = StatusCollector {
+            identity: &self.identity,
+            replica: &self.replica,
+            peers: &self.peers,
+            version: &self.version,
+        };
+        let only_this_server = request.into_inner().only_this_server;
+        Ok(Response::new(collector.collect(only_this_server).await))
     }
 }
 
@@ -375,50 +333,6 @@ impl ClusterService {
             .iter()
             .map(|(id, member)| to_proto(*id, member))
             .collect()
-    }
-
-    fn own_status(&self) -> ServerStatus {
-        let status = self.replica.status();
-        let member = status.members.get(&status.id);
-        let server = member.map_or_else(
-            || Server {
-                id: status.id,
-                name: self.identity.name.clone(),
-                api_address: self.identity.api_address.clone(),
-                peer_address: self.identity.peer_address.clone(),
-            },
-            |member| to_proto(status.id, member),
-        );
-        let message = if status.disk_full {
-            "the disk is full: writes are rejected until space is freed"
-        } else if status.leader.is_none() {
-            "no leader is known"
-        } else {
-            ""
-        };
-        ServerStatus {
-            server: Some(server),
-            role: status.role.as_str().to_owned(),
-            term: status.term,
-            applied_index: status.applied_index,
-            last_log_index: status.last_log_index,
-            revision: status.revision,
-            healthy: message.is_empty(),
-            message: message.to_owned(),
-            pid: std::process::id(),
-            level: status.cluster_version,
-            greatest_level: status.max_cluster_version,
-            program: self.version.clone(),
-            next_level: status
-                .finalization
-                .map_or(0, |finalization| finalization.version),
-            next_level_seconds: status.finalization.map_or(0, |finalization| {
-                finalization
-                    .at
-                    .saturating_duration_since(Instant::now())
-                    .as_secs()
-            }),
-        }
     }
 
     /// Returns the leader's API address, or `None` if this server is the leader.
@@ -477,29 +391,6 @@ pub fn serving_addresses(identity: &ServerIdentity, local: &[String]) -> Vec<Str
 fn first_address(cidr: &str) -> Option<String> {
     let primary: IpRange = cidr.split(',').next()?.parse().ok()?;
     Some(primary.at(1).to_string())
-}
-
-fn to_proto(id: u64, member: &Member) -> Server {
-    Server {
-        id,
-        name: member.name.clone(),
-        api_address: member.api_address.clone(),
-        peer_address: member.peer_address.clone(),
-    }
-}
-
-fn unreachable_server(id: u64, member: &Member, cause: &str) -> ServerStatus {
-    ServerStatus {
-        server: Some(to_proto(id, member)),
-        role: "follower".to_owned(),
-        healthy: false,
-        message: format!("unreachable: {cause}"),
-        ..ServerStatus::default()
-    }
-}
-
-fn name(status: &ServerStatus) -> &str {
-    status.server.as_ref().map_or("", |server| &server.name)
 }
 
 fn addresses(request: &JoinRequest) -> Vec<String> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use tokio::net::TcpSocket;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use trireme_api::{ApiConfig, GrpcServices, Limits};
 use trireme_client::JoinToken;
@@ -32,6 +32,7 @@ use crate::join::join;
 use crate::leader_tasks::{MeshInputs, supervise_leader_tasks};
 use crate::membership::become_member;
 use crate::mesh_service::MeshService;
+use crate::metrics::DaemonMetrics;
 use crate::peers::Peers;
 use crate::removal_detection::wait_until_removed;
 use crate::repair::{self, RepairRecord};
@@ -247,6 +248,14 @@ pub async fn run(
     if let Some(audit_backend) = &audit_backend {
         api.enable_audit(audit_backend.audit.clone());
     }
+    let last_backup = watch::Sender::new(None);
+    let metrics = DaemonMetrics {
+        repairs: RepairRecord::read(&directory)?.count,
+        backup_interval: options.backups.as_ref().map(|schedule| schedule.interval),
+        last_backup: last_backup.subscribe(),
+        credentials: credentials.clone(),
+    };
+    api.add_metrics(move |encoder| metrics.write(encoder));
     api.offload_to(Arc::new(trireme_api::BlockingPool));
     let tls = serving_tls(credentials.server.clone(), client_auth);
     let api_server = tokio::spawn(trireme_api::serve(
@@ -282,6 +291,7 @@ pub async fn run(
             identity.clone(),
             cluster_id,
             root,
+            last_backup,
             stop.clone(),
         );
         tokio::spawn(backups);

@@ -7,6 +7,7 @@ use trireme_model::aggregation::documents;
 use trireme_model::kinds::Kinds;
 use trireme_model::status::Status;
 use trireme_model::{discovery, openapi};
+use trireme_raft::{Check, Health, Severity};
 
 use super::Handler;
 use crate::aggregation::discovery as others;
@@ -53,14 +54,12 @@ pub(crate) async fn serve(
         offload::leave_runtime().await;
     }
     match route {
-        Route::Health { ready } => {
-            let store = if ready {
-                handler.registry.store.ready().await
-            } else {
-                Ok(())
-            };
-            Ok(health(request, store))
+        Route::Health { ready: true } => {
+            let verdict = handler.registry.store.health().await;
+            Ok(health(request, &Check::ALL, &verdict))
         }
+        // Liveness ignores the health verdict, because restarting the server resolves none of its problems.
+        Route::Health { ready: false } => Ok(health(request, &[Check::Store], &Health::default())),
         Route::Version => json(version()),
         Route::Metrics => {
             let mut text = handler.metrics.render(handler.registry.store.replica())
@@ -160,25 +159,29 @@ pub(crate) async fn serve(
 }
 
 /// Builds the response of a health endpoint such as `/healthz`. The body is normally `ok`. If the `verbose` parameter
-/// is set or a check fails, the body lists the individual checks in Kubernetes' format.
-fn health(request: &Request<Bytes>, store: Result<(), String>) -> Response<Body> {
+/// is set or the server is not ready, the body lists `checks` in Kubernetes' format.
+fn health(request: &Request<Bytes>, checks: &[Check], verdict: &Health) -> Response<Body> {
     let query = request.uri().query().unwrap_or("");
     let verbose = query.split('&').any(|part| part.starts_with("verbose"));
-    if store.is_ok() && !verbose {
+    if verdict.is_ready() && !verbose {
         return respond::text(StatusCode::OK, "ok");
+    }
+    let mut body = String::from("[+]ping ok\n");
+    for check in checks {
+        let name = check.as_str();
+        body += &match verdict.problem(*check).map(|it| (it.severity, &it.message)) {
+            None => format!("[+]{name} ok\n"),
+            Some((Severity::Degraded, message)) => format!("[!]{name} degraded: {message}\n"),
+            Some((Severity::Unready, message)) => format!("[-]{name} failed: {message}\n"),
+        };
     }
     let mut segments = request.uri().path().split('/');
     let name = segments.find(|it| !it.is_empty()).unwrap_or("healthz");
-    match store {
-        Ok(()) => respond::text(
-            StatusCode::OK,
-            format!("[+]ping ok\n[+]store ok\n{name} check passed\n"),
-        ),
-        Err(error) => respond::text(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            format!("[+]ping ok\n[-]store failed: {error}\n{name} check failed\n"),
-        ),
-    }
+    let (code, result) = match verdict.is_ready() {
+        true => (StatusCode::OK, "passed"),
+        false => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),
+    };
+    respond::text(code, format!("{body}{name} check {result}\n"))
 }
 
 fn version() -> Value {

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_identity::OptionalClientAuth;
+use trireme_metrics::Encoder;
 use trireme_model::Value;
 use trireme_model::kinds::Kinds;
 
@@ -138,6 +139,11 @@ impl Api {
     /// Enables audit logging. Only the first call has an effect.
     pub fn enable_audit(&self, audit: Arc<Audit>) {
         self.handler.auditor.enable(audit);
+    }
+
+    /// Adds the metrics that `write` encodes to `/metrics`. Only the first call has an effect.
+    pub fn add_metrics(&self, write: impl Fn(&mut Encoder<'_>) + Send + Sync + 'static) {
+        self.handler.metrics.extra.set(Box::new(write)).ok();
     }
 
     /// Runs expensive requests and cache updates on `executor` instead of the runtime. Only the first call has an effect.

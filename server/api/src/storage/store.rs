@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta, table};
-use trireme_raft::{ProposeError, Replica};
+use trireme_raft::{Health, ProposeError, Replica};
 use trireme_state::{
     Command, Event, KeyValue, RangeError, RangeReply, RangeRequest, Reply, Revision, Txn, TxnReply,
 };
@@ -362,18 +362,9 @@ impl Store {
         }
     }
 
-    /// Checks readiness. The error explains why this server should not receive requests.
-    pub async fn ready(&self) -> Result<(), String> {
-        if self.replica.status().leader.is_none() {
-            return Err("this server does not know the current Raft leader".to_owned());
-        }
-        match tokio::time::timeout(CATCH_UP_TIMEOUT, self.replica.read_barrier()).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(
-                "timed out waiting for the Raft leader to confirm a linearizable read".to_owned(),
-            ),
-        }
+    /// Performs a linearizable read, and returns the server's health verdict.
+    pub async fn health(&self) -> Health {
+        self.replica.probe_health(CATCH_UP_TIMEOUT).await
     }
 }
 

@@ -10,7 +10,9 @@ async fn verbose_readyz_lists_checks() {
     let checks = cluster.get("/readyz?verbose").await.ok();
     assert_eq!(
         checks,
-        json!("[+]ping ok\n[+]store ok\nreadyz check passed\n")
+        json!(
+            "[+]ping ok\n[+]integrity ok\n[+]disk ok\n[+]space ok\n[+]quorum ok\n[+]replication ok\n[+]store ok\nreadyz check passed\n"
+        )
     );
     assert_eq!(cluster.get("/livez/ping").await.ok(), json!("ok"));
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest, Sha256};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::Replica;
 
@@ -51,12 +52,14 @@ pub(crate) fn cluster_id(service_account_key_pem: &str) -> String {
 }
 
 impl Schedule {
+    /// Writes backups until shutdown, and publishes the time of the newest one to `last_backup`.
     pub(crate) async fn run(
         self,
         replica: Arc<Replica>,
         identity: Identity,
         cluster_id: String,
         root: Root,
+        last_backup: watch::Sender<Option<SystemTime>>,
         shutdown: CancellationToken,
     ) {
         let series = Series {
@@ -64,6 +67,7 @@ impl Schedule {
             server: identity.name.clone(),
             cluster_id,
         };
+        last_backup.send_replace(series.newest_time());
         let mut delay = series.time_until_next();
         loop {
             tokio::select! {
@@ -73,6 +77,7 @@ impl Schedule {
             delay = match write_backup(&series, &replica, &identity, &root).await {
                 Ok(path) => {
                     tracing::info!(file = %path.display(), "wrote a scheduled backup");
+                    last_backup.send_replace(Some(SystemTime::now()));
                     self.interval
                 }
                 Err(error) => {
@@ -165,12 +170,16 @@ impl Series {
         older.iter().try_for_each(std::fs::remove_file)
     }
 
+    /// Returns the modification time of the newest backup file.
+    fn newest_time(&self) -> Option<SystemTime> {
+        let newest = self.list().ok()?.pop()?;
+        std::fs::metadata(newest).ok()?.modified().ok()
+    }
+
     /// Returns the time until the next backup. It is counted from the newest backup file, so that a restart does not
     /// cause an additional backup.
     fn time_until_next(&self) -> Duration {
-        let newest = self.list().ok().and_then(|mut paths| paths.pop());
-        let written = newest.and_then(|newest| std::fs::metadata(newest).ok()?.modified().ok());
-        let Some(written) = written else {
+        let Some(written) = self.newest_time() else {
             return Duration::ZERO;
         };
         // If the clock was set back, the file's modification time is in the future. Treat the file's age as zero, so

@@ -24,9 +24,9 @@ pub(super) fn server(store: Store) -> HealthServer<Service> {
 }
 
 async fn serving(store: &Store) -> ServingStatus {
-    match store.ready().await {
-        Ok(()) => ServingStatus::Serving,
-        Err(_) => ServingStatus::NotServing,
+    match store.health().await.is_ready() {
+        true => ServingStatus::Serving,
+        false => ServingStatus::NotServing,
     }
 }
 

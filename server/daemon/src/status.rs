@@ -1,0 +1,165 @@
+//! The `Status` method of `trireme.v1.Cluster`: collects the health verdict of every server.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use trireme_proto::v1::{Server, ServerStatus, StatusReply};
+use trireme_raft::{Member, PeerState, Replica, ReplicaStatus, Role, replication_problem};
+
+use crate::directory::Identity;
+use crate::peers::Peers;
+
+/// Timeout for fetching another server's status.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
+
+pub struct StatusCollector<'a> {
+    pub identity: &'a Identity,
+    pub replica: &'a Replica,
+    pub peers: &'a Peers,
+    /// The binary's version and commit.
+    pub version: &'a str,
+}
+
+impl StatusCollector<'_> {
+    /// Returns the status of this server, or of all servers sorted by name. A server that is being repaired has several
+    /// IDs, but is listed once.
+    pub async fn collect(&self, only_this_server: bool) -> StatusReply {
+        let status = self.replica.status();
+        let mut servers = vec![self.own_status(&status)];
+        if !only_this_server {
+            let own_ids = status.ids_of_server(status.id);
+            if let [id, _, ..] = own_ids[..] {
+                let message = std::mem::take(&mut servers[0].message);
+                servers[0] = unavailable(&status, id, message);
+            }
+            let is_listed = |id: &&u64| {
+                !own_ids.contains(id) && status.ids_of_server(**id).first() == Some(*id)
+            };
+            let others = status.members.keys().filter(is_listed);
+            servers.extend(join_all(others.map(|id| self.peer_status(&status, *id))).await);
+            servers.sort_by(|one, other| name(one).cmp(name(other)));
+        }
+        StatusReply {
+            servers,
+            answered_by: status.id,
+        }
+    }
+
+    fn own_status(&self, status: &ReplicaStatus) -> ServerStatus {
+        let server = status.members.get(&status.id).map_or_else(
+            || Server {
+                id: status.id,
+                name: self.identity.name.clone(),
+                api_address: self.identity.api_address.clone(),
+                peer_address: self.identity.peer_address.clone(),
+            },
+            |member| to_proto(status.id, member),
+        );
+        let health = self.replica.health();
+        let finalization = status.finalization;
+        ServerStatus {
+            server: Some(server),
+            role: status.role.as_str().to_owned(),
+            term: status.term,
+            applied_index: status.applied_index,
+            last_log_index: status.last_log_index,
+            revision: status.revision,
+            healthy: health.is_healthy(),
+            message: health.message(),
+            pid: std::process::id(),
+            level: status.cluster_version,
+            greatest_level: status.max_cluster_version,
+            program: self.version.to_owned(),
+            next_level: finalization.map_or(0, |it| it.version),
+            next_level_seconds: finalization.map_or(0, |it| {
+                it.at.saturating_duration_since(Instant::now()).as_secs()
+            }),
+        }
+    }
+
+    async fn peer_status(&self, status: &ReplicaStatus, id: u64) -> ServerStatus {
+        let ids = status.ids_of_server(id);
+        let result = match ids.len() {
+            1 => self.fetch(id, &status.members[&id]).await,
+            _ => Err(self.describe_repair(&ids).await),
+        };
+        match result {
+            Ok(reported) if status.learners.contains(&id) => ServerStatus {
+                role: Role::Learner.as_str().to_owned(),
+                ..reported
+            },
+            Ok(reported) => reported,
+            Err(message) => unavailable(status, id, message),
+        }
+    }
+
+    /// Returns the status that another server reports, or the reason why it reports none.
+    async fn fetch(&self, id: u64, member: &Member) -> Result<ServerStatus, String> {
+        let overdue_index = self.replica.overdue_index();
+        let fetching = self.peers.status(&member.api_address);
+        let mut reported = match tokio::time::timeout(STATUS_TIMEOUT, fetching).await {
+            Ok(Ok(reported)) => reported,
+            // A damaged server closes its API port, and reports the damage only on its Raft port.
+            Ok(Err(error)) => {
+                return Err(match self.replica.peer_state(id).await {
+                    PeerState::Damaged => {
+                        "the store is damaged: waiting for the other servers to confirm a quorum"
+                            .into()
+                    }
+                    _ => format!("unreachable: {}", error.message()),
+                });
+            }
+            Err(_) => return Err("unreachable: timed out".into()),
+        };
+        if reported.server.as_ref().is_some_and(|it| it.id != id) {
+            return Err("unreachable: a server with another ID responds at this address".into());
+        }
+        // A server that does not replicate may not know the leader's commit index, and release 0.1.0 does not check its
+        // own progress. Therefore also compare the server's progress with the commit index that is known here.
+        if reported.healthy
+            && let Some(message) = replication_problem(reported.applied_index, overdue_index)
+        {
+            (reported.healthy, reported.message) = (false, message);
+        }
+        Ok(reported)
+    }
+
+    /// Returns the health message of a server that is a member under all of these IDs.
+    async fn describe_repair(&self, ids: &[u64]) -> String {
+        let states = join_all(ids.iter().map(|id| self.replica.peer_state(*id))).await;
+        match states.contains(&PeerState::Running) {
+            true => "being repaired: refilling the store from the other servers".into(),
+            false => "being repaired, but unreachable".into(),
+        }
+    }
+}
+
+/// Returns the status of a member that cannot take part in a quorum. Its role is taken from the Raft membership, so that
+/// clients can count the voters. Its PID is 0, which tells clients not to count it as reachable.
+fn unavailable(status: &ReplicaStatus, id: u64, message: String) -> ServerStatus {
+    let role = match status.learners.contains(&id) {
+        true => Role::Learner,
+        false => Role::Follower,
+    };
+    ServerStatus {
+        server: status.members.get(&id).map(|member| to_proto(id, member)),
+        role: role.as_str().to_owned(),
+        healthy: false,
+        message,
+        ..ServerStatus::default()
+    }
+}
+
+pub fn to_proto(id: u64, member: &Member) -> Server {
+    Server {
+        id,
+        name: member.name.clone(),
+        api_address: member.api_address.clone(),
+        peer_address: member.peer_address.clone(),
+    }
+}
+
+fn name(status: &ServerStatus) -> &str {
+    status.server.as_ref().map_or("", |server| &server.name)
+}

@@ -1,0 +1,94 @@
+//! Tests that `trireme status`, `/readyz` and the metrics report the same health for a server.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::cluster::trireme;
+use e2e::rest::{Rest, RestResponse};
+use e2e::{Cluster, eventually};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
+
+fn get(cluster: &Cluster, server: &str, path: &str) -> Result<RestResponse> {
+    let kubeconfig = cluster.data().join(server).join("kubeconfig");
+    let rest = Rest::of_kubeconfig(&kubeconfig, cluster.scratch())?;
+    rest.send("GET", path, "application/json", b"")
+}
+
+fn metric(cluster: &Cluster, server: &str, series: &str) -> Result<f64> {
+    let text = get(cluster, server, "/metrics")?.text;
+    let mut samples = text.lines().filter_map(|line| line.rsplit_once(' '));
+    let sample = samples.find(|(name, _)| *name == series);
+    Ok(sample
+        .with_context(|| format!("no series {series}"))?
+        .1
+        .parse()?)
+}
+
+/// Returns the output of `trireme status`. Panics unless it lists every server exactly once.
+fn status(cluster: &Cluster) -> Result<Value> {
+    let status = cluster.status()?;
+    let servers = status["servers"].as_array().context("no servers")?;
+    let names: Vec<_> = servers
+        .iter()
+        .filter_map(|it| it["name"].as_str())
+        .collect();
+    assert_eq!(names, SERVERS, "{status}");
+    Ok(status)
+}
+
+/// Checks that all three sources report a server as healthy, or that all report it as unhealthy.
+fn check_verdict(cluster: &Cluster, index: usize, is_healthy: bool) -> Result<()> {
+    let (status, server) = (status(cluster)?, SERVERS[index]);
+    ensure!(
+        status["servers"][index]["healthy"] == is_healthy,
+        "{status}"
+    );
+    let ready = get(cluster, server, "/readyz")?;
+    ensure!((ready.code == 200) == is_healthy, "{ready:?}");
+    let value = metric(cluster, server, "trireme_server_healthy")?;
+    ensure!((value > 0.0) == is_healthy, "the metric is {value}");
+    Ok(())
+}
+
+fn wait_until_all_healthy(cluster: &Cluster) -> Result<()> {
+    eventually("all servers are healthy", TIMEOUT, || {
+        (0..SERVERS.len()).try_for_each(|index| check_verdict(cluster, index, true))?;
+        let status = status(cluster)?;
+        ensure!(status["failure_tolerance"]["servers"] == 1, "{status}");
+        Ok(())
+    })?;
+    Ok(())
+}
+
+#[test]
+fn all_sources_agree_through_quorum_loss_and_repair() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "0"])?;
+    wait_until_all_healthy(&cluster)?;
+    let repairs = || metric(&cluster, "server-3", "trireme_store_repairs_total");
+    ensure!(repairs()? == 0.0);
+
+    // While server-2 is down, the damaged server-3 cannot be repaired, and server-1 has no quorum.
+    let second = cluster.stop_machine("server-2", Signal::SIGKILL)?;
+    let third = cluster.stop_machine("server-3", Signal::SIGKILL)?;
+    std::fs::write(cluster.data().join("server-3/store/db/CURRENT"), "garbage")?;
+    cluster.start_machine("server-3", &trireme()?, &third)?;
+    eventually("each server's problem is reported", TIMEOUT, || {
+        check_verdict(&cluster, 0, false)?;
+        let status = status(&cluster)?;
+        let message = |index: usize| status["servers"][index]["message"].to_string();
+        ensure!(message(1).contains("unreachable"), "{status}");
+        ensure!(message(2).contains("the store is damaged"), "{status}");
+        ensure!(status["failure_tolerance"]["servers"] == 0, "{status}");
+        Ok(())
+    })?;
+    ensure!(get(&cluster, "server-1", "/livez")?.code == 200);
+
+    cluster.start_machine("server-2", &trireme()?, &second)?;
+    wait_until_all_healthy(&cluster)?;
+    ensure!(repairs()? == 1.0);
+    cluster.down()
+}
