@@ -1,6 +1,7 @@
 //! `trireme status`: shows the health of servers, nodes and workloads.
 
 mod cluster_version;
+mod failure_tolerance;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use crate::output::{Format, format_megabytes, table};
 use crate::up::process::ProcessId;
 use crate::up::state::State;
 use cluster_version::ClusterVersion;
+use failure_tolerance::FailureTolerance;
 
 /// Window over which CPU usage is measured.
 const USAGE_WINDOW: Duration = Duration::from_secs(1);
@@ -51,12 +53,13 @@ pub struct Status {
     pub majority: bool,
     /// True if the cluster has a leader. If there is no leader, the nodes and workloads cannot be listed.
     pub led: bool,
+    pub failure_tolerance: FailureTolerance,
     /// Resources that the user may not list in all namespaces. They are missing from `nodes` and `workloads`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub forbidden: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Server {
     pub name: String,
     pub address: String,
@@ -77,7 +80,7 @@ pub struct Server {
     pub cpu_percent: Option<f64>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Node {
     pub name: String,
     pub address: String,
@@ -144,6 +147,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
     let mut status = Status {
         majority: has_quorum(&servers),
         led: servers.iter().any(|server| server.role == "leader"),
+        failure_tolerance: FailureTolerance::of(&servers, None),
         servers,
         nodes: Vec::new(),
         workloads: Vec::new(),
@@ -168,6 +172,9 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
     };
     status.led = read.is_some();
     (status.nodes, status.workloads, status.forbidden) = read.unwrap_or_default();
+    if status.led && !status.forbidden.iter().any(|it| it == kinds::NODE.plural()) {
+        status.failure_tolerance = FailureTolerance::of(&status.servers, Some(&status.nodes));
+    }
     Ok(status)
 }
 
@@ -382,13 +389,14 @@ pub fn text(status: &Status) -> String {
         }
     };
     format!(
-        "{}\n{}\n{}\n{omitted}{}\n",
+        "{}\n{}\n{}\n{omitted}{}\n{}\n",
         table(&headings, &servers),
         table(
             &["NODE", "ADDRESS", "PID", "HEALTH", "PODS", "VERSION"],
             &nodes
         ),
         table(&["WORKLOAD", "NAMESPACE", "READY"], &workloads),
+        status.failure_tolerance.text(),
         status.level.text(),
     )
 }

@@ -2,7 +2,8 @@
 
 import { h } from './dom.js';
 import { badge, card, detailList, heading, loaded, notice } from './components.js';
-import { poll, dashboardApi } from './watch.js';
+import { poll, dashboardApi, objects } from './watch.js';
+import { pathOf } from './kinds.js';
 import { count } from './format.js';
 
 let lastKnown = [];
@@ -18,20 +19,38 @@ export const otherServerLinks = () =>
   lastKnown.filter((it) => !it.asked && location.protocol === 'https:')
     .map((it) => h('a', { href: `https://${it.address}/dashboard/${location.hash}` }, `Go to ${it.name}`));
 
-/** Returns the tone and description of the quorum status. */
+/** Returns whether a node is ready and runs release 0.1, which uses only the servers that existed when the node joined. */
+const hasFixedServers = ({ status }) => status?.nodeInfo?.kubeletVersion?.includes('-trireme0.1.')
+  && status.conditions?.some((it) => it.type === 'Ready' && it.status === 'True');
+
+/** Returns the tone, summary and optional explanation of the quorum status, by the same rules as `trireme status`. */
 export function quorum(servers) {
   const voters = servers.filter((it) => it.voter);
   const healthy = voters.filter((it) => it.healthy);
-  const failureTolerance = healthy.length - (Math.floor(voters.length / 2) + 1);
-  if (failureTolerance < 0) return ['bad', 'No quorum'];
+  const required = Math.floor(voters.length / 2) + 1;
+  // Only a reachable server reports a term.
+  if (voters.filter((it) => it.term).length < required) return ['bad', 'No quorum'];
   if (!servers.some((it) => it.role === 'leader')) return ['bad', 'No leader'];
-  const tone = healthy.length < voters.length ? 'wait' : 'good';
-  return [tone, failureTolerance ? `Tolerates ${count(failureTolerance, 'server failure')}` : 'No failure tolerance'];
+  const tone = healthy.length < required ? 'bad' : healthy.length < voters.length ? 'wait' : 'good';
+  if (healthy.length <= required) return [tone, 'No failure tolerance'];
+  const nodes = objects(pathOf('nodes'));
+  const unknown = 'Failure tolerance is unknown';
+  if (!nodes.value) return [tone === 'good' ? 'idle' : tone, unknown, nodes.error && 'The nodes cannot be listed.'];
+  const fixed = nodes.value.filter(hasFixedServers).length;
+  if (fixed) return ['wait', unknown, `Nodes of release 0.1 use only the servers that existed when they joined. Upgrade ${count(fixed, 'node')}.`];
+  return [tone, `Tolerates ${count(healthy.length - required, 'server failure')}`];
+}
+
+/** Returns a server's Raft role, or the reason why it reports none. */
+function roleOf({ term, role, message }) {
+  if (term) return role;
+  if (message.startsWith('being repaired')) return 'repairing';
+  return message.startsWith('the store is damaged') ? 'damaged' : 'unreachable';
 }
 
 function server(it, maxAppliedIndex) {
   const formatNumber = (value) => value.toLocaleString('en');
-  return card([h('span.grow', it.name), badge(it.healthy ? (it.role === 'leader' ? 'good' : 'idle') : 'bad', it.term ? it.role : 'unreachable')],
+  return card([h('span.grow', it.name), badge(it.healthy ? (it.role === 'leader' ? 'good' : 'idle') : 'bad', roleOf(it))],
     detailList({
       Address: it.address + (it.asked ? ' (connected)' : ''),
       Error: it.message,
@@ -49,11 +68,11 @@ function server(it, maxAppliedIndex) {
 export const servers = () => [
   heading('Servers'),
   loaded(serverHealth(), (all) => {
-    const [tone, text] = quorum(all);
+    const [tone, text, explanation] = quorum(all);
     const voters = all.filter((it) => it.voter).length;
     const maxAppliedIndex = Math.max(...all.map((it) => it.applied_index));
     return [
-      notice(tone, h('strong', `${text}. `), `Quorum requires ${Math.floor(voters / 2) + 1} of ${count(voters, 'voter')}.`),
+      notice(tone, h('strong', `${text}. `), `Quorum requires ${Math.floor(voters / 2) + 1} of ${count(voters, 'voter')}. ${explanation || ''}`),
       h('.tiles.large', all.map((it) => server(it, maxAppliedIndex))),
     ];
   }),
