@@ -32,6 +32,55 @@ groups:
     for: 1m
     labels: {severity: critical}
     annotations: {summary: "{{ $labels.instance }} is low on disk space and rejects writes."}
+  - alert: TriremeServerUnhealthy
+    expr: trireme_server_health_check == 0
+    for: 2m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.instance }} fails the health check {{ $labels.check }}. Run trireme status."}
+  - alert: TriremeStoreDiverged
+    expr: trireme_server_alarm{alarm="divergence"} == 1
+    for: 1m
+    labels: {severity: critical}
+    annotations: {summary: "The data differs between the servers, and no quorum agrees on the correct copy."}
+  - alert: TriremeStoreRepaired
+    expr: increase(trireme_store_repairs_total[1h]) > 0
+    labels: {severity: warning}
+    annotations: {summary: "The store of {{ $labels.instance }} was damaged and has been repaired. Check the disk."}
+  - alert: TriremeStoreNearQuota
+    expr: trireme_store_size_bytes / (trireme_store_quota_bytes > 0) > 0.8
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "The store of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota."}
+  - alert: TriremeFsyncSlow
+    expr: histogram_quantile(0.99, rate(trireme_disk_fsync_duration_seconds_bucket[5m])) > 0.5
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: "The p99 fsync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}."}
+  - alert: TriremePeerSlow
+    expr: trireme_raft_peer_round_trip_seconds > 0.2
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: "The round-trip time from {{ $labels.instance }} to {{ $labels.peer }} is {{ $value | humanizeDuration }}."}
+  - alert: TriremeLeaderFailures
+    expr: sum by (cause) (increase(trireme_raft_elections_total{cause=~"heartbeat_timeout|leader_disconnected"}[1h])) > 3
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "Raft leaders keep failing, with the cause {{ $labels.cause }}."}
+  - alert: TriremeBackupOverdue
+    expr: time() - trireme_backup_last_success_timestamp_seconds > 2 * (trireme_backup_interval_seconds > 0)
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.instance }} has written no scheduled backup for two intervals. Check its log."}
+  - alert: TriremeCertificateNotRenewed
+    expr: trireme_certificate_renewal_timestamp_seconds < time()
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "{{ $labels.instance }} has failed to renew its {{ $labels.certificate }} certificate. Check its log."}
+  - alert: TriremeCaExpiring
+    expr: min by (certificate) (trireme_certificate_expiration_timestamp_seconds{certificate=~"ca|peer-ca"}) - time() < 90 * 86400
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "The {{ $labels.certificate }} certificate expires in {{ $value | humanizeDuration }}."}
   - alert: TriremeApiFails
     expr: sum(rate(apiserver_request_total{code=~"5.."}[5m])) / sum(rate(apiserver_request_total[5m])) > 0.05
     for: 10m

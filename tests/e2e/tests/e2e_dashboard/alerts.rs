@@ -11,13 +11,71 @@ use crate::monitoring::file;
 
 /// The input series that describe a healthy cluster of three servers and one proxy. The values use promtool's notation
 /// and cover 30 minutes, with one sample per minute. A series that contains the placeholder `N` is repeated once for
-/// each server.
-const HEALTHY: [(&str, &str); 12] = [
+/// each server. Server 3 has no quota and no scheduled backups.
+const HEALTHY: [(&str, &str); 31] = [
     ("trireme_raft_term{instance='N'}", "3x30"),
     ("trireme_raft_has_leader{instance='N'}", "1x30"),
     ("trireme_raft_voters{instance='N'}", "3x30"),
     ("trireme_raft_applied_index{instance='N'}", "100+60x30"),
     ("trireme_disk_full{instance='N'}", "0x30"),
+    (
+        "trireme_server_health_check{instance='N',check='disk'}",
+        "1x28 0 1",
+    ),
+    (
+        "trireme_server_alarm{instance='N',alarm='divergence'}",
+        "0x30",
+    ),
+    ("trireme_store_repairs_total{instance='N'}", "1x30"),
+    ("trireme_store_size_bytes{instance='N'}", "700x30"),
+    ("trireme_store_quota_bytes{instance='N'}", "1000x30"),
+    ("trireme_store_quota_bytes{instance='3'}", "0x30"),
+    (
+        "trireme_disk_fsync_duration_seconds_bucket{instance='N',le='0.256'}",
+        "0+600x30",
+    ),
+    (
+        "trireme_disk_fsync_duration_seconds_bucket{instance='N',le='1.024'}",
+        "0+600x30",
+    ),
+    (
+        "trireme_disk_fsync_duration_seconds_bucket{instance='N',le='+Inf'}",
+        "0+600x30",
+    ),
+    (
+        "trireme_raft_peer_round_trip_seconds{instance='N',peer='a'}",
+        "0.15x30",
+    ),
+    (
+        "trireme_raft_elections_total{instance='N',cause='transfer'}",
+        "0+1x30",
+    ),
+    (
+        "trireme_raft_elections_total{instance='N',cause='heartbeat_timeout'}",
+        "5x30",
+    ),
+    (
+        "trireme_backup_last_success_timestamp_seconds{instance='N'}",
+        "0+60x30",
+    ),
+    ("trireme_backup_interval_seconds{instance='N'}", "300x30"),
+    (
+        "trireme_backup_last_success_timestamp_seconds{instance='3'}",
+        "0x30",
+    ),
+    ("trireme_backup_interval_seconds{instance='3'}", "0x30"),
+    (
+        "trireme_certificate_renewal_timestamp_seconds{instance='N',certificate='server'}",
+        "3600x30",
+    ),
+    (
+        "trireme_certificate_expiration_timestamp_seconds{instance='N',certificate='ca'}",
+        "300000000x30",
+    ),
+    (
+        "trireme_certificate_expiration_timestamp_seconds{instance='N',certificate='server'}",
+        "5400x30",
+    ),
     ("apiserver_request_total{code='200'}", "0+600x30"),
     ("apiserver_request_total{code='503'}", "0+6x30"),
     (
@@ -44,7 +102,7 @@ const HEALTHY: [(&str, &str); 12] = [
 
 /// The failure scenarios. Each entry has the name of the alert that must fire, a metric series, and the values of that
 /// series that trigger the alert.
-const SCENARIOS: [(&str, &str, &str); 10] = [
+const SCENARIOS: [(&str, &str, &str); 20] = [
     ("TriremeNoServer", "trireme_raft_term{instance='N'}", "3x10"),
     (
         "TriremeNoLeader",
@@ -70,6 +128,56 @@ const SCENARIOS: [(&str, &str, &str); 10] = [
         "TriremeDiskFull",
         "trireme_disk_full{instance='2'}",
         "0x25 1x5",
+    ),
+    (
+        "TriremeServerUnhealthy",
+        "trireme_server_health_check{instance='2',check='disk'}",
+        "1x25 0x5",
+    ),
+    (
+        "TriremeStoreDiverged",
+        "trireme_server_alarm{instance='2',alarm='divergence'}",
+        "0x25 1x5",
+    ),
+    (
+        "TriremeStoreRepaired",
+        "trireme_store_repairs_total{instance='2'}",
+        "0x10 _x5 1x14",
+    ),
+    (
+        "TriremeStoreNearQuota",
+        "trireme_store_size_bytes{instance='2'}",
+        "900x30",
+    ),
+    (
+        "TriremeFsyncSlow",
+        "trireme_disk_fsync_duration_seconds_bucket{instance='2',le='0.256'}",
+        "0+500x30",
+    ),
+    (
+        "TriremePeerSlow",
+        "trireme_raft_peer_round_trip_seconds{instance='2',peer='a'}",
+        "0.3x30",
+    ),
+    (
+        "TriremeLeaderFailures",
+        "trireme_raft_elections_total{instance='2',cause='heartbeat_timeout'}",
+        "0+1x30",
+    ),
+    (
+        "TriremeBackupOverdue",
+        "trireme_backup_last_success_timestamp_seconds{instance='2'}",
+        "0x30",
+    ),
+    (
+        "TriremeCertificateNotRenewed",
+        "trireme_certificate_renewal_timestamp_seconds{instance='2',certificate='server'}",
+        "60x30",
+    ),
+    (
+        "TriremeCaExpiring",
+        "trireme_certificate_expiration_timestamp_seconds{instance='N',certificate='ca'}",
+        "86400x30",
     ),
     (
         "TriremeApiFails",
