@@ -12,6 +12,7 @@
 
 use std::any::Any;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -128,25 +129,49 @@ pub trait Engine: Send + Sync + 'static {
     }
 }
 
-/// A durable, immutable copy of the store, which is sent to other replicas as a Raft snapshot.
+/// The result of an operation on a checkpoint's files. Waiting for it does not block the calling thread.
+pub type DiskOperation<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
+
+/// A file of a [`Checkpoint`].
+#[derive(Clone, Debug)]
+pub struct CheckpointFile {
+    pub name: String,
+    pub size: u64,
+    /// Files with the same name, size and version have the same content, even in checkpoints of different servers.
+    pub version: u64,
+}
+
+/// A durable, immutable copy of the store, which is sent to other replicas as a Raft snapshot. The methods that do not
+/// return a [`DiskOperation`] are served from memory.
 pub trait Checkpoint: Send + Sync + 'static {
     /// Returns the value of a key in the checkpoint's meta column.
     fn meta(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
 
-    /// Returns the name and size in bytes of each file, in the order in which to send them.
-    fn files(&self) -> io::Result<Vec<(String, u64)>>;
+    /// Returns the files, in the order in which to send them.
+    fn files(&self) -> io::Result<Vec<CheckpointFile>>;
+
+    /// Returns the disk space that [`Engine::install`] needs in addition to the checkpoint's files.
+    fn import_bytes(&self) -> io::Result<u64>;
 
     /// Reads at most `limit` bytes of a file. Returns an empty buffer at the end of the file.
-    fn read(&self, file: &str, offset: u64, limit: usize) -> io::Result<Bytes>;
+    fn read(&self, file: &str, offset: u64, limit: usize) -> DiskOperation<Bytes>;
+
+    /// Reads all files and verifies their checksums.
+    fn verify(&self) -> DiskOperation<()>;
 
     /// Lets the engine that created the checkpoint downcast it to its own type.
     fn as_any(&self) -> &dyn Any;
 }
 
-/// A checkpoint that is being received. Dropping it before `finish` removes the partial data.
+/// A checkpoint that is being received. Operations take effect in the order of the calls, even if their results are not
+/// awaited. Dropping it before `finish` removes the partial data.
 pub trait IncomingCheckpoint: Send {
-    fn write(&mut self, file: &str, offset: u64, data: &[u8]) -> io::Result<()>;
+    fn write(&mut self, file: &str, offset: u64, data: Bytes) -> DiskOperation<()>;
 
-    /// Opens the checkpoint after all files have been written. Returns an error if it is incomplete.
-    fn finish(self: Box<Self>) -> io::Result<Arc<dyn Checkpoint>>;
+    /// Removes a file if it exists.
+    fn remove(&mut self, file: &str) -> DiskOperation<()>;
+
+    /// Syncs and verifies the checkpoint after all files have been written. Returns an error of the kind
+    /// [`InvalidData`](io::ErrorKind::InvalidData) if it is incomplete or damaged.
+    fn finish(self: Box<Self>) -> DiskOperation<Arc<dyn Checkpoint>>;
 }

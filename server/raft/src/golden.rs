@@ -340,6 +340,7 @@ fn version_2_samples() -> Vec<Sample> {
         data: "data".into(),
         last: true,
         level: 2,
+        transfer: 0,
     };
     let description = Description {
         least_level: 1,

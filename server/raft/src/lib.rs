@@ -78,6 +78,7 @@ mod reclaim;
 mod replica;
 mod round_trip;
 mod service;
+mod snapshot;
 mod state_machine;
 mod status;
 mod sync_latency;

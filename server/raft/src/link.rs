@@ -46,6 +46,8 @@ const FAILURES_BEFORE_WARNING: u32 = 4;
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// HTTP/2 flow-control window of a stream. The connection window is twice this size.
 const WINDOW_BYTES: u32 = 4 << 20;
+/// Keep-alive timeout of a snapshot connection. On a slow network, a ping waits behind megabytes of snapshot data.
+const SNAPSHOT_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Error for a request that never left this server.
 #[derive(Clone, Debug)]
@@ -131,7 +133,7 @@ impl Links {
             .unwrap_or_else(|poisoned| poisoned.into_inner());
         let link = links
             .entry((id, purpose))
-            .or_insert_with(|| self.link(id, member));
+            .or_insert_with(|| self.link(id, member, purpose));
         link.update_member(member);
         link.clone()
     }
@@ -157,9 +159,10 @@ impl Links {
         links.get(&(id, Purpose::Log))?.state().disk_report
     }
 
-    fn link(&self, id: u64, member: &Member) -> Arc<Link> {
+    fn link(&self, id: u64, member: &Member, purpose: Purpose) -> Arc<Link> {
         Arc::new(Link {
             id,
+            purpose,
             runtime: self.runtime.clone(),
             dial: self.dial.clone(),
             timing: self.timing.clone(),
@@ -175,6 +178,7 @@ type DialResult = Option<Result<Sender, NotSent>>;
 
 pub struct Link {
     id: u64,
+    purpose: Purpose,
     /// The runtime that drives the connection: the one on which the replica was opened. A request from another runtime
     /// must not move the connection there, because heartbeats share the connection.
     runtime: Handle,
@@ -378,7 +382,10 @@ impl Link {
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
             .keep_alive_interval(keep_alive)
-            .keep_alive_timeout(keep_alive + TIMEOUT_ROUND_TRIPS * round_trip)
+            .keep_alive_timeout(match self.purpose {
+                Purpose::Log => keep_alive + TIMEOUT_ROUND_TRIPS * round_trip,
+                Purpose::Snapshot => keep_alive.max(SNAPSHOT_KEEP_ALIVE_TIMEOUT),
+            })
             .keep_alive_while_idle(true)
             .handshake(TokioIo::new(stream))
             .await

@@ -200,6 +200,11 @@ impl LogStore {
         )
     }
 
+    /// Returns the approximate size limit of the retained log.
+    pub fn limit_bytes(&self) -> u64 {
+        self.limit_bytes
+    }
+
     /// Returns the ID of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.shared().purged

@@ -1,7 +1,6 @@
 //! Implements openraft's network traits, using this server's HTTP/2 connections to its peers.
 
 use std::future::Future;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,38 +15,32 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend};
 use tokio::time::Instant;
 use tonic::{Code, Status};
-use trireme_proto::raft::SnapshotChunk;
 
-use crate::applied::Applied;
-use crate::codec::encode;
 use crate::describe;
 use crate::entry::{Types, Vote};
 use crate::heartbeat::Heartbeats;
 use crate::link::{Link, Links, Purpose, not_sent};
 use crate::member::Member;
-use crate::message::{SnapshotHeader, VoteMessage, parse, payload};
+use crate::message::{VoteMessage, parse, payload};
+use crate::snapshot::send::{SnapshotSender, SnapshotSource};
 use crate::state_machine::{Snapshot, SnapshotData};
 use crate::timing::Timing;
 
-/// Size of a chunk of a snapshot file.
-const CHUNK_BYTES: usize = 256 << 10;
-/// Number of snapshot chunks that are read ahead of the connection.
-const CHUNKS_AHEAD: usize = 4;
 /// The successive delays, in milliseconds, with which openraft retries an RPC to an unreachable peer. The connection
 /// layer (`Link`) also applies its own backoff between connection attempts.
 const RETRY_BACKOFF_MS: [u64; 4] = [10, 25, 50, 100];
 
 pub struct Network {
     links: Arc<Links>,
-    applied: Arc<Applied>,
+    snapshots: SnapshotSource,
     timing: Timing,
 }
 
 impl Network {
-    pub fn new(links: Arc<Links>, applied: Arc<Applied>, timing: Timing) -> Network {
+    pub fn new(links: Arc<Links>, snapshots: SnapshotSource, timing: Timing) -> Network {
         Network {
             links,
-            applied,
+            snapshots,
             timing,
         }
     }
@@ -56,7 +49,7 @@ impl Network {
         let link = self.links.get(target, member, purpose);
         PeerNetwork {
             link,
-            applied: self.applied.clone(),
+            snapshots: SnapshotSender::new(self.snapshots.clone(), target),
             timing: self.timing.clone(),
             heartbeats: None,
         }
@@ -84,15 +77,15 @@ impl RaftNetworkFactory<Types> for Network {
 
 pub struct PeerNetwork {
     link: Arc<Link>,
-    applied: Arc<Applied>,
+    snapshots: SnapshotSender,
     timing: Timing,
     /// The heartbeat stream. It is set only in the client that openraft creates specifically for heartbeats.
     heartbeats: Option<Heartbeats>,
 }
 
-type RpcError = RPCError<Types>;
+pub type RpcError = RPCError<Types>;
 
-fn rpc_error(status: Status) -> RpcError {
+pub fn rpc_error(status: Status) -> RpcError {
     if not_sent(&status) || status.code() == Code::ResourceExhausted {
         RPCError::Unreachable(Unreachable::from_string(describe::status(&status)))
     } else {
@@ -258,35 +251,10 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let header = SnapshotHeader {
-            vote,
-            meta: snapshot.meta.clone(),
-        };
-        let first = SnapshotChunk {
-            header: encode(&header),
-            // Tell the receiver which cluster version it must support to install the snapshot. Use the version of this
-            // server's applied state, which is at least the snapshot's version.
-            level: self.applied.progress().cluster_version,
-            ..SnapshotChunk::default()
-        };
-        let (chunks, receiver) = tokio::sync::mpsc::channel(CHUNKS_AHEAD);
-        let checkpoint = snapshot.snapshot;
-        let sending = send_files(checkpoint, first, chunks);
-        let mut client = self.link.client();
-        let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
-        let installing = async move {
-            // Send the snapshot files and run the InstallSnapshot RPC concurrently. Neither can hang when the other
-            // fails. If the connection breaks, the chunk channel closes, which stops `sending`. If `sending` fails, the
-            // request stream ends, which completes the RPC.
-            let (sent, response) = tokio::join!(sending, client.install_snapshot(stream));
-            let response = response.map_err(rpc_error)?.into_inner();
-            sent.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
-            parse(&response).map_err(rpc_error)
-        };
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            response = installing => Ok(response?),
+            response = self.snapshots.send(&self.link, vote, &snapshot) => Ok(response?),
         }
     }
 
@@ -308,46 +276,6 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         let pauses = RETRY_BACKOFF_MS.into_iter().chain(std::iter::repeat(last));
         Some(Backoff::new(pauses.map(Duration::from_millis)))
     }
-}
-
-async fn send_files(
-    checkpoint: SnapshotData,
-    first: SnapshotChunk,
-    chunks: tokio::sync::mpsc::Sender<SnapshotChunk>,
-) -> io::Result<()> {
-    let broken = |_| {
-        io::Error::new(
-            io::ErrorKind::BrokenPipe,
-            "the peer stopped receiving the snapshot",
-        )
-    };
-    chunks.send(first).await.map_err(broken)?;
-    for (file, size) in checkpoint.files()? {
-        let mut offset = 0;
-        loop {
-            let data = checkpoint.read(&file, offset, CHUNK_BYTES)?;
-            let length = data.len() as u64;
-            if length == 0 && offset < size {
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, file));
-            }
-            let chunk = SnapshotChunk {
-                file: file.clone(),
-                offset,
-                data,
-                ..Default::default()
-            };
-            chunks.send(chunk).await.map_err(broken)?;
-            offset += length;
-            if offset >= size {
-                break;
-            }
-        }
-    }
-    let last = SnapshotChunk {
-        last: true,
-        ..SnapshotChunk::default()
-    };
-    chunks.send(last).await.map_err(broken)
 }
 
 #[cfg(test)]

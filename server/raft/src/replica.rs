@@ -44,6 +44,8 @@ use crate::quota::Quota;
 use crate::read_index::ReadIndexBatcher;
 use crate::rocks::{Owner, RocksEngine};
 use crate::service::RaftService;
+use crate::snapshot::receive::SnapshotReceiver;
+use crate::snapshot::send::SnapshotSource;
 use crate::state_machine::{StateMachine, await_callback};
 use crate::timing::Timing;
 use crate::watch::Watch;
@@ -106,6 +108,7 @@ pub(crate) struct Core {
     pub proposals: ProposalQueue,
     pub forward_queue: ForwardQueue,
     pub links: Arc<Links>,
+    pub snapshots: SnapshotReceiver,
     pub space: Arc<DiskMonitor>,
     pub quota: Quota,
     pub throttle: tokio::sync::Mutex<Throttle>,
@@ -202,7 +205,14 @@ impl Replica {
             )?;
             let applied = machine.applied();
             let links = Arc::new(Links::new(dial, timing.clone()));
-            let network = Network::new(links.clone(), applied.clone(), timing.clone());
+            let retention = machine.retention();
+            let snapshots = SnapshotSource {
+                engine: engine.clone(),
+                applied: applied.clone(),
+                retention: retention.clone(),
+                release: timing.release,
+            };
+            let network = Network::new(links.clone(), snapshots, timing.clone());
             let raft_config = Arc::new(raft_config(&timing)?);
             let raft = Raft::new(id, raft_config, network, log.clone(), machine)
                 .await
@@ -225,6 +235,7 @@ impl Replica {
                 proposals: proposal_queue,
                 forward_queue,
                 links,
+                snapshots: SnapshotReceiver::new(free_space.clone()),
                 space,
                 quota: Quota::default(),
                 throttle: tokio::sync::Mutex::default(),
@@ -245,6 +256,8 @@ impl Replica {
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
             });
+            core.tasks
+                .spawn(core.clone().supervise_snapshots(retention));
             let monitor = core.space.clone();
             let stop = core.stop.clone();
             core.tasks.spawn(async move { monitor.run(stop).await });

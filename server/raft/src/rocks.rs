@@ -3,6 +3,7 @@
 //! Durable writes are queued for a writer thread, which writes everything pending as one batch and syncs the WAL once
 //! (group commit). The state machine writes on its own task without syncing, so applying continues while the next
 //! entries are being synced. A second thread creates and imports checkpoints, and a third one scrubs the store.
+//! A fourth thread reads and writes the files of snapshot transfers.
 
 mod lock;
 mod open;
@@ -11,6 +12,7 @@ mod options;
 mod reclaim;
 mod scrub;
 mod snapshot_install;
+mod snapshot_io;
 mod store_metadata;
 mod sync_marker;
 mod threads;
@@ -31,6 +33,7 @@ use crate::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write}
 use lock::Lock;
 use options::{disable_perf_counters, family_options, version_marker_options};
 use snapshot_install::RocksCheckpoint;
+use snapshot_io::{CheckpointReceiver, SnapshotIo};
 use store_metadata::{ShutdownState, StoreMetadata};
 use sync_marker::{COUNTER_KEY, SyncMarker};
 use threads::{Worker, Writer};
@@ -66,6 +69,8 @@ pub(crate) struct Inner {
     /// detected. It is started only after the store has passed its startup checks, so that a rejected store stays
     /// unchanged.
     sync_marker: OnceLock<SyncMarker>,
+    /// The snapshot thread. It is declared before `_lock`, so it finishes its work while the store is still locked.
+    snapshot_io: Arc<SnapshotIo>,
     database: Database,
     /// The lock on the database directory. It is declared after `database`, so it is released after the database is
     /// closed.
@@ -331,7 +336,7 @@ impl Inner {
     }
 
     fn checkpoint(&self) -> io::Result<Arc<RocksCheckpoint>> {
-        let created = RocksCheckpoint::create(&self.directory, &self.database)?;
+        let created = RocksCheckpoint::create(&self.directory, &self.database, &self.snapshot_io)?;
         self.set_current_checkpoint(created.clone())?;
         Ok(created)
     }
@@ -365,7 +370,13 @@ impl Inner {
                 &family_options(Column::State, self.write_buffer_bytes),
             )
             .map_err(to_io_error)?;
-        checkpoint.import(&self.directory, &self.database, &self.family_by_name(&new)?)?;
+        let options = family_options(Column::State, self.write_buffer_bytes);
+        checkpoint.import(
+            &self.directory,
+            &self.database,
+            &self.family_by_name(&new)?,
+            &options,
+        )?;
         {
             // Switch the state machine to the imported column family. Hold the write lock on its name, so that nothing
             // writes to the old column family during the switch.
@@ -393,9 +404,10 @@ impl Inner {
             }
             batch.put_cf(&meta, STATE_FAMILY_KEY, &new);
             self.database.write(batch).map_err(to_io_error)?;
-            self.sync_now()?;
             *name = new;
         }
+        // Sync after releasing the lock on the column family's name, which every read and write needs.
+        self.sync_now()?;
         self.database.drop_cf(&old).map_err(to_io_error)?;
         self.set_current_checkpoint(checkpoint)
     }
@@ -482,9 +494,8 @@ impl Engine for RocksEngine {
     }
 
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
-        Ok(Box::new(snapshot_install::CheckpointReceiver::begin(
-            &self.inner.directory,
-        )?))
+        let (store, thread) = (self.inner.directory.clone(), &self.inner.snapshot_io);
+        Ok(Box::new(CheckpointReceiver::new(store, thread)))
     }
 
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done) {

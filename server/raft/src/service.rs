@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 use trireme_proto::raft::raft_server::{Raft, RaftServer};
 use trireme_proto::raft::{
     CompareReply, CompareRequest, DescribeRequest, Description, Payload, Payloads,
-    QuarantineRequest, SnapshotChunk,
+    QuarantineRequest, SnapshotChunk, SnapshotOffer, SnapshotProgress,
 };
 use trireme_state::ClusterVersion;
 
@@ -22,10 +22,10 @@ use crate::dial::{PeerStream, buffered};
 use crate::election::LeaderStream;
 use crate::entry::Types;
 use crate::link::{ENCODING_VERSION_HEADER, MAX_MESSAGE_BYTES, REJECTED_CODE, SERVER_ID_HEADER};
-use crate::message::{ChangeMessage, ProposeMessage, SnapshotHeader, VoteMessage, parse, payload};
+use crate::message::{ChangeMessage, ProposeMessage, VoteMessage, parse, payload};
 use crate::replica::Core;
 use crate::round_trip::to_micros;
-use crate::state_machine::snapshot;
+use crate::snapshot::receive::truncated;
 
 /// The Raft service of one replica. Mount it only on a listener that is restricted to peers.
 pub struct RaftService {
@@ -197,42 +197,22 @@ impl Raft for RaftService {
 
     async fn install_snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> RpcResult {
         self.check_headers(&request)?;
-        if self.core.space.low() {
-            return Err(Status::resource_exhausted("disk full"));
-        }
         let mut chunks = request.into_inner();
-        let truncated = || Status::invalid_argument("the snapshot stream ended prematurely");
         let first = chunks.message().await?.ok_or_else(truncated)?;
         self.check_cluster_version(Some(first.level), "a snapshot")?;
-        let header: SnapshotHeader = parse(&Payload {
-            data: first.header,
-            ..Payload::default()
-        })?;
-        let mut incoming = self.core.engine.receive().map_err(internal)?;
-        loop {
-            let chunk = chunks.message().await?.ok_or_else(truncated)?;
-            if chunk.last {
-                break;
-            }
-            incoming
-                .write(&chunk.file, chunk.offset, &chunk.data)
-                .map_err(internal)?;
-        }
-        let snapshot = incoming.finish().and_then(snapshot).map_err(internal)?;
-        // Check that the received snapshot has the last log ID that the leader announced in the header. If the
-        // snapshot's files were truncated on the leader's disk, it still opens but contains an earlier state. That
-        // state must not be installed under the later log ID.
-        if snapshot.meta.last_log_id != header.meta.last_log_id {
-            let message = "the received snapshot's last log ID differs from the one that the leader announced";
-            tracing::warn!("{message}");
-            return Err(Status::data_loss(message));
-        }
-        let installed = self
-            .core
-            .raft
-            .install_full_snapshot(header.vote, snapshot)
-            .await;
-        Ok(Response::new(payload(&installed.map_err(internal)?)))
+        let response = self.core.receive_snapshot(first, chunks).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn prepare_snapshot(
+        &self,
+        request: Request<SnapshotOffer>,
+    ) -> Result<Response<SnapshotProgress>, Status> {
+        self.check_headers(&request)?;
+        self.check_implemented()?;
+        self.check_cluster_version(Some(request.get_ref().level), "a snapshot")?;
+        let progress = self.core.prepare_snapshot(request.into_inner()).await?;
+        Ok(Response::new(progress))
     }
 
     async fn propose(&self, request: Request<Payload>) -> RpcResult {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 use trireme_state::{ClusterVersion, Command, Meta, Mutation, Reply, StateError, Transition, View};
 
 use crate::applied::{Applied, RevisionEvents};
@@ -15,6 +15,7 @@ use crate::codec::{decode, encode};
 use crate::engine::{Checkpoint, Column, Done, Engine, Write};
 use crate::entry::{Entry, LogId, Proposal, SnapshotMeta, StoredMembership, Types};
 use crate::log::LogStore;
+use crate::snapshot::retention::Retention;
 
 pub const APPLIED: &[u8] = b"applied";
 
@@ -37,6 +38,7 @@ pub struct StateMachine {
     engine: Arc<dyn Engine>,
     log: LogStore,
     applied: Arc<Applied>,
+    retention: Arc<Retention>,
     state: AppliedState,
     /// A copy of the key-value store's metadata (revision, compaction progress and cluster version) as of the last
     /// write.
@@ -88,6 +90,7 @@ impl StateMachine {
         let applied = Arc::new(Applied::new(index, meta));
         Ok(StateMachine {
             engine,
+            retention: Arc::new(Retention::new(log.limit_bytes())),
             log,
             applied,
             state,
@@ -98,6 +101,10 @@ impl StateMachine {
 
     pub fn applied(&self) -> Arc<Applied> {
         self.applied.clone()
+    }
+
+    pub fn retention(&self) -> Arc<Retention> {
+        self.retention.clone()
     }
 
     /// Applies all remaining log entries, including uncommitted ones, and returns their number.
@@ -250,10 +257,17 @@ pub fn snapshot(checkpoint: Arc<dyn Checkpoint>) -> io::Result<Snapshot> {
     })
 }
 
-impl RaftSnapshotBuilder<Types> for StateMachine {
+pub struct SnapshotBuilder {
+    engine: Arc<dyn Engine>,
+    /// Keeps transfers from starting with the snapshot that is about to be replaced.
+    building: Option<OwnedMutexGuard<()>>,
+}
+
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let _building = self.building.take();
         let engine = self.engine.clone();
         snapshot(await_callback(|done| engine.checkpoint(done)).await?)
     }
@@ -261,7 +275,7 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
 
 impl RaftStateMachine<Types> for StateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = StateMachine;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok(self.state.clone())
@@ -278,8 +292,21 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> StateMachine {
-        self.clone()
+    /// Defers the snapshot while a follower depends on the current snapshot; see [`Retention`].
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        let mut builder = self.get_snapshot_builder().await;
+        if !force {
+            let (appended, _) = self.log.size_and_purge_index();
+            builder.building = Some(self.retention.begin_build(appended)?);
+        }
+        Some(builder)
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder {
+            engine: self.engine.clone(),
+            building: None,
+        }
     }
 
     async fn install_snapshot(

@@ -46,6 +46,9 @@ pub struct Timing {
     /// The store quota: the size of the objects and their history on disk at which writes that grow the store are
     /// rejected. 0 means no quota.
     pub quota_bytes: u64,
+    /// How long an interrupted snapshot transfer can be resumed. After this time without progress, the follower deletes
+    /// the partial data, and the leader stops retaining log entries for that follower.
+    pub snapshot_idle_ms: u64,
     /// Interval between two rounds of the leader's consistency check.
     pub compare_ms: u64,
     /// Minimum pause between two scrubs of the store.
@@ -90,6 +93,7 @@ impl Default for Timing {
             // 8 GiB is the largest size that etcd suggests. 150,000 pods and 5,000 nodes of 20 KiB each take 3 GiB
             // before compression.
             quota_bytes: 8 << 30,
+            snapshot_idle_ms: 300_000,
             compare_ms: 1_000,
             scrub_ms: 30_000,
             finalize_ms: 3_600_000,

@@ -3,11 +3,13 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use trireme_raft::engine::{Checkpoint, IncomingCheckpoint};
+use trireme_raft::engine::{Checkpoint, CheckpointFile, DiskOperation, IncomingCheckpoint};
+use twox_hash::XxHash64;
 
 use super::{Disk, KeyValueMap};
 
@@ -32,7 +34,7 @@ fn write_file(pairs: &KeyValueMap) -> Vec<u8> {
 }
 
 fn read_file(mut bytes: &[u8]) -> io::Result<KeyValueMap> {
-    let truncated = || io::Error::new(io::ErrorKind::UnexpectedEof, "the checkpoint is truncated");
+    let truncated = || io::Error::new(io::ErrorKind::InvalidData, "the checkpoint is truncated");
     let mut part = || -> io::Result<Option<Bytes>> {
         if bytes.is_empty() {
             return Ok(None);
@@ -74,19 +76,32 @@ impl Checkpoint for SimulatedCheckpoint {
         Ok(self.meta.get(key).cloned())
     }
 
-    fn files(&self) -> io::Result<Vec<(String, u64)>> {
-        let sizes = self.files.iter();
-        Ok(sizes
-            .map(|(name, bytes)| (name.clone(), bytes.len() as u64))
-            .collect())
+    fn files(&self) -> io::Result<Vec<CheckpointFile>> {
+        let files = self.files.iter().map(|(name, bytes)| CheckpointFile {
+            name: name.clone(),
+            size: bytes.len() as u64,
+            version: XxHash64::oneshot(0, bytes),
+        });
+        Ok(files.collect())
     }
 
-    fn read(&self, file: &str, offset: u64, limit: usize) -> io::Result<Bytes> {
+    fn import_bytes(&self) -> io::Result<u64> {
+        Ok(self.files.iter().map(|(_, bytes)| bytes.len() as u64).sum())
+    }
+
+    fn read(&self, file: &str, offset: u64, limit: usize) -> DiskOperation<Bytes> {
         let found = self.files.iter().find(|(name, _)| name == file);
-        let (_, bytes) = found.ok_or(io::ErrorKind::NotFound)?;
-        let start = bytes.len().min(offset as usize);
-        let end = bytes.len().min(start + limit);
-        Ok(bytes.slice(start..end))
+        let data = found.map(|(_, bytes)| {
+            let start = bytes.len().min(offset as usize);
+            bytes.slice(start..bytes.len().min(start + limit))
+        });
+        Box::pin(ready(data.ok_or_else(|| io::ErrorKind::NotFound.into())))
+    }
+
+    fn verify(&self) -> DiskOperation<()> {
+        let files = self.files.iter();
+        let files = files.map(|(name, bytes)| (name.clone(), bytes.to_vec()));
+        Box::pin(ready(assemble(files.collect()).map(drop)))
     }
 
     fn as_any(&self) -> &dyn Any {
@@ -117,8 +132,8 @@ impl Drop for CheckpointReceiver {
     }
 }
 
-impl IncomingCheckpoint for CheckpointReceiver {
-    fn write(&mut self, file: &str, offset: u64, data: &[u8]) -> io::Result<()> {
+impl CheckpointReceiver {
+    fn append(&mut self, file: &str, offset: u64, data: &[u8]) -> io::Result<()> {
         self.disk.inner().allocate(data.len() as u64)?;
         let bytes = self.files.entry(file.to_owned()).or_default();
         if bytes.len() as u64 != offset {
@@ -127,20 +142,41 @@ impl IncomingCheckpoint for CheckpointReceiver {
         bytes.extend_from_slice(data);
         Ok(())
     }
+}
 
-    fn finish(mut self: Box<Self>) -> io::Result<Arc<dyn Checkpoint>> {
-        let missing = |name: &str| io::Error::new(io::ErrorKind::NotFound, name.to_owned());
-        let meta = self.files.remove("meta").ok_or_else(|| missing("meta"))?;
-        let parts = self.files.len();
-        let mut state = Vec::new();
-        for part in 0..parts {
-            let name = part_name(part, parts);
-            let bytes = self.files.remove(&name).ok_or_else(|| missing(&name))?;
-            state.extend_from_slice(&bytes);
-        }
-        Ok(Arc::new(SimulatedCheckpoint::new(
-            read_file(&meta)?,
-            read_file(&state)?,
-        )))
+impl IncomingCheckpoint for CheckpointReceiver {
+    fn write(&mut self, file: &str, offset: u64, data: Bytes) -> DiskOperation<()> {
+        Box::pin(ready(self.append(file, offset, &data)))
     }
+
+    fn remove(&mut self, file: &str) -> DiskOperation<()> {
+        self.files.remove(file);
+        Box::pin(ready(Ok(())))
+    }
+
+    fn finish(mut self: Box<Self>) -> DiskOperation<Arc<dyn Checkpoint>> {
+        Box::pin(async move {
+            self.disk.wait_for_sync().await;
+            let checkpoint = assemble(std::mem::take(&mut self.files))?;
+            Ok(Arc::new(checkpoint) as Arc<dyn Checkpoint>)
+        })
+    }
+}
+
+/// Builds a checkpoint from its files. Fails if a file is missing or truncated.
+fn assemble(mut files: BTreeMap<String, Vec<u8>>) -> io::Result<SimulatedCheckpoint> {
+    let missing =
+        |name: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{name} is missing"));
+    let meta = files.remove("meta").ok_or_else(|| missing("meta"))?;
+    let parts = files.len();
+    let mut state = Vec::new();
+    for part in 0..parts {
+        let name = part_name(part, parts);
+        let bytes = files.remove(&name).ok_or_else(|| missing(&name))?;
+        state.extend_from_slice(&bytes);
+    }
+    Ok(SimulatedCheckpoint::new(
+        read_file(&meta)?,
+        read_file(&state)?,
+    ))
 }

@@ -8,6 +8,7 @@ use super::lock::Lock;
 use super::open_rollback::OpenRollback;
 use super::options::{family_options, options, write_buffer_bytes};
 use super::snapshot_install::RocksCheckpoint;
+use super::snapshot_io::SnapshotIo;
 use super::store_metadata::StoreMetadata;
 use super::sync_marker::{MarkerContent, SyncMarker};
 use super::threads::{Worker, Writer};
@@ -103,7 +104,7 @@ impl RocksEngine {
         let inner = &engine.inner;
         let marker = SyncMarker::start(directory, &path, inner.stored_sync_counter()?)?;
         inner.sync_marker.get_or_init(|| marker);
-        *locked(&inner.current) = newest_checkpoint(directory, bounds.purged)?;
+        *locked(&inner.current) = newest_checkpoint(inner, bounds.purged)?;
         inner.require_cluster_version(bounds.cluster_version)?;
         if let Some(purged) = bounds.purged {
             // Delete SST files that contain only purged Raft log entries. An earlier release or a crash may have left
@@ -145,6 +146,7 @@ impl RocksEngine {
         let inner = Arc::new(Inner {
             directory: directory.to_owned(),
             sync_marker: OnceLock::new(),
+            snapshot_io: SnapshotIo::start()?,
             database,
             _lock: lock,
             closed: RwLock::default(),
@@ -187,13 +189,13 @@ impl RocksEngine {
     }
 }
 
-/// Returns the newest RocksDB checkpoint in `directory`, which is the current Raft snapshot. A damaged checkpoint is
+/// Returns the newest RocksDB checkpoint of the store, which is the current Raft snapshot. A damaged checkpoint is
 /// discarded, and a new one is later created from the state machine's data.
 fn newest_checkpoint(
-    directory: &Path,
+    inner: &Inner,
     purged: Option<u64>,
 ) -> io::Result<Option<Arc<RocksCheckpoint>>> {
-    let Some(newest) = RocksCheckpoint::newest(directory)? else {
+    let Some(newest) = RocksCheckpoint::newest(&inner.directory, &inner.snapshot_io)? else {
         return Ok(None);
     };
     let reason = match snapshot(newest.clone()) {
