@@ -300,7 +300,11 @@ pub async fn run(
     let failure = tokio::select! {
         () = supervise_leader_tasks(
             &directory, &identity, &replica, &api, &credentials, &client_tls, &mesh_inputs, &shutdown,
-        ) => None,
+        ) => match shutdown.is_cancelled() {
+            true => None,
+            // Without a shutdown request, the leader tasks end only because Raft has stopped, which is a failure.
+            false => Some(store_error(&directory, &identity, replica.failed().await)),
+        },
         failure = replica.failed() => Some(store_error(&directory, &identity, failure)),
         () = wait_until_removed(&identity, &replica, &client_tls) => Some(anyhow!(
             "server {} (id {}) was removed from the cluster; to rejoin, empty {} and start with --join",
