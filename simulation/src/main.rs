@@ -19,8 +19,8 @@
 //! `--shrink` minimizes a failing run. Faults are numbered and have independent random generators, so any of them can
 //! be omitted.
 //!
-//! [`replicas`] simulates Raft replicas without the API server. It adds damaged stores and their repair, process pauses,
-//! clock skew, distant servers and lasting faults, and has its own planted bugs.
+//! [`replicas`] simulates Raft replicas without the API server. It adds damaged stores and their repair, process
+//! pauses, clock skew, distant servers and lasting faults, and has its own planted bugs.
 //!
 //! [`logic`] simulates the state machine, all controllers and the scheduler without servers, at thousands of reconciles
 //! per second, with nodes that are partitioned or lose power. `trireme-controllers` has its own planted bugs.

@@ -128,8 +128,8 @@ impl World {
 
     /// Damages one store so that it stays valid, while no other fault is active.
     ///
-    /// The design does not promise safety if such damage coincides with other faults. Until the leader finds the damage,
-    /// the server can vote without its lost entries, or send its changed value to a peer in a snapshot.
+    /// The design does not promise safety if such damage coincides with other faults. Until the leader finds the
+    /// damage, the server can vote without its lost entries, or send its changed value to a peer in a snapshot.
     fn damage_silently(&mut self) -> Checked {
         let leader = self.cluster.machines.leader().unwrap_or(1);
         let followers = self.others(leader);

@@ -20,6 +20,22 @@ const CONTROLLER_BUGS: [(&str, &str); 4] = [
 /// The simulator must detect each deliberately injected (planted) proxy bug within this many random seeds.
 const PROXY_BUGS_WITHIN: &str = "20";
 
+/// The replica simulation must detect each of its planted bugs within this many seeds.
+const REPLICA_BUGS_WITHIN: &str = "40";
+/// The planted bugs of the replica simulation, each with a part of the violation that it must cause. A bug without such
+/// a text can break several properties.
+const REPLICA_BUGS: [(&str, &str); 9] = [
+    ("old-id-reused", ""),
+    ("damage-ignored", ""),
+    ("wiped-unconfirmed", "no intact copy exists"),
+    ("sync-skipped", ""),
+    ("scrub-skipped", "did not all become intact voters"),
+    ("comparison-skipped", "did not all become intact voters"),
+    ("promoted-early", "made no progress"),
+    ("removal-unchecked", "unsafe membership changes"),
+    ("short-heartbeat-timeout", ""),
+];
+
 fn world(arguments: &[&str]) -> Output {
     simulation("world", arguments)
 }
@@ -76,6 +92,28 @@ fn every_planted_bug_of_servers_is_found_in_a_few_seeds() {
         let output = world(&["--planted", bug, "--within", seeds]);
         assert!(output.status.success(), "{bug}: {}", output_text(&output));
     }
+}
+
+#[test]
+fn every_planted_bug_of_replicas_is_found_in_a_few_seeds() {
+    for (bug, violation) in REPLICA_BUGS {
+        let planted = ["--planted", bug, "--within", REPLICA_BUGS_WITHIN];
+        let output = simulation("replicas", &planted);
+        let text = output_text(&output);
+        assert!(output.status.success(), "{bug}: {text}");
+        assert!(
+            text.contains(violation),
+            "{bug} was found through a different violation: {text}"
+        );
+        // The seed that has found the bug must pass without it.
+        let found = text.split("found by seed ").nth(1).unwrap();
+        let output = simulation("replicas", &["--seed", found.split(',').next().unwrap()]);
+        assert!(output.status.success(), "{bug}: {}", output_text(&output));
+    }
+    // The error message for an unknown bug lists all bugs.
+    let all = output_text(&simulation("replicas", &["--planted", "?"]));
+    let names = REPLICA_BUGS.map(|(bug, _)| bug).join(", ");
+    assert!(all.contains(&format!("one of {names}, all")), "{all}");
 }
 
 /// The command line that `--shrink` prints must reproduce the failure without any further arguments.
@@ -155,7 +193,7 @@ fn every_planted_bug_of_controllers_is_found_in_a_few_seeds() {
 
 #[test]
 fn a_seed_is_deterministic() {
-    for kind in ["proxy", "logic"] {
+    for kind in ["proxy", "logic", "replicas"] {
         let output = simulation(kind, &["--seeds", "0..2", "--twice"]);
         assert!(output.status.success(), "{}", output_text(&output));
     }

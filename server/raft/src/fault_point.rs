@@ -1,5 +1,7 @@
 //! Fault points, like FoundationDB's `BUGGIFY`: places where the simulator makes a replica take a rare but legal path.
 //!
+//! Some points instead plant a known bug, which the simulator must find.
+//!
 //! Only the simulator installs a hook. Without one, a fault point costs one load and one branch. The points are not
 //! behind a Cargo feature, so that the simulator tests the build that ships.
 
@@ -25,6 +27,8 @@ pub enum FaultPoint {
     PromoteEarly,
     /// A planted bug: a voter is removed although the remaining voters have no quorum.
     RemoveUnchecked,
+    /// A planted bug: a heartbeat times out after one heartbeat interval, which can be shorter than the RTT.
+    ShortRpcTimeout,
 }
 
 type Hook = Box<dyn Fn(FaultPoint) -> bool + Send + Sync>;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, Instant, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 
+use crate::fault_point::FaultPoint;
 use crate::timing::HEARTBEAT_MIN_MS;
 
 /// Interval between openraft's periodic ticks, at which it checks its timeouts. It is half of the minimum heartbeat
@@ -74,6 +75,9 @@ impl AsyncRuntime for CoarseTimerRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
+        if FaultPoint::ShortRpcTimeout.fires() {
+            return TokioRuntime::timeout(duration, future);
+        }
         TokioRuntime::timeout(duration.max(MIN_RPC_TIMEOUT), future)
     }
 

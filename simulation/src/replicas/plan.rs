@@ -27,7 +27,7 @@ const FIRE_PROBABILITY: f64 = 0.25;
 /// An interval that is longer than any simulation.
 const NEVER_MS: u64 = 86_400_000;
 
-/// Known storage, repair and membership bugs that the simulator must find.
+/// Known storage, repair, Raft and membership bugs that the simulator must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// A damaged server deletes its store, and rejoins under its old ID.
@@ -46,9 +46,11 @@ pub enum Bug {
     PromotedEarly,
     /// A voter is removed although the remaining voters have no quorum.
     RemovalUnchecked,
+    /// Heartbeats time out before a distant server can respond.
+    ShortHeartbeatTimeout,
 }
 
-pub const BUGS: [(&str, Bug); 8] = [
+pub const BUGS: [(&str, Bug); 9] = [
     ("old-id-reused", Bug::OldIdReused),
     ("damage-ignored", Bug::DamageIgnored),
     ("wiped-unconfirmed", Bug::WipedUnconfirmed),
@@ -57,6 +59,7 @@ pub const BUGS: [(&str, Bug); 8] = [
     ("comparison-skipped", Bug::ComparisonSkipped),
     ("promoted-early", Bug::PromotedEarly),
     ("removal-unchecked", Bug::RemovalUnchecked),
+    ("short-heartbeat-timeout", Bug::ShortHeartbeatTimeout),
 ];
 
 /// Options that require more of the servers.
@@ -156,6 +159,7 @@ impl Plan {
         fault_point::install(move |point| match point {
             FaultPoint::PromoteEarly => bug == Some(Bug::PromotedEarly),
             FaultPoint::RemoveUnchecked => bug == Some(Bug::RemovalUnchecked),
+            FaultPoint::ShortRpcTimeout => bug == Some(Bug::ShortHeartbeatTimeout),
             _ => enabled.contains(&point) && rand::random_bool(FIRE_PROBABILITY),
         });
     }
