@@ -143,7 +143,7 @@ fn a_failing_simulation_is_shrunk() {
 
 #[test]
 fn regression_seeds_pass() {
-    for kind in ["world", "logic", "proxy"] {
+    for kind in ["world", "replicas", "logic", "proxy"] {
         for seed in seeds(kind) {
             let output = simulation(kind, &["--seed", &seed]);
             assert!(output.status.success(), "{}", output_text(&output));

@@ -151,6 +151,9 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         // have already committed an entry.
         enable_leader_restore: Some(timing.restores_leader()),
         max_payload_entries: 512,
+        // Make a leader without a quorum pause its heartbeats. Otherwise, the followers that it can still reach would
+        // reject votes forever, and could keep a connected quorum from electing a new leader.
+        quorum_loss_probe_interval: Some(2 * timing.election_max_ms),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
         max_in_snapshot_log_to_keep: timing.keep_entries,
         // Effectively disable the lag threshold, so that a follower is sent a snapshot only when the log entries that
