@@ -12,6 +12,9 @@ use crate::peers::Peers;
 
 /// Timeout for fetching another server's status.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long to wait for another server's status before also querying its Raft port. A running server usually responds
+/// sooner, which saves the query.
+const RAFT_QUERY_DELAY: Duration = Duration::from_millis(250);
 
 pub struct StatusCollector<'a> {
     pub identity: &'a Identity,
@@ -97,20 +100,21 @@ impl StatusCollector<'_> {
     /// Returns the status that another server reports, or the reason why it reports none.
     async fn fetch(&self, id: u64, member: &Member) -> Result<ServerStatus, String> {
         let overdue_index = self.replica.overdue_index();
-        let fetching = self.peers.status(&member.api_address);
-        let mut reported = match tokio::time::timeout(STATUS_TIMEOUT, fetching).await {
-            Ok(Ok(reported)) => reported,
-            // A damaged server closes its API port, and reports the damage only on its Raft port.
-            Ok(Err(error)) => {
-                return Err(match self.replica.peer_state(id).await {
-                    PeerState::Damaged => {
-                        "the store is damaged: waiting for the other servers to confirm a quorum"
-                            .into()
-                    }
-                    _ => format!("unreachable: {}", error.message()),
-                });
+        let fetching = tokio::time::timeout(STATUS_TIMEOUT, self.peers.status(&member.api_address));
+        // A damaged server closes its API port, and reports the damage only on its Raft port.
+        let raft_port = async {
+            tokio::time::sleep(RAFT_QUERY_DELAY).await;
+            self.replica.peer_state(id).await
+        };
+        let mut reported = tokio::select! {
+            fetched = fetching => match fetched {
+                Ok(Ok(reported)) => reported,
+                Ok(Err(error)) => return Err(format!("unreachable: {}", error.message())),
+                Err(_) => return Err("unreachable: timed out".into()),
+            },
+            PeerState::Damaged = raft_port => {
+                return Err("the store is damaged: waiting for the other servers to confirm a quorum".into());
             }
-            Err(_) => return Err("unreachable: timed out".into()),
         };
         if reported.server.as_ref().is_some_and(|it| it.id != id) {
             return Err("unreachable: a server with another ID responds at this address".into());
