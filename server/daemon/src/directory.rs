@@ -158,6 +158,14 @@ impl Directory {
     }
 }
 
+/// Returns the port of a `host:port` address.
+pub fn port_of(address: &str) -> anyhow::Result<u16> {
+    address
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok())
+        .ok_or_else(|| anyhow::anyhow!("{address:?} is not host:port"))
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -220,12 +228,4 @@ pub(crate) mod tests {
         let error = directory.identity().expect_err("broken").to_string();
         assert!(error.contains("server.json"), "{error}");
     }
-}
-
-/// Returns the port of a `host:port` address.
-pub fn port_of(address: &str) -> anyhow::Result<u16> {
-    address
-        .rsplit_once(':')
-        .and_then(|(_, port)| port.parse().ok())
-        .ok_or_else(|| anyhow::anyhow!("{address:?} is not host:port"))
 }

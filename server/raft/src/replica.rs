@@ -225,7 +225,7 @@ impl Replica {
                 let engine = engine.clone();
                 Arc::new(move || engine.free_bytes())
             });
-            let space = Arc::new(DiskMonitor::new(free_space));
+            let space = Arc::new(DiskMonitor::new(free_space.clone()));
             let (sender, leadership) = watch::channel(Leadership::default());
             let (proposal_queue, proposals) = ProposalQueue::new();
             let (forward_queue, forward_worker) = ForwardQueue::new();

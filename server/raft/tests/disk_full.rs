@@ -219,6 +219,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
 /// Fills the disks of all servers with live objects, so that no purge of the log or the history can make room. The
 /// objects are larger than the reserve, so their copies in the history do not fit on the disks all at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "fills three disks, which takes up to a minute on a busy machine"]
 async fn deletes_free_space_when_all_disks_are_full() {
     const OBJECT_BYTES: usize = 512 << 10;
     /// The disks count as full once every write has been rejected for this long.

@@ -186,6 +186,8 @@ async fn a_store_of_another_owner_is_rejected() {
     close(replica, store.path()).await;
     let metadata_path = store.path().join("store.json");
     let text = std::fs::read_to_string(&metadata_path).unwrap();
+    // Rename the checksum field, so that an edited file is not reported as damaged.
+    let unchecked = text.replace("checksum", "ignored");
     let before = contents(store.path());
     for (from, to, id, expected) in [
         ("\"level\": 1", "\"level\": 9", 1, "newer release (trireme"),
@@ -202,7 +204,7 @@ async fn a_store_of_another_owner_is_rejected() {
             "belongs to another server (id 1; this server is 2)",
         ),
     ] {
-        let changed = text.replacen(from, to, 1);
+        let changed = unchecked.replacen(from, to, 1);
         std::fs::write(&metadata_path, &changed).unwrap();
         let error = open(store.path(), id).await.err().unwrap().to_string();
         assert!(error.contains(expected), "{error}");

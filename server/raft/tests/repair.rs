@@ -50,7 +50,7 @@ fn running_store() -> (TempDir, RocksEngine) {
     let mut random = StdRng::seed_from_u64(1);
     let keys = (0..20).map(|number| Bytes::from(format!("test/{number}")));
     for key in keys.clone() {
-        let value = (0..10_000).map(|_| random.random::<u8>()).collect();
+        let value = (0..100_000).map(|_| random.random::<u8>()).collect();
         persist(&engine, Column::State, key, value);
     }
     assert_eq!(scrub(&engine), None);
@@ -81,7 +81,8 @@ fn flip_bit(path: &Path, percent: usize) {
 
 fn truncate(path: &Path) {
     let file = std::fs::File::options().write(true).open(path).unwrap();
-    file.set_len(file.metadata().unwrap().len() / 2).unwrap();
+    file.set_len((file.metadata().unwrap().len() / 2) | 1)
+        .unwrap();
 }
 
 #[test]

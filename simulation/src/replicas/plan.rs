@@ -66,10 +66,10 @@ pub const BUGS: [(&str, Bug); 9] = [
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Requirements {
     /// Require progress while the leader's disk hangs.
-    #[arg(long, action = ArgAction::Set, default_value_t = false)]
+    #[arg(long, action = ArgAction::Set, default_value_t = true)]
     pub hung_leader: bool,
     /// Use the default timeouts at every RTT, instead of timeouts that are configured for the RTT.
-    #[arg(long, action = ArgAction::Set, default_value_t = false)]
+    #[arg(long, action = ArgAction::Set, default_value_t = true)]
     pub default_timeouts: bool,
 }
 

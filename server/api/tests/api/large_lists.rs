@@ -58,6 +58,10 @@ async fn decode(response: Response<Body>) -> Value {
     let bytes = body.collect().await.unwrap().to_bytes();
     let mut list: Value = match head.headers["content-type"].to_str().unwrap() {
         JSON => serde_json::from_slice(&bytes).unwrap(),
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the response can exceed the limits for input"
+        )]
         "application/yaml" => serde_yaml_ng::from_slice(&bytes).unwrap(),
         _ => protobuf::decode(&bytes).unwrap(),
     };
@@ -180,7 +184,7 @@ async fn compaction_during_a_list_or_the_initial_events_is_an_error() {
     let mut watch = cluster.watch(&path).await;
     write_and_compact(&cluster).await;
     for list in lists {
-        let error = list.into_body().collect().await.err().expect("an error");
+        let error = list.into_body().collect().await.expect_err("an error");
         assert!(error.to_string().contains("too old resource version"));
     }
     let (event_type, status) = loop {
@@ -262,7 +266,7 @@ async fn custom_resources_are_converted_chunk_by_chunk() {
     // The webhook fails for this object, which is in the last chunk.
     create("odd").await;
     let body = open(&cluster, converted, JSON).await.into_body();
-    let error = body.collect().await.err().expect("an error");
+    let error = body.collect().await.expect_err("an error");
     assert!(error.to_string().contains("no odd ones"), "{error}");
 }
 

@@ -64,6 +64,10 @@ pub(super) fn verify_database(
     pace: &mut dyn FnMut(u64) -> io::Result<()>,
 ) -> io::Result<()> {
     let names = Database::list_cf(&options(), path).map_err(open_error)?;
+    verify_sizes(
+        path,
+        &open_uncached(path, &names, false).map_err(open_error)?,
+    )?;
     // Bypass the page cache, which may still hold an intact copy of a damaged block. Not every file system supports
     // direct reads.
     let database = open_uncached(path, &names, true)
@@ -84,6 +88,22 @@ pub(super) fn verify_database(
             iterator.next();
         }
         iterator.status().map_err(open_error)?;
+    }
+    Ok(())
+}
+
+/// Checks that no SST file has been truncated. RocksDB aborts the process if a direct read ends before the expected end
+/// of a file, so this check must come first.
+fn verify_sizes(path: &Path, database: &Database) -> io::Result<()> {
+    for file in database.live_files().map_err(open_error)? {
+        let name = file.name.trim_start_matches('/');
+        let size = std::fs::metadata(path.join(name))?.len();
+        if size < file.size as u64 {
+            let expected = file.size;
+            return Err(damaged(format!(
+                "{name} has {size} bytes instead of {expected}"
+            )));
+        }
     }
     Ok(())
 }
