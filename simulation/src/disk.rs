@@ -123,12 +123,14 @@ fn between<'a>(
     Box::new(pairs.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end))))
 }
 
-/// The performance profile of a disk.
+/// The properties of a disk.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskProfile {
     /// Bounds of the sync latency.
     pub sync_min_us: u64,
     pub sync_max_us: u64,
+    /// True if the storage engine reports the size of the store, which enables the quota and space reclamation.
+    pub reports_size: bool,
 }
 
 /// A simulated disk, which outlives the server's processes.
@@ -322,6 +324,11 @@ impl Disk {
         self.inner().current.state_hash
     }
 
+    /// Returns the size of the state machine's data on this disk.
+    pub fn state_bytes(&self) -> u64 {
+        bytes_in(&self.inner().current.state)
+    }
+
     /// Calls `read` with the state machine's data on this disk. The check at the end of a simulation uses this to read
     /// the data without going through a server.
     pub fn with_state(&self, read: &mut dyn FnMut(&dyn View)) {
@@ -333,6 +340,7 @@ impl Disk {
         let DiskProfile {
             sync_min_us,
             sync_max_us,
+            ..
         } = inner.profile;
         let latency = Duration::from_micros(inner.random.random_range(sync_min_us..=sync_max_us));
         if determinism::elapsed_ns() < inner.slow_until_ns {
@@ -642,6 +650,11 @@ impl Engine for SimulatedEngine {
 
     fn free_bytes(&self) -> io::Result<u64> {
         Ok(self.disk.inner().free_bytes())
+    }
+
+    fn state_bytes(&self) -> Option<u64> {
+        let reports_size = self.disk.inner().profile.reports_size;
+        reports_size.then(|| self.disk.state_bytes())
     }
 }
 

@@ -116,8 +116,6 @@ enum Action {
         /// Plant a known bug. With --within, `all` tests each bug in turn.
         #[arg(long, value_parser = planted_in_replicas)]
         planted: Option<String>,
-        #[command(flatten)]
-        requirements: replicas::Requirements,
     },
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
     /// seeds.
@@ -167,8 +165,6 @@ enum ChildKind {
     Replicas {
         #[arg(long)]
         bug: Option<String>,
-        #[command(flatten)]
-        requirements: replicas::Requirements,
     },
     Logic {
         #[arg(long)]
@@ -270,7 +266,7 @@ fn main() -> anyhow::Result<()> {
                     find_planted: planted,
                     reduction,
                 },
-                ChildKind::Replicas { bug, requirements } => Kind::Replicas { bug, requirements },
+                ChildKind::Replicas { bug } => Kind::Replicas { bug },
                 ChildKind::Logic { bug, every_crash } => Kind::Logic { bug, every_crash },
                 ChildKind::Proxies { bug } => Kind::Proxies { bug },
                 ChildKind::Resilience { bug } => Kind::Resilience { bug },
@@ -297,14 +293,11 @@ fn main() -> anyhow::Result<()> {
                 _ => seeds.run(kind),
             }
         }
-        Action::Replicas {
-            seeds,
-            planted,
-            requirements,
-        } => seeds.run_planted(planted, replicas::planted_names(), |bug| Kind::Replicas {
-            bug,
-            requirements,
-        }),
+        Action::Replicas { seeds, planted } => {
+            seeds.run_planted(planted, replicas::planted_names(), |bug| Kind::Replicas {
+                bug,
+            })
+        }
         Action::Logic {
             seeds,
             planted,

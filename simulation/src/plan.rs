@@ -161,6 +161,7 @@ impl Plan {
             disk: DiskProfile {
                 sync_min_us,
                 sync_max_us: sync_min_us + random.random_range(200..=10_000),
+                reports_size: false,
             },
             weights: Weights::choose(random),
             timing: Timing {

@@ -5,12 +5,14 @@
 //! 1. Random [faults](fault) overlap, including damage that a server detects by itself.
 //! 2. A minority has lasting faults, and the rest must make progress ([`liveness`]).
 //! 3. One store is damaged in a way that only the leader's consistency check can find.
-//! 4. The checkers verify the clients' history against the final state.
-//! 5. All stores are damaged, and every server must keep its files.
+//! 4. In some runs, a large snapshot crosses a bad link, and the store reaches its quota ([`capacity`]).
+//! 5. The checkers verify the clients' history against the final state.
+//! 6. All stores are damaged, and every server must keep its files.
 //!
-//! After each of the first three phases, every server must become an intact voter without an operator. At no time may a
+//! After each of the first four phases, every server must become an intact voter without an operator. At no time may a
 //! server with a healthy store be quarantined.
 
+mod capacity;
 mod client;
 mod fault;
 mod liveness;
@@ -31,7 +33,6 @@ use crate::machine::name;
 use crate::runner::Outcome;
 use crate::sim::{NetworkConfig, Sim};
 use crate::{determinism, verdict};
-pub use plan::Requirements;
 use plan::{BUGS, Plan};
 use server::Cluster;
 use world::{Checked, World};
@@ -43,6 +44,8 @@ const CANARY_KEY: &str = "/canary";
 const JITTER: Duration = Duration::from_millis(2);
 /// Time within which an idle cluster must converge, and within which servers must give up a hopeless repair.
 const SETTLE_MS: u64 = 30_000;
+/// How long a cluster without faults is observed to keep its leader.
+const STABLE_MS: u64 = 2_000;
 /// How long a disk ignores fsync before it loses power.
 const IGNORED_SYNCS_MS: u64 = 800;
 
@@ -51,12 +54,12 @@ pub fn planted_names() -> impl Iterator<Item = &'static str> {
 }
 
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
-pub fn run(seed: u64, bug: Option<&str>, requirements: Requirements) -> anyhow::Result<Outcome> {
+pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let planted = BUGS.into_iter().find(|(name, _)| Some(*name) == bug);
     anyhow::ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
-    let plan = Plan::choose(&mut random, planted.map(|(_, bug)| bug), requirements);
+    let plan = Plan::choose(&mut random, planted.map(|(_, bug)| bug));
     plan.enable_fault_points();
     let mut sim = Sim::new(NetworkConfig {
         seed: random.random(),
@@ -107,6 +110,10 @@ impl World {
             self.damage_silently()?;
             self.wait_until_healthy()?;
         }
+        if self.cluster.plan.fills_store {
+            self.check_capacity()?;
+            self.wait_until_healthy()?;
+        }
         self.check_history()?;
         self.damage_all()
     }
@@ -123,7 +130,14 @@ impl World {
             }
         });
         self.cluster.clients_enabled.set(true);
-        self.wait_for_progress("in a new cluster")
+        self.wait_for_progress("in a new cluster")?;
+        let term = |world: &World| world.leader_status().map(|status| status.term);
+        let first_term = term(self);
+        self.run_for(STABLE_MS)?;
+        match term(self) == first_term {
+            true => Ok(()),
+            false => Err(self.violation("the leader changed although there was no fault")),
+        }
     }
 
     /// Damages one store so that it stays valid, while no other fault is active.

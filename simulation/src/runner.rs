@@ -31,10 +31,7 @@ pub enum Kind {
         reduction: Reduction,
     },
     /// Raft replicas without the API server.
-    Replicas {
-        bug: Option<String>,
-        requirements: replicas::Requirements,
-    },
+    Replicas { bug: Option<String> },
     /// The state machine, scheduler and controllers, without servers.
     Logic {
         bug: Option<String>,
@@ -62,9 +59,7 @@ impl Kind {
                 find_planted: planted,
                 reduction,
             } => world::run(seed, *planted, reduction),
-            Kind::Replicas { bug, requirements } => {
-                replicas::run(seed, bug.as_deref(), *requirements)
-            }
+            Kind::Replicas { bug } => replicas::run(seed, bug.as_deref()),
             Kind::Logic { bug, every_crash } => logic::run(seed, bug.as_deref(), *every_crash),
             Kind::Proxies { bug } => proxies::run(seed, bug.as_deref()),
             Kind::Resilience { bug } => proxies::resilience::run(seed, bug.as_deref()),
@@ -83,12 +78,8 @@ impl Kind {
                 arguments.extend(reduction.arguments());
                 arguments
             }
-            Kind::Replicas { bug, requirements } => {
-                let mut arguments: Vec<String> = fixed(&["replicas"]);
-                arguments.extend(bug.iter().map(|bug| format!("--bug={bug}")));
-                arguments.extend(requirements.arguments());
-                arguments
-            }
+            Kind::Replicas { bug: None } => fixed(&["replicas"]),
+            Kind::Replicas { bug: Some(bug) } => fixed(&["replicas", "--bug", bug]),
             Kind::Logic { bug, every_crash } => {
                 let mut arguments: Vec<String> = fixed(&["logic"]);
                 arguments.extend(bug.iter().map(|bug| format!("--bug={bug}")));

@@ -250,6 +250,14 @@ impl<'a> Sim<'a> {
         }
     }
 
+    /// Resets all open connections of a host.
+    pub fn reset_connections(&mut self, name: impl AsRef<str>) {
+        with(|network| {
+            let machine = network.machine(name.as_ref());
+            network.reset_connections(machine);
+        });
+    }
+
     /// Adds half of `rtt` to the latency of every packet.
     pub fn set_round_trip_time(&mut self, rtt: Duration) {
         with(|network| network.propagation_ns = rtt.as_nanos() as u64 / 2);

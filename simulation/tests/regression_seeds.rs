@@ -24,7 +24,7 @@ const PROXY_BUGS_WITHIN: &str = "20";
 const REPLICA_BUGS_WITHIN: &str = "40";
 /// The planted bugs of the replica simulation, each with a part of the violation that it must cause. A bug without such
 /// a text can break several properties.
-const REPLICA_BUGS: [(&str, &str); 9] = [
+const REPLICA_BUGS: [(&str, &str); 17] = [
     ("old-id-reused", ""),
     ("damage-ignored", ""),
     ("wiped-unconfirmed", "no intact copy exists"),
@@ -34,6 +34,17 @@ const REPLICA_BUGS: [(&str, &str); 9] = [
     ("promoted-early", "made no progress"),
     ("removal-unchecked", "unsafe membership changes"),
     ("short-heartbeat-timeout", ""),
+    ("fixed-timeouts", ""),
+    ("hung-leader-stays", "whose disk hangs was not replaced"),
+    ("minority-leader-blocks-election", "made no progress"),
+    ("dead-leader-unnoticed", "did not report a silent server"),
+    (
+        "stuck-server-healthy",
+        "did not report that it is unhealthy",
+    ),
+    ("snapshot-restarted", "snapshot transfer did not complete"),
+    ("deletes-rejected", "a delete was rejected"),
+    ("space-not-freed", "did not free space"),
 ];
 
 fn world(arguments: &[&str]) -> Output {

@@ -13,6 +13,7 @@ use trireme_state::{Command, Operation};
 
 use crate::disk_space::{MIN_DELETE_BYTES, MIN_RECLAIM_BYTES};
 use crate::engine::Column;
+use crate::fault_point::FaultPoint;
 use crate::message::ProposeResponse;
 use crate::replica::Core;
 
@@ -110,6 +111,9 @@ impl Core {
 
     /// Returns the number of bytes that a command adds to the history, or `None` if the command grows the store.
     fn history_cost(&self, command: &Bytes) -> Option<u64> {
+        if FaultPoint::RejectDeletes.fires() {
+            return None;
+        }
         let Command::Txn(txn) = Command::decode(command.clone()).ok()? else {
             return Some(0);
         };

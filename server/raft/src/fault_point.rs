@@ -29,6 +29,22 @@ pub enum FaultPoint {
     RemoveUnchecked,
     /// A planted bug: a heartbeat times out after one heartbeat interval, which can be shorter than the RTT.
     ShortRpcTimeout,
+    /// A planted bug: RTT samples are discarded, so the timeouts do not adapt.
+    IgnoreRoundTrip,
+    /// A planted bug: a leader whose disk hangs keeps the leadership.
+    SkipDiskTransfer,
+    /// A planted bug: a leader without a quorum keeps sending heartbeats.
+    HeartbeatWithoutQuorum,
+    /// A planted bug: a peer that has never responded to this leader counts as responsive.
+    TrustSilentPeer,
+    /// A planted bug: the health checks pass whatever the state of the server.
+    SkipHealthChecks,
+    /// A planted bug: an interrupted snapshot transfer starts again from the beginning.
+    DiscardPartialSnapshot,
+    /// A planted bug: deletes count as writes that grow the store.
+    RejectDeletes,
+    /// A planted bug: the history of a full store is not compacted, so deletes free no space.
+    KeepHistory,
 }
 
 type Hook = Box<dyn Fn(FaultPoint) -> bool + Send + Sync>;

@@ -13,6 +13,7 @@ use tonic::Code;
 use trireme_proto::raft::CompareRequest;
 
 use crate::alarm::Alarm;
+use crate::fault_point::FaultPoint;
 use crate::link::Purpose;
 use crate::member::{ReplicaStatus, Role};
 use crate::replica::Replica;
@@ -234,6 +235,9 @@ impl Replica {
     }
 
     fn health_with(&self, read_failure: Option<String>) -> Health {
+        if FaultPoint::SkipHealthChecks.fires() {
+            return Health::default();
+        }
         let observations = Observations {
             is_damaged: self.core.damage().is_some(),
             has_undecided_divergence: self.core.health.has_undecided_divergence(),

@@ -12,6 +12,7 @@ use trireme_state::{COMPACT_REVISIONS, Command, Revision};
 
 use crate::disk_space::{MIN_RECLAIM_BYTES, RECOVERY_PERIOD};
 use crate::entry::Proposal;
+use crate::fault_point::FaultPoint;
 use crate::message::ProposeResponse;
 use crate::replica::Core;
 
@@ -69,7 +70,7 @@ impl Core {
 
     /// Compacts the history up to `revision`, even on a full disk. Returns true if the command was applied.
     pub async fn compact_as_leader(&self, revision: Revision) -> bool {
-        if self.space.measure() < MIN_RECLAIM_BYTES {
+        if self.space.measure() < MIN_RECLAIM_BYTES || FaultPoint::KeepHistory.fires() {
             return false;
         }
         let command = Proposal::encode(&Command::Compact { revision });

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 
+use crate::fault_point::FaultPoint;
 use crate::link::DiskReport;
 use crate::message::ChangeResponse;
 use crate::replica::Core;
@@ -84,7 +85,8 @@ impl Core {
     /// Starts a leader transfer to a voter with a clearly better disk, and returns false if there is none. Does not wait
     /// for the transfer, because openraft cannot report the new leader while this server's disk is stalled.
     pub async fn transfer_to_faster_disk(&self, fault: DiskFault, min_index: u64) -> bool {
-        let Some(transferee) = self.faster_voter(fault, min_index) else {
+        let transferee = self.faster_voter(fault, min_index);
+        let Some(transferee) = transferee.filter(|_| !FaultPoint::SkipDiskTransfer.fires()) else {
             return false;
         };
         tracing::warn!(

@@ -12,6 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::SerdeInstant;
 use tokio::time::Instant;
 
+use crate::fault_point::FaultPoint;
 use crate::replica::Core;
 
 /// The part of the leader lease that must remain when a write is queued, so that the lease is still valid when openraft
@@ -86,8 +87,10 @@ impl Core {
         responses: impl Iterator<Item = (&'a u64, &'a Option<SerdeInstant<T>>)>,
     ) -> Vec<u64> {
         let limit = self.timing.propose() / 2;
-        let is_unresponsive =
-            |at: &Option<SerdeInstant<T>>| at.is_none_or(|at| at.elapsed() > limit);
+        let is_unresponsive = |at: &Option<SerdeInstant<T>>| match at {
+            Some(at) => at.elapsed() > limit,
+            None => !FaultPoint::TrustSilentPeer.fires(),
+        };
         responses
             .filter(|(id, at)| **id != self.id && is_unresponsive(at))
             .map(|(id, _)| *id)

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::fault_point::FaultPoint;
+
 /// The estimate for a peer is its smallest RTT sample within this time before its newest sample. Taking the minimum
 /// removes most of the time that responses spend waiting for the peer's CPU or disk.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -34,6 +36,9 @@ impl RoundTrips {
     }
 
     pub fn record(&self, peer: u64, sample: Duration) {
+        if FaultPoint::IgnoreRoundTrip.fires() {
+            return;
+        }
         let now = Instant::now();
         let mut peers = self.peers();
         let samples = peers.entry(peer).or_default();

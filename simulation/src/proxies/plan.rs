@@ -120,6 +120,7 @@ impl Plan {
             disk: DiskProfile {
                 sync_min_us,
                 sync_max_us: sync_min_us + random.random_range(200..=3_000),
+                reports_size: false,
             },
             timing: Timing {
                 // Retain few entries, so that a briefly unavailable follower often needs a snapshot.

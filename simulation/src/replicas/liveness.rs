@@ -1,5 +1,5 @@
 //! The liveness phase, like the liveness mode of TigerBeetle's VOPR: a minority of the servers has faults that do not
-//! end, and the connected quorum must make progress.
+//! end, and the connected quorum must make progress. The health reports must show which servers are faulty.
 //!
 //! Meanwhile, an operator requests two membership changes that would cost the cluster its quorum: the promotion of a
 //! learner that has lost power, and the removal of a healthy voter.
@@ -17,6 +17,10 @@ use crate::server::member;
 const CHANGE_MS: u64 = 30_000;
 /// Time for a harmful membership change to take effect, if the leader accepts it.
 const HARM_MS: u64 = 1_500;
+/// Time within which a leader whose disk hangs must be replaced.
+const TRANSFER_MS: u64 = 10_000;
+/// Time within which the servers' health reports must reflect the lasting faults.
+const REPORT_MS: u64 = 20_000;
 const SLOW_LINK_BYTES_PER_S: u64 = 16_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +38,18 @@ enum LastingFault {
 }
 
 use LastingFault::*;
+
+impl LastingFault {
+    /// Returns true if no server gets a response from the faulty server.
+    fn is_silent(self) -> bool {
+        !matches!(self, PartlyConnected | SlowLinks | HungDisk)
+    }
+
+    /// Returns true if the faulty server keeps running, but cannot serve requests.
+    fn is_stuck(self) -> bool {
+        matches!(self, Isolated | CannotSend | CannotReceive | HungDisk)
+    }
+}
 
 const LASTING_FAULTS: [LastingFault; 9] = [
     Crashed,
@@ -63,24 +79,25 @@ impl World {
             quorum.sort_by_key(|machine| Some(*machine) == leader);
         }
         let faulty = quorum.split_off(quorum.len() - cluster.plan.minority());
-        let mut are_all_silent = true;
+        let mut faults = Vec::new();
         for machine in faulty {
-            let mut fault = *LASTING_FAULTS.choose(&mut self.random).unwrap_or(&Crashed);
-            if fault == HungDisk
-                && Some(machine) == leader
-                && !cluster.plan.requirements.hung_leader
-            {
-                fault = Paused;
-            }
-            are_all_silent &= !matches!(fault, PartlyConnected | SlowLinks | HungDisk);
+            let fault = *LASTING_FAULTS.choose(&mut self.random).unwrap_or(&Crashed);
+            faults.push((machine, fault));
             self.inject_lasting(fault, machine, quorum[0])?;
         }
+        let is_hung = |machine| faults.contains(&(machine, HungDisk));
+        self.wait(
+            TRANSFER_MS,
+            "a leader whose disk hangs was not replaced",
+            |world| !world.cluster.machines.leader().is_some_and(is_hung),
+        )?;
         self.wait_for_progress("while a minority had faults")?;
 
         cluster.record.note("operator", "promotes a dead learner");
         let promotion = cluster.on_leader(|leader| async move { leader.promote(learner).await });
         // If a faulty server still responds, the leader may rightly accept the removal.
         let voter = cluster.machines.installed(quorum[0]);
+        let are_all_silent = faults.iter().all(|(_, fault)| fault.is_silent());
         let removal = voter.filter(|_| are_all_silent).and_then(|voter| {
             cluster.record.note("operator", "removes a healthy voter");
             cluster.on_leader(|leader| async move { leader.remove(voter.id).await })
@@ -93,8 +110,40 @@ impl World {
         if let Some(promotion) = promotion {
             promotion.abort();
         }
+        self.check_reports(&quorum, &faults)?;
         self.heal();
         self.set_learner(learner, false)
+    }
+
+    /// Checks that the servers' own reports tell the quorum from the faulty servers.
+    fn check_reports(&mut self, quorum: &[u64], faults: &[(u64, LastingFault)]) -> Checked {
+        let cluster = self.cluster.clone();
+        let is_healthy = |machine| cluster.report(machine).is_some_and(|it| it.is_healthy);
+        self.wait(
+            REPORT_MS,
+            "a stuck server did not report that it is unhealthy",
+            |_| {
+                let mut stuck = faults.iter().filter(|(_, fault)| fault.is_stuck());
+                stuck.all(|(machine, _)| !is_healthy(*machine))
+            },
+        )?;
+        self.wait(
+            REPORT_MS,
+            "the quorum did not report that it is healthy",
+            |_| quorum.iter().all(|machine| is_healthy(*machine)),
+        )?;
+        self.wait(
+            REPORT_MS,
+            "the leader did not report a silent server",
+            |_| {
+                let report = cluster.machines.leader().and_then(|it| cluster.report(it));
+                let unresponsive = report.map(|it| it.unresponsive).unwrap_or_default();
+                let silent = faults.iter().filter(|(_, fault)| fault.is_silent());
+                let mut servers =
+                    silent.filter_map(|(machine, _)| cluster.machines.installed(*machine));
+                servers.all(|server| unresponsive.contains(&server.id))
+            },
+        )
     }
 
     /// Adds or removes a learner, and retries until the leader has committed the change.

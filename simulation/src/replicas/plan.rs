@@ -1,8 +1,8 @@
-//! The parameters of a replica simulation: those that the seed determines, and those that the command line sets.
+//! The parameters of a replica simulation: those that the seed determines, and the planted bug.
 
 use std::time::Duration;
 
-use clap::{ArgAction, Args, ValueEnum};
+use clap::ValueEnum;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
@@ -26,6 +26,8 @@ const FAULT_POINTS: [FaultPoint; 5] = [
 const FIRE_PROBABILITY: f64 = 0.25;
 /// An interval that is longer than any simulation.
 const NEVER_MS: u64 = 86_400_000;
+/// The store quota. The clients alone never reach it.
+const QUOTA_BYTES: u64 = 1 << 20;
 
 /// Known storage, repair, Raft and membership bugs that the simulator must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,9 +50,25 @@ pub enum Bug {
     RemovalUnchecked,
     /// Heartbeats time out before a distant server can respond.
     ShortHeartbeatTimeout,
+    /// The timeouts do not adapt to the RTT.
+    FixedTimeouts,
+    /// A leader whose disk hangs keeps the leadership.
+    HungLeaderStays,
+    /// A leader that reaches only a minority keeps that minority from voting for another leader.
+    MinorityLeaderBlocksElection,
+    /// A new leader does not report its dead predecessor as unresponsive.
+    DeadLeaderUnnoticed,
+    /// A server that is isolated, or whose disk hangs, reports that it is healthy.
+    StuckServerHealthy,
+    /// An interrupted snapshot transfer starts again from the beginning.
+    SnapshotRestarted,
+    /// A full store rejects deletes.
+    DeletesRejected,
+    /// Deletes free no space.
+    SpaceNotFreed,
 }
 
-pub const BUGS: [(&str, Bug); 9] = [
+pub const BUGS: [(&str, Bug); 17] = [
     ("old-id-reused", Bug::OldIdReused),
     ("damage-ignored", Bug::DamageIgnored),
     ("wiped-unconfirmed", Bug::WipedUnconfirmed),
@@ -60,25 +78,41 @@ pub const BUGS: [(&str, Bug); 9] = [
     ("promoted-early", Bug::PromotedEarly),
     ("removal-unchecked", Bug::RemovalUnchecked),
     ("short-heartbeat-timeout", Bug::ShortHeartbeatTimeout),
+    ("fixed-timeouts", Bug::FixedTimeouts),
+    ("hung-leader-stays", Bug::HungLeaderStays),
+    (
+        "minority-leader-blocks-election",
+        Bug::MinorityLeaderBlocksElection,
+    ),
+    ("dead-leader-unnoticed", Bug::DeadLeaderUnnoticed),
+    ("stuck-server-healthy", Bug::StuckServerHealthy),
+    ("snapshot-restarted", Bug::SnapshotRestarted),
+    ("deletes-rejected", Bug::DeletesRejected),
+    ("space-not-freed", Bug::SpaceNotFreed),
 ];
 
-/// Options that require more of the servers.
-#[derive(Args, Clone, Copy, Debug)]
-pub struct Requirements {
-    /// Require progress while the leader's disk hangs.
-    #[arg(long, action = ArgAction::Set, default_value_t = true)]
-    pub hung_leader: bool,
-    /// Use the default timeouts at every RTT, instead of timeouts that are configured for the RTT.
-    #[arg(long, action = ArgAction::Set, default_value_t = true)]
-    pub default_timeouts: bool,
-}
-
-impl Requirements {
-    pub fn arguments(&self) -> [String; 2] {
-        [
-            format!("--hung-leader={}", self.hung_leader),
-            format!("--default-timeouts={}", self.default_timeouts),
-        ]
+impl Bug {
+    /// Returns the fault point that plants this bug, unless the simulator plants it in its own code or settings.
+    fn fault_point(self) -> Option<FaultPoint> {
+        Some(match self {
+            Bug::PromotedEarly => FaultPoint::PromoteEarly,
+            Bug::RemovalUnchecked => FaultPoint::RemoveUnchecked,
+            Bug::ShortHeartbeatTimeout => FaultPoint::ShortRpcTimeout,
+            Bug::FixedTimeouts => FaultPoint::IgnoreRoundTrip,
+            Bug::HungLeaderStays => FaultPoint::SkipDiskTransfer,
+            Bug::MinorityLeaderBlocksElection => FaultPoint::HeartbeatWithoutQuorum,
+            Bug::DeadLeaderUnnoticed => FaultPoint::TrustSilentPeer,
+            Bug::StuckServerHealthy => FaultPoint::SkipHealthChecks,
+            Bug::SnapshotRestarted => FaultPoint::DiscardPartialSnapshot,
+            Bug::DeletesRejected => FaultPoint::RejectDeletes,
+            Bug::SpaceNotFreed => FaultPoint::KeepHistory,
+            Bug::OldIdReused
+            | Bug::DamageIgnored
+            | Bug::WipedUnconfirmed
+            | Bug::SyncSkipped
+            | Bug::ScrubSkipped
+            | Bug::ComparisonSkipped => return None,
+        })
     }
 }
 
@@ -97,12 +131,13 @@ pub struct Plan {
     /// Maximum pause between two faults.
     pub fault_pause_ms: u64,
     pub fault_points: Vec<FaultPoint>,
+    /// True if the run includes the [capacity](super::capacity) phase.
+    pub fills_store: bool,
     pub bug: Option<Bug>,
-    pub requirements: Requirements,
 }
 
 impl Plan {
-    pub fn choose(random: &mut ChaCha8Rng, bug: Option<Bug>, requirements: Requirements) -> Plan {
+    pub fn choose(random: &mut ChaCha8Rng, bug: Option<Bug>) -> Plan {
         let servers = *SERVER_COUNTS.choose(random).unwrap_or(&3);
         let rtt_ms = *RTTS_MS.choose(random).unwrap_or(&0);
         let mut timing = Timing {
@@ -110,14 +145,9 @@ impl Plan {
             keep_entries: random.random_range(20..100),
             compare_ms: random.random_range(100..500),
             scrub_ms: random.random_range(2_000..6_000),
+            quota_bytes: QUOTA_BYTES,
             ..Timing::default()
         };
-        if !requirements.default_timeouts {
-            timing.election_min_ms += 3 * rtt_ms;
-            timing.election_max_ms += 5 * rtt_ms;
-            timing.dial_ms += 3 * rtt_ms;
-            timing.keep_alive_ms += 2 * rtt_ms;
-        }
         match bug {
             Some(Bug::ScrubSkipped) => timing.scrub_ms = NEVER_MS,
             Some(Bug::ComparisonSkipped) => timing.compare_ms = NEVER_MS,
@@ -137,6 +167,7 @@ impl Plan {
             disk: DiskProfile {
                 sync_min_us: 200,
                 sync_max_us: random.random_range(500..20_000),
+                reports_size: true,
             },
             timing,
             clock_rates_ppm,
@@ -144,8 +175,8 @@ impl Plan {
             faults,
             fault_pause_ms: random.random_range(800..3_000),
             fault_points,
+            fills_store: random.random_bool(0.3),
             bug,
-            requirements,
         }
     }
 
@@ -155,12 +186,11 @@ impl Plan {
     }
 
     pub fn enable_fault_points(&self) {
-        let (enabled, bug) = (self.fault_points.clone(), self.bug);
-        fault_point::install(move |point| match point {
-            FaultPoint::PromoteEarly => bug == Some(Bug::PromotedEarly),
-            FaultPoint::RemoveUnchecked => bug == Some(Bug::RemovalUnchecked),
-            FaultPoint::ShortRpcTimeout => bug == Some(Bug::ShortHeartbeatTimeout),
-            _ => enabled.contains(&point) && rand::random_bool(FIRE_PROBABILITY),
+        let enabled = self.fault_points.clone();
+        let planted = self.bug.and_then(Bug::fault_point);
+        fault_point::install(move |point| {
+            Some(point) == planted
+                || (enabled.contains(&point) && rand::random_bool(FIRE_PROBABILITY))
         });
     }
 }

@@ -30,6 +30,7 @@ use crate::verdict;
 /// Timeout of one request to add a server, and the pause before the next request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum interval between two samples of a replica's state.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -44,6 +45,14 @@ pub struct Directory {
     pub is_refilling: bool,
 }
 
+/// A server's latest report on its own health and on its peers.
+#[derive(Clone)]
+pub struct Report {
+    pub is_healthy: bool,
+    /// The IDs of the members that do not respond, if the server is the leader.
+    pub unresponsive: Vec<u64>,
+}
+
 /// The state that the simulation's driver shares with all server processes.
 pub struct Cluster {
     pub plan: Plan,
@@ -51,6 +60,7 @@ pub struct Cluster {
     pub record: Record,
     directories: RefCell<BTreeMap<u64, Directory>>,
     runtimes: RefCell<BTreeMap<u64, Handle>>,
+    reports: RefCell<BTreeMap<u64, Report>>,
     pub clients_enabled: Cell<bool>,
     /// Number of client IDs that have been used.
     pub client_ids: Cell<u64>,
@@ -66,6 +76,7 @@ impl Cluster {
             record: Record::default(),
             directories: RefCell::default(),
             runtimes: RefCell::default(),
+            reports: RefCell::default(),
             clients_enabled: Cell::new(false),
             client_ids: Cell::new(0),
             unrepairable_exits: Cell::new(0),
@@ -76,6 +87,10 @@ impl Cluster {
         RefMut::map(self.directories.borrow_mut(), |all| {
             all.entry(machine).or_default()
         })
+    }
+
+    pub fn report(&self, machine: u64) -> Option<Report> {
+        self.reports.borrow().get(&machine).cloned()
     }
 
     /// Gives a machine a server ID and an empty store.
@@ -141,6 +156,7 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     tokio::task::spawn_local(watch_leadership(replica.clone(), machine, record.clone()));
     tokio::task::spawn_local(sample(replica.clone(), disk.clone(), record));
     tokio::task::spawn_local(save_members(cluster.clone(), machine, replica.clone()));
+    tokio::task::spawn_local(report_health(cluster.clone(), machine, replica.clone()));
     if replica.id() == 1 && !replica.is_initialized().await? {
         let members = (1..=cluster.plan.servers).map(|machine| (machine, member(machine)));
         replica.initialize(members.collect()).await?;
@@ -280,6 +296,18 @@ async fn save_members(cluster: Rc<Cluster>, machine: u64, replica: Arc<Replica>)
     while let Some(members) = replica.members_changed(&known).await {
         known = members.clone();
         cluster.directory(machine).members = members;
+    }
+}
+
+/// Publishes the server's health periodically. The driver cannot query it, because it depends on the server's own clock.
+async fn report_health(cluster: Rc<Cluster>, machine: u64, replica: Arc<Replica>) {
+    loop {
+        let report = Report {
+            is_healthy: replica.health().is_healthy(),
+            unresponsive: replica.status().unresponsive,
+        };
+        cluster.reports.borrow_mut().insert(machine, report);
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }
 

@@ -87,6 +87,18 @@ impl Network {
         pipe.delayed_ns
     }
 
+    /// Resets all open connections of a host, as a firewall does when it loses its state.
+    pub fn reset_connections(&mut self, machine: usize) {
+        let open = self.connections.iter().filter(|(_, connection)| {
+            connection.machines.contains(&machine)
+                && matches!(connection.state, ConnectionState::Open)
+        });
+        for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.send_control(id, 0, Packet::Reset);
+            self.send_control(id, 1, Packet::Reset);
+        }
+    }
+
     fn connect(&mut self, to: usize, port: u16) -> u64 {
         self.connections_opened += 1;
         let connection = Connection {

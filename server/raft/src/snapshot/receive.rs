@@ -15,6 +15,7 @@ use trireme_proto::raft::{Payload, SnapshotChunk, SnapshotFile, SnapshotOffer, S
 use super::WarningLimiter;
 use crate::disk_space::{FreeSpace, RESERVE_BYTES};
 use crate::engine::IncomingCheckpoint;
+use crate::fault_point::FaultPoint;
 use crate::message::{SnapshotHeader, parse, payload};
 use crate::replica::Core;
 use crate::state_machine::{Snapshot, snapshot};
@@ -189,7 +190,11 @@ impl Core {
         }
         // Take the partial snapshot out of the state, so that it is deleted if it cannot be updated completely.
         let mut partial = match state.partial.take() {
-            Some(partial) if partial.transfer != 0 => partial,
+            Some(partial)
+                if partial.transfer != 0 && !FaultPoint::DiscardPartialSnapshot.fires() =>
+            {
+                partial
+            }
             _ => self.begin_snapshot(&header)?,
         };
         partial.adopt(&offer).await.map_err(internal)?;

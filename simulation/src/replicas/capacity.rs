@@ -1,0 +1,154 @@
+//! The capacity phase: a large snapshot must cross a slow link that keeps breaking, and deletes must free a store that
+//! has reached its quota. The clients keep writing throughout.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use rand::seq::IndexedRandom;
+use trireme_raft::{ProposeError, Replica};
+use trireme_state::{Command, Operation, Txn};
+
+use super::world::{Checked, Remedy, World};
+use crate::disk::Damage;
+use crate::machine::name;
+
+/// Size of each value that fills the store.
+const FILLER_BYTES: usize = 64 << 10;
+/// Number of values in the large snapshot. They take half of the quota.
+const SNAPSHOT_FILLERS: u64 = 8;
+/// Number of values at which a write must have been rejected. They take three times the quota, because the leader
+/// measures the store only periodically.
+const MAX_FILLERS: u64 = 48;
+/// The link of the server that needs the snapshot carries less than half of the snapshot between two resets.
+const LINK_BYTES_PER_S: u64 = 80_000;
+const RESET_INTERVAL_MS: u64 = 3_000;
+/// Number of resets within which the snapshot must be installed.
+const MAX_RESETS: u64 = 20;
+/// Time within which a request must be answered, and within which deletes must make room for new values.
+const REQUEST_MS: u64 = 30_000;
+const RETRY_INTERVAL_MS: u64 = 500;
+
+fn filler_key(number: u64) -> Bytes {
+    format!("/filler/{number}").into()
+}
+
+impl World {
+    pub fn check_capacity(&mut self) -> Checked {
+        for number in 0..SNAPSHOT_FILLERS {
+            self.put_filler(number)?;
+        }
+        if self.cluster.plan.minority() > 0 {
+            self.refill_over_bad_link()?;
+            self.wait_until_healthy()?;
+        }
+        let fillers = self.fill_to_quota()?;
+        for key in (0..fillers).map(filler_key) {
+            if !self.write(&Operation::Delete { key })? {
+                return Err(self.violation("a delete was rejected at the quota"));
+            }
+        }
+        let end_ms = self.now_ms() + REQUEST_MS;
+        while !self.put_filler(fillers)? {
+            if self.now_ms() >= end_ms {
+                return Err(self.violation("deletes did not free space at the quota"));
+            }
+            self.run_for(RETRY_INTERVAL_MS)?;
+        }
+        Ok(())
+    }
+
+    /// Writes values until one is rejected, and returns the number of values that the store holds.
+    fn fill_to_quota(&mut self) -> Checked<u64> {
+        let quota_bytes = self.cluster.plan.timing.quota_bytes;
+        for number in SNAPSHOT_FILLERS..MAX_FILLERS {
+            let disks = self.cluster.machines.disks();
+            let largest = disks.iter().map(|(_, disk)| disk.state_bytes()).max();
+            if !self.put_filler(number)? {
+                return match largest >= Some(quota_bytes * 9 / 10) {
+                    true => Ok(number),
+                    false => Err(self.violation("a write was rejected below the quota")),
+                };
+            }
+        }
+        Err(self.violation("no write was rejected at the quota"))
+    }
+
+    /// Damages a follower's store, and resets that follower's connections until it has installed a snapshot.
+    fn refill_over_bad_link(&mut self) -> Checked {
+        // Without a new snapshot, the values would be replicated as log entries.
+        let _ = self.request(|leader| async move { leader.snapshot_now().await })?;
+        // A new member needs no snapshot until the start of the log has been purged.
+        let status = self.leader_status().filter(|it| it.purged_index > 0);
+        let (Some(_), Some(leader)) = (status, self.cluster.machines.leader()) else {
+            return Ok(());
+        };
+        let follower = *self
+            .others(leader)
+            .choose(&mut self.random)
+            .unwrap_or(&leader);
+        let (host, old_disk) = (name(follower), self.disk(follower)?);
+        self.power_cycle(follower, 0);
+        self.damage(follower, Damage::TableBitRot)?;
+        for other in self.others(follower).into_iter().map(name) {
+            self.sim
+                .set_link_bandwidth(&host, other, Some(LINK_BYTES_PER_S));
+        }
+        self.schedule(u64::MAX, Remedy::RestoreLinks(follower));
+        for _ in 0..MAX_RESETS {
+            self.run_for(RESET_INTERVAL_MS)?;
+            let disk = self.disk(follower)?;
+            if !Arc::ptr_eq(&disk, &old_disk) && disk.installed() > 0 {
+                self.heal();
+                return Ok(());
+            }
+            let message = format_args!("reset the connections of {host}");
+            self.cluster.record.fault("reset", message);
+            self.sim.reset_connections(&host);
+        }
+        Err(self.violation("an interrupted snapshot transfer did not complete"))
+    }
+
+    /// Returns false if the value is rejected at the quota.
+    fn put_filler(&mut self, number: u64) -> Checked<bool> {
+        let (key, value) = (filler_key(number), vec![b'x'; FILLER_BYTES].into());
+        self.write(&Operation::Put { key, value })
+    }
+
+    /// Retries an operation until it is applied. Returns false if it is rejected at the quota.
+    fn write(&mut self, operation: &Operation) -> Checked<bool> {
+        let end_ms = self.now_ms() + REQUEST_MS;
+        loop {
+            let command = Command::Txn(Txn {
+                compare: Vec::new(),
+                success: vec![operation.clone()],
+                failure: Vec::new(),
+            });
+            match self.request(|leader| async move { leader.propose(command).await })? {
+                Some(Ok(_)) => return Ok(true),
+                Some(Err(ProposeError::QuotaExceeded(_))) => return Ok(false),
+                _ if self.now_ms() < end_ms => self.run_for(RETRY_INTERVAL_MS)?,
+                result => return Err(self.violation(format_args!("a write failed: {result:?}"))),
+            }
+        }
+    }
+
+    /// Runs a request in the leader's process and waits for its result. Returns `None` if there is no leader.
+    fn request<F>(&mut self, request: impl FnOnce(Arc<Replica>) -> F) -> Checked<Option<F::Output>>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let Some(task) = self.cluster.on_leader(request) else {
+            return Ok(None);
+        };
+        self.wait(REQUEST_MS, "a request was not answered", |_| {
+            task.is_finished()
+        })?;
+        let mut context = Context::from_waker(Waker::noop());
+        Ok(match pin!(task).poll(&mut context) {
+            Poll::Ready(Ok(output)) => Some(output),
+            _ => None,
+        })
+    }
+}
