@@ -25,6 +25,12 @@ pub fn damage_of(error: &io::Error) -> Option<String> {
     }
 }
 
+/// Returns true if the text of an error reports `EIO`. Unlike other damage, that error can end by itself, for example
+/// when a network disk is reconnected.
+pub fn is_io_error(text: &str) -> bool {
+    text.contains("Input/output error")
+}
+
 /// The reason why a running replica stopped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {

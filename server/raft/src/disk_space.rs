@@ -30,6 +30,9 @@ pub const CRITICAL_BYTES: u64 = 24 << 20;
 pub const MIN_DELETE_BYTES: u64 = 32 << 20;
 /// The free space that a replica needs to reclaim space, which begins with a flush of all memtables.
 pub const MIN_RECLAIM_BYTES: u64 = 16 << 20;
+/// The end of a shortage is logged only with this much free space above the reserve. The free space crosses the reserve
+/// many times while space is being reclaimed.
+const LOG_MARGIN_BYTES: u64 = 16 << 20;
 /// How long space is still reclaimed urgently after a shortage has ended. Without this period, reclaiming would stop as
 /// soon as there is room for one write, and the next write would be rejected again.
 pub(crate) const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
@@ -45,6 +48,7 @@ pub struct DiskMonitor {
     free_bytes: AtomicU64,
     low: AtomicBool,
     critical: AtomicBool,
+    is_shortage_logged: AtomicBool,
     changed: Notify,
 }
 
@@ -55,6 +59,7 @@ impl DiskMonitor {
             free_bytes: AtomicU64::new(u64::MAX),
             low: AtomicBool::default(),
             critical: AtomicBool::default(),
+            is_shortage_logged: AtomicBool::default(),
             changed: Notify::new(),
         };
         monitor.refresh();
@@ -114,11 +119,13 @@ impl DiskMonitor {
         let low = free < RESERVE_BYTES;
         if self.low.swap(low, Ordering::AcqRel) != low {
             self.changed.notify_waiters();
-            if low {
-                tracing::error!(free, reserve = RESERVE_BYTES, "disk full: rejecting writes");
-            } else {
-                tracing::info!(free, "disk space is available again: accepting writes");
-            }
+        }
+        if low && !self.is_shortage_logged.swap(true, Ordering::AcqRel) {
+            tracing::error!(free, reserve = RESERVE_BYTES, "disk full: rejecting writes");
+        } else if free >= RESERVE_BYTES + LOG_MARGIN_BYTES
+            && self.is_shortage_logged.swap(false, Ordering::AcqRel)
+        {
+            tracing::info!(free, "disk space is available again: accepting writes");
         }
         let critical = free < CRITICAL_BYTES;
         if self.critical.swap(critical, Ordering::AcqRel) != critical {

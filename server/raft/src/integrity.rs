@@ -6,7 +6,7 @@
 
 use std::io;
 
-use trireme_state::ClusterVersion;
+use trireme_state::{ClusterVersion, StateError};
 
 use crate::codec::{Codec, decode};
 use crate::damage::damaged;
@@ -83,7 +83,10 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
         )
     })?;
     let cluster_version = meta
-        .map_err(|error| damaged(error.to_string()))?
+        .map_err(|error| match error {
+            StateError::Corrupt { .. } => damaged(error),
+            StateError::Storage(_) => io::Error::other(error),
+        })?
         .cluster_version;
     Ok(StoreBounds {
         last,

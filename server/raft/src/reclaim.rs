@@ -15,6 +15,7 @@ use crate::disk_space::{CRITICAL_BYTES, MIN_RECLAIM_BYTES, RECOVERY_PERIOD, RESE
 use crate::engine::Column;
 use crate::member::ReplicaStatus;
 use crate::replica::Core;
+use crate::snapshot::retention::Retention;
 use crate::state_machine::await_callback;
 
 /// Interval between checks whether there is space to reclaim, normally and while the replica is short of space.
@@ -56,14 +57,16 @@ struct LastPass {
 
 impl Core {
     /// Reclaims disk space in the background. Runs until the replica stops.
-    pub async fn reclaim_space(self: Arc<Self>) {
+    pub async fn reclaim_space(self: Arc<Self>, retention: Arc<Retention>) {
         let Some(bytes) = self.engine.state_bytes() else {
             return;
         };
         // The size of the history from before the start is unknown, so assume that it fills the store.
         let revision = self.applied.progress().revision;
         self.applied.history.add_initial(revision, bytes);
-        self.stop.run_until_cancelled(self.run_passes()).await;
+        self.stop
+            .run_until_cancelled(self.run_passes(&retention))
+            .await;
     }
 
     /// Returns the least amount of history that is worth reclaiming while space is short.
@@ -75,7 +78,7 @@ impl Core {
         self.engine.state_bytes().unwrap_or(0)
     }
 
-    async fn run_passes(&self) {
+    async fn run_passes(&self, retention: &Retention) {
         let mut last = LastPass {
             ended_at: Instant::now(),
             duration: Duration::ZERO,
@@ -123,6 +126,9 @@ impl Core {
                         && last.free_bytes.saturating_sub(free) >= MAX_URGENT_BYTES)
                     || (is_short && (!was_short || last.ended_at.elapsed() >= RECOVERY_PERIOD));
                 (is_due, is_due)
+            } else if retention.is_retaining() {
+                // A pass rewrites the files of the snapshot, so an interrupted transfer could not be resumed.
+                (false, false)
             } else if busy_at.elapsed() >= QUIET_PERIOD
                 && last.ended_at.elapsed() >= PAUSE_FACTOR * last.duration
             {

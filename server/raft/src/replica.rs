@@ -262,7 +262,7 @@ impl Replica {
                 stop: CancellationToken::new(),
             });
             core.tasks
-                .spawn(core.clone().supervise_snapshots(retention));
+                .spawn(core.clone().supervise_snapshots(retention.clone()));
             let monitor = core.space.clone();
             let stop = core.stop.clone();
             core.tasks.spawn(async move { monitor.run(stop).await });
@@ -278,7 +278,7 @@ impl Replica {
             core.tasks.spawn(core.clone().limit_log_size(log));
             core.tasks.spawn(core.clone().monitor_quota());
             core.tasks.spawn(core.clone().limit_history());
-            core.tasks.spawn(core.clone().reclaim_space());
+            core.tasks.spawn(core.clone().reclaim_space(retention));
             core.tasks.spawn(core.clone().stop_when_damaged());
             core.tasks.spawn(core.clone().monitor_health());
             core.tasks.spawn(core.clone().compare_replicas());

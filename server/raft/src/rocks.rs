@@ -28,7 +28,7 @@ use bytes::Bytes;
 use rocksdb::{ColumnFamilyDescriptor, DBWithThreadMode, MultiThreaded, ReadOptions, WriteBatch};
 use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, View};
 
-use crate::damage::damaged;
+use crate::damage::{damaged, is_io_error};
 use crate::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
 use lock::Lock;
 use options::{disable_perf_counters, family_options, version_marker_options};
@@ -78,6 +78,9 @@ pub(crate) struct Inner {
     /// The reason why the store no longer accepts writes. Once it is set, all writes fail with this reason, because a
     /// successful write after a failed write would leave a gap in the stored data.
     closed: RwLock<Option<String>>,
+    /// Locked while a scrub creates its checkpoint. Creating it deletes WAL files, which must not happen after a clean
+    /// shutdown has recorded them.
+    scrub_checkpoint: Mutex<()>,
     /// The cause of the first damage that a read or a compaction has found.
     damage: OnceLock<String>,
     owner: Owner,
@@ -132,17 +135,19 @@ fn descriptors(names: &[String], write_buffer_bytes: usize) -> Vec<ColumnFamilyD
 
 /// Converts an error from opening the database. RocksDB's message names the affected file.
 fn open_error(error: rocksdb::Error) -> io::Error {
-    let is_missing = error.as_ref().contains("No such file or directory");
-    match is_damage(&error) || is_missing {
+    match is_damage(&error) {
         true => damaged(error),
         false => to_io_error(error),
     }
 }
 
-/// Returns true if the error of a read is a checksum mismatch or an unreadable sector. RocksDB reports the latter only
-/// in the error's text.
+/// Returns true if the error of a read is a checksum mismatch, a missing file or an unreadable sector. RocksDB reports
+/// the last two only in the error's text.
 fn is_damage(error: &rocksdb::Error) -> bool {
-    error.kind() == rocksdb::ErrorKind::Corruption || error.as_ref().contains("Input/output error")
+    let text = error.as_ref();
+    error.kind() == rocksdb::ErrorKind::Corruption
+        || text.contains("No such file or directory")
+        || is_io_error(text)
 }
 
 /// Maps a RocksDB column family name to the logical `Column` that it stores. Any name other than `LOG` and `META` maps
@@ -258,7 +263,7 @@ impl Inner {
         written
     }
 
-    /// Converts the error of a failed read. If the error is a checksum mismatch, also makes all later writes fail,
+    /// Converts the error of a failed read. If the error shows damage, also makes all later writes fail,
     /// which stops the replica. A replica whose store has lost data must not vote or acknowledge entries.
     fn read_failed(&self, error: rocksdb::Error) -> io::Error {
         if is_damage(&error) {
@@ -313,6 +318,7 @@ impl Inner {
     }
 
     fn close(&self) -> io::Result<()> {
+        let _no_scrub_checkpoint = locked(&self.scrub_checkpoint);
         let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
         if let Some(reason) = closed.replace("the store is closed".to_owned()) {
             return Err(io::Error::other(reason));

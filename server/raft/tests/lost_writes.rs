@@ -14,6 +14,7 @@ use fleet::recorded::{FIRST, RecordedStores, SECOND};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
+use trireme_raft::damage::damage_of;
 use trireme_raft::engine::{Column, Engine, Write};
 use trireme_raft::rocks::{Owner, RocksEngine};
 
@@ -190,7 +191,7 @@ fn the_loss_of_any_file_or_block_is_rejected() {
         assert_rejected(open_after(&image, &file, Vec::clear), &file);
         let mut without = image.clone();
         without.remove(&file);
-        assert!(open_as(&without, &Owner::new(1)).is_err(), "{file:?}");
+        assert_rejected(open_as(&without, &Owner::new(1)), &file);
     }
 }
 
@@ -207,10 +208,14 @@ fn flushed() -> (TempDir, PathBuf) {
 
 #[test]
 fn a_corrupt_sst_block_is_rejected_at_start() {
-    let (store, sst) = flushed();
+    let (store, _) = flushed();
     let image = image_of(store.path());
-    let middle = image[&sst].len() / 2;
-    assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
+    let ssts = files_with(&image, ".sst");
+    assert!(ssts.len() > 1, "{ssts:?}");
+    for sst in ssts {
+        // Every SST file begins with a data block.
+        assert_rejected(open_after(&image, &sst, |it| it[10] ^= 1), &sst);
+    }
     // Open the undamaged store files last. All copies of an SST file share their entries in the process's block cache,
     // so cached intact blocks could hide the corruption in a damaged copy.
     assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
@@ -232,6 +237,24 @@ fn corruption_found_by_a_read_stops_all_writes() {
         error.to_string().contains("the store is damaged"),
         "{error}"
     );
+}
+
+#[test]
+fn a_clean_shutdown_during_a_scrub_leaves_an_intact_store() {
+    let store = TempDir::new().unwrap();
+    for round in 0..20 {
+        let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
+        persist(&engine, Column::State, round, 100_000).unwrap();
+        let (scrubbed, closed) = (mpsc::channel(), mpsc::channel());
+        engine.scrub(Box::new(move |result| scrubbed.0.send(result).unwrap()));
+        // Close the store at a different point of the scrub in each round.
+        std::thread::sleep(Duration::from_micros(300) * round as u32);
+        engine.close(Box::new(move |result| closed.0.send(result).unwrap()));
+        closed.1.recv().unwrap().unwrap();
+        let scrub_error = scrubbed.1.recv().unwrap().err();
+        assert_eq!(scrub_error.as_ref().and_then(damage_of), None);
+    }
+    assert_eq!(open_as(&image_of(store.path()), &Owner::new(1)), Ok(20));
 }
 
 /// A crash can occur after RocksDB has deleted an obsolete WAL file, while the `synced` file still lists that file. The

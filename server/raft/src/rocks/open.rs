@@ -16,8 +16,8 @@ use super::{
     Database, Inner, LOG, META, Owner, RocksEngine, STATE_FAMILY_KEY, STATE_PREFIX, descriptors,
     free_bytes, locked, missing, open_error, to_io_error, verify,
 };
-use crate::damage::{damage_of, damaged};
-use crate::engine::Column;
+use crate::damage::damaged;
+use crate::engine::{Column, Engine};
 use crate::integrity::{StoreBounds, check_integrity};
 use crate::state_machine::{APPLIED, snapshot};
 
@@ -150,6 +150,7 @@ impl RocksEngine {
             database,
             _lock: lock,
             closed: RwLock::default(),
+            scrub_checkpoint: Mutex::default(),
             damage: OnceLock::new(),
             owner: owner.clone(),
             state_family: RwLock::new(state_family),
@@ -162,8 +163,9 @@ impl RocksEngine {
             scrubber: Arc::new(Worker::start("scrub")?),
             inner,
         };
-        let bounds = check_integrity(&engine)
-            .map_err(|error| damaged(damage_of(&error).unwrap_or_else(|| error.to_string())))?;
+        // A read can also fail for a reason that leaves the store intact, such as too many open files.
+        let bounds =
+            check_integrity(&engine).map_err(|error| engine.damage().map_or(error, damaged))?;
         // The applied state can be ahead of the log only after a snapshot install. Stores from Trireme's first release
         // are exempt from this check, because that release could apply entries before writing them to the log. Those
         // stores have no metadata file.
@@ -236,7 +238,7 @@ fn choose_state_family(
     let meta = database.cf_handle(META).ok_or_else(|| missing(META))?;
     let stored_name = database
         .get_cf(&meta, STATE_FAMILY_KEY)
-        .map_err(to_io_error)?;
+        .map_err(open_error)?;
     let chosen = match stored_name {
         Some(name) => String::from_utf8(name)
             .map_err(|_| damaged("the name of the state column family is not valid UTF-8"))?,
@@ -250,7 +252,7 @@ fn choose_state_family(
     if !names.contains(&chosen) {
         if database
             .get_cf(&meta, APPLIED)
-            .map_err(to_io_error)?
+            .map_err(open_error)?
             .is_some()
         {
             return Err(damaged(format!("column family {chosen} is missing")));

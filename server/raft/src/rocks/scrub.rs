@@ -14,8 +14,8 @@ use rocksdb::{BlockBasedOptions, ColumnFamilyDescriptor, ReadOptions};
 use super::options::{options, version_marker_options};
 use super::snapshot_install::unused_path;
 use super::store_metadata::{StoreMetadata, current_manifest};
-use super::{Database, Inner, VERSION_FAMILY_PREFIX, open_error};
-use crate::damage::{damage_of, damaged};
+use super::{Database, Inner, VERSION_FAMILY_PREFIX, locked, open_error, to_io_error};
+use crate::damage::{damage_of, damaged, is_io_error};
 
 /// Maximum read rate of a scrub, which leaves most of the disk's bandwidth to the Raft log.
 const BYTES_PER_SECOND: u64 = 32 << 20;
@@ -42,9 +42,17 @@ impl Inner {
             return Err(damaged(format!("db/{manifest} is missing")));
         }
         let path = unused_path(&self.directory, "making-");
-        let created = rocksdb::checkpoint::Checkpoint::new(&self.database)
-            .and_then(|checkpoint| checkpoint.create_checkpoint(&path));
-        created.map_err(open_error)?;
+        let created = {
+            let _creating = locked(&self.scrub_checkpoint);
+            self.check_open()?;
+            rocksdb::checkpoint::Checkpoint::new(&self.database)
+                .and_then(|checkpoint| checkpoint.create_checkpoint(&path))
+        };
+        // Creating a checkpoint mostly writes, and a failed write says nothing about the stored data.
+        created.map_err(|error| match is_io_error(error.as_ref()) {
+            true => to_io_error(error),
+            false => open_error(error),
+        })?;
         let start = Instant::now();
         let verified = verify_database(&path, &mut |bytes| {
             let due = Duration::from_millis(bytes.saturating_mul(1000) / BYTES_PER_SECOND);

@@ -133,6 +133,11 @@ impl Retention {
         Some(RunningTransfer { _alive: alive })
     }
 
+    /// Returns true while a follower depends on the current snapshot.
+    pub fn is_retaining(&self) -> bool {
+        !self.state().followers.is_empty()
+    }
+
     /// Stops retaining entries for `server`.
     pub fn release(&self, server: u64) {
         self.state().followers.remove(&server);
