@@ -114,10 +114,14 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
                 servers: options.join,
                 token,
             },
-            None => Start::Resume,
+            None => Start::Resume {
+                servers: options.join,
+            },
         }
     } else {
-        Start::Resume
+        Start::Resume {
+            servers: Vec::new(),
+        }
     };
     if options.address.is_none() && !has_joined {
         bail!("--address is required: the IP address at which other machines reach this server");

@@ -170,7 +170,9 @@ impl Cluster for ClusterService {
                 .await
                 .map_err(membership_status)?;
         }
-        if !self.replica.status().voters.contains(&server.id) {
+        // A joint configuration may still be discarded, so the server is not a voter for certain until it has ended.
+        let status = self.replica.status();
+        if status.in_joint_consensus || !status.voters.contains(&server.id) {
             tokio::time::timeout(PROMOTE_TIMEOUT, self.replica.promote(server.id))
                 .await
                 .map_err(|_| {

@@ -10,6 +10,7 @@ use trireme_raft::rocks::Owner;
 use crate::bootstrap::{issue_server_certificates, write_ca};
 use crate::credentials::required;
 use crate::directory::{Directory, Identity};
+use crate::repair::RepairRecord;
 use crate::replica::cluster;
 use crate::secrets::root;
 
@@ -27,10 +28,22 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
     Ok((directory, identity))
 }
 
+/// Fails if the store is known to be damaged. Such a store can pass all checks although it has lost or changed data.
+fn reject_damaged(directory: &Directory, identity: &Identity) -> Result<()> {
+    match RepairRecord::read(directory)?.damage(identity) {
+        Some(cause) => bail!(
+            "{cause}: the store is damaged; recover from another server, or keep this copy anyway with `trireme recover \
+             --force-new-cluster --accept-data-loss`"
+        ),
+        None => Ok(()),
+    }
+}
+
 /// Inspects the stopped server whose data directory is `data`, and returns the state that a recovery would keep. Does
 /// not modify the directory.
 pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     let (directory, identity) = open(data)?;
+    reject_damaged(&directory, &identity)?;
     let ca = required(&directory, "peer-ca")?;
     let owner = Owner {
         member: true,
@@ -48,6 +61,9 @@ pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
 /// messages with the recovered server.
 pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivor)> {
     let (directory, mut identity) = open(data)?;
+    if !accept_data_loss {
+        reject_damaged(&directory, &identity)?;
+    }
     let store = directory.store();
     let owner = Owner {
         member: true,

@@ -6,15 +6,20 @@
 //! opened again, even if it is half deleted or its damage cannot be detected locally.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
+use trireme_client::{Client, ClientConfig};
+use trireme_proto::v1::Server;
+use trireme_raft::damage::is_io_error;
 use trireme_raft::repair::{Unrepairable, new_server_id, wait_for_intact_quorum};
 use trireme_raft::{Member, Replica};
 
+use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::directory::{Directory, Identity};
 use crate::replica::PeerTransport;
 
@@ -22,6 +27,12 @@ const MEMBERS_FILE: &str = "members.json";
 const RECORD_FILE: &str = "repair.json";
 /// Interval at which a damaged server logs that it is still waiting for a quorum.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a server whose disk has returned an I/O error waits for a quorum before it tries to open its store again.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval between requests for the member list, if the server has not saved one.
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
+const NO_COPY_ADVICE: &str = "restore a backup with `trireme backup restore`, or keep the readable part of this store with \
+    `trireme recover --force-new-cluster --accept-data-loss`";
 
 /// The error with which a server stops after finding damage while running. Starting the server again repairs its store.
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +92,10 @@ fn record_damage(directory: &Directory, identity: &Identity, cause: &str) -> Res
 /// Forgets the damage and the other members, after disaster recovery has made this server the only member.
 pub fn reset(directory: &Directory) -> Result<()> {
     directory.write(MEMBERS_FILE, "{}")?;
+    forget_damage(directory)
+}
+
+fn forget_damage(directory: &Directory) -> Result<()> {
     let record = RepairRecord {
         damaged_id: None,
         ..RepairRecord::read(directory).unwrap_or_default()
@@ -137,31 +152,101 @@ pub async fn save_membership_changes(directory: Directory, replica: Arc<Replica>
 }
 
 /// Records damage that a running replica has found, and returns the error with which the server stops.
-pub fn stop_for_repair(directory: &Directory, identity: &Identity, cause: String) -> anyhow::Error {
-    let members = known_members(directory);
-    if members.values().all(|member| member.name == identity.name) {
+pub async fn stop_for_repair(
+    directory: &Directory,
+    identity: &Identity,
+    members: &BTreeMap<u64, Member>,
+    cause: String,
+    shutdown: &CancellationToken,
+) -> anyhow::Error {
+    if !members.is_empty() && members.values().all(|member| member.name == identity.name) {
         // Leave no record. If the fault was transient, the only copy of the data must still open.
         return unrepairable(&cause, Unrepairable::NoIntactCopy);
     }
-    match record_damage(directory, identity, &cause) {
-        Ok(()) => RestartToRepair(cause).into(),
-        Err(error) => error.context(format!("{cause}: the store is damaged")),
+    // Do not exit without the record. The store may pass the checks at startup, and the server would then vote again.
+    let mut backoff = INITIAL_BACKOFF;
+    while let Err(error) = record_damage(directory, identity, &cause) {
+        tracing::error!(%error, cause, "failed to record that the store is damaged; retrying");
+        if sleep_with_backoff(&mut backoff, shutdown).await.is_err() {
+            return error.context(format!("{cause}: the store is damaged"));
+        }
     }
+    if !members.is_empty()
+        && let Err(error) = save_members(directory, members)
+    {
+        tracing::warn!(%error, "failed to save the member list");
+    }
+    RestartToRepair(cause).into()
 }
 
 fn unrepairable(cause: &str, reason: Unrepairable) -> anyhow::Error {
     let next_step = match reason {
-        Unrepairable::NoIntactCopy => {
-            "restore a backup with `trireme backup restore`, or keep the readable part of this store with `trireme \
-             recover --accept-data-loss`"
-        }
+        Unrepairable::NoIntactCopy => NO_COPY_ADVICE,
         Unrepairable::Removed => "to rejoin, empty the data directory and start with --join",
     };
     anyhow::anyhow!("{cause}: the store is damaged, and {reason}; {next_step}")
 }
 
+/// Returns the members that the first responding server of `identity.others` reports.
+async fn query_members(
+    identity: &Identity,
+    tls: &rustls::ClientConfig,
+) -> Result<BTreeMap<u64, Member>> {
+    let config = ClientConfig::new(identity.others.clone(), tls.clone(), "trireme-server");
+    let client = Client::new(config)?;
+    let status = loop {
+        match client.cluster_status().await {
+            Ok(status) => break status,
+            Err(_) => tokio::time::sleep(QUERY_INTERVAL).await,
+        }
+    };
+    let servers = status.servers.into_iter().filter_map(|it| it.server);
+    let member = |server: Server| {
+        let Server {
+            id,
+            name,
+            api_address,
+            peer_address,
+        } = server;
+        (
+            id,
+            Member {
+                name,
+                peer_address,
+                api_address,
+            },
+        )
+    };
+    Ok(servers.map(member).collect())
+}
+
+/// Waits until the other servers confirm that they have a quorum, and returns the membership.
+async fn confirm_quorum(
+    directory: &Directory,
+    identity: &Identity,
+    cause: &str,
+    transport: &PeerTransport,
+) -> Result<BTreeMap<u64, Member>> {
+    let mut known = known_members(directory);
+    if known.is_empty() {
+        // Release 0.1.0 writes no member list.
+        ensure!(
+            !identity.others.is_empty(),
+            "{cause}: the store is damaged, and {MEMBERS_FILE} lists no servers. If the cluster has other servers, start \
+             this server with --join HOST:PORT to repair it. Otherwise, {NO_COPY_ADVICE}"
+        );
+        known = query_members(identity, &transport.api_tls).await?;
+    }
+    let (dial, timing) = (transport.dial.clone(), transport.timing.clone());
+    let confirmed = wait_for_intact_quorum(identity.name.clone(), known, dial, timing).await;
+    confirmed.map_err(|reason| unrepairable(cause, reason))
+}
+
 /// Waits until the other servers confirm that they have a quorum. Then deletes the damaged store and gives the server a
-/// new ID, with which the server must join the cluster. If no other server has an intact copy, changes nothing.
+/// new ID, with which the server must join the cluster. If no other server has an intact copy, leaves the store unchanged.
+///
+/// If the damage is an I/O error and no quorum responds, returns without replacing the store, so that the caller tries
+/// to open it again. An outage of shared storage can hit several servers at once, and leave their stores intact.
 pub async fn replace_store(
     directory: &Directory,
     identity: &mut Identity,
@@ -169,32 +254,33 @@ pub async fn replace_store(
     transport: &PeerTransport,
     shutdown: &CancellationToken,
 ) -> Result<()> {
-    let known = known_members(directory);
-    if known.is_empty() && !identity.others.is_empty() {
-        bail!(
-            "{cause}: the store is damaged, and {MEMBERS_FILE} does not list the other servers; empty the data \
-             directory and start with --join to refill the store, or see `trireme recover --help` if no other server \
-             has an intact copy"
-        );
-    }
+    let may_be_intact = is_io_error(cause) && identity.member;
     let rejecting = transport.reject_peers().await?;
-    let (dial, timing) = (transport.dial.clone(), transport.timing.clone());
-    let mut waiting = wait_for_intact_quorum(identity.name.clone(), known, dial, timing);
-    let mut reminders = tokio::time::interval(REMINDER_INTERVAL);
-    let members = loop {
-        tokio::select! {
-            biased;
-            members = &mut waiting => break members,
-            () = shutdown.cancelled() => bail!("{cause}: the store is damaged; stopped before it was repaired"),
-            _ = reminders.tick() => tracing::error!(
-                cause,
-                "the store is damaged; waiting for the other servers to confirm that they have a quorum. If the quorum \
-                 is lost permanently, run `trireme recover` on a server that is intact"
-            ),
+    let confirmed = {
+        let mut confirming = pin!(confirm_quorum(directory, identity, cause, transport));
+        let mut reminders = tokio::time::interval(REMINDER_INTERVAL);
+        let mut reopening = pin!(tokio::time::sleep(REOPEN_INTERVAL));
+        loop {
+            tokio::select! {
+                biased;
+                confirmed = &mut confirming => break confirmed.map(Some),
+                () = shutdown.cancelled() => bail!("{cause}: the store is damaged; stopped before it was repaired"),
+                () = &mut reopening, if may_be_intact => break Ok(None),
+                _ = reminders.tick() => tracing::error!(
+                    cause,
+                    "the store is damaged; waiting for the other servers to confirm that they have a quorum. If the \
+                     quorum is lost permanently, run `trireme recover` on a server that is intact"
+                ),
+            }
         }
     };
     rejecting.stop().await;
-    let members = members.map_err(|reason| unrepairable(cause, reason))?;
+    let Ok(Some(members)) = confirmed else {
+        if may_be_intact {
+            forget_damage(directory)?;
+        }
+        return confirmed.map(drop);
+    };
     // The order of these steps makes a crash between any two of them safe. Until the new ID is saved, a restart finds
     // the damage record and repeats all of the steps.
     record_damage(directory, identity, cause)?;

@@ -25,6 +25,8 @@ const CLUSTER_ID_BYTES: usize = 8;
 pub struct PeerTransport {
     pub dial: Arc<dyn Dial>,
     pub timing: Timing,
+    /// The TLS configuration for the other servers' API ports.
+    pub api_tls: rustls::ClientConfig,
     listener: std::net::TcpListener,
     tls: Arc<rustls::ServerConfig>,
     runtime: Handle,
@@ -50,6 +52,7 @@ impl PeerTransport {
     pub fn start(
         credentials: &Credentials,
         timing: Timing,
+        api_tls: rustls::ClientConfig,
         listener: std::net::TcpListener,
     ) -> Result<PeerTransport> {
         let ca_pem = credentials.peer_ca.certificate_pem();
@@ -60,6 +63,7 @@ impl PeerTransport {
         let transport = PeerTransport {
             dial: Arc::new(TlsDial::new(Arc::new(dial), None)),
             timing,
+            api_tls,
             listener,
             tls: Arc::new(peer_tls(credentials.peer.clone(), ca_pem)?),
             runtime: runtime.handle().clone(),
@@ -109,20 +113,19 @@ pub async fn open(
             member: identity.member,
         }))
     };
-    let opened = match RepairRecord::read(directory)?.damage(identity) {
-        Some(cause) => Err(cause.to_owned()),
-        None => match open(identity).await? {
-            Ok(replica) => Ok(replica),
-            Err(error) => Err(error.damage().ok_or(error).with_context(failed)?),
-        },
-    };
-    let replica = match opened {
-        Ok(replica) => replica,
-        Err(cause) => {
-            let replacing = repair::replace_store(directory, identity, &cause, transport, shutdown);
-            replacing.await.with_context(failed)?;
-            open(identity).await?.with_context(failed)?
-        }
+    let first_id = identity.id;
+    let replica = loop {
+        let cause = match RepairRecord::read(directory)?.damage(identity) {
+            Some(cause) => cause.to_owned(),
+            None => match open(identity).await? {
+                Ok(replica) => break replica,
+                // A disk that cannot hold even a new store has failed, so do not replace the store again.
+                Err(error) if identity.id != first_id => return Err(error).with_context(failed),
+                Err(error) => error.damage().ok_or(error).with_context(failed)?,
+            },
+        };
+        let replacing = repair::replace_store(directory, identity, &cause, transport, shutdown);
+        replacing.await.with_context(failed)?;
     };
     replica.require_recipient(RepairRecord::read(directory)?.is_refilling(identity));
     let server = transport.serve(replica.service()).await?;

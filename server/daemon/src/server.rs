@@ -68,8 +68,8 @@ pub enum Start {
         token: JoinToken,
     },
     /// Neither bootstrap nor join: restart the server that the data directory already contains, and fail if the
-    /// directory is empty.
-    Resume,
+    /// directory is empty. `servers` are additional addresses (`host:port`) of other servers.
+    Resume { servers: Vec<String> },
 }
 
 #[derive(Clone, Debug)]
@@ -158,6 +158,7 @@ pub async fn run(
     let transport = PeerTransport::start(
         &credentials,
         options.timing.clone(),
+        client_tls.clone(),
         peer_listener.into_std()?,
     )?;
     let (replica, peer_server) =
@@ -168,12 +169,15 @@ pub async fn run(
     ));
     // Nodes and proxies already know the address of a server that is being repaired, and must not read its empty store.
     if RepairRecord::read(&directory)?.is_refilling(&identity) {
+        let mut leadership = replica.leadership();
         let failure = tokio::select! {
+            // The request to become a member is forwarded to the leader's API port, so a leader must open that port.
+            Ok(_) = leadership.wait_for(|now| now.is_leader) => None,
             joined = become_member(&directory, &mut identity, &replica, &client_tls, &shutdown) => joined.map(|()| None)?,
             failure = replica.failed() => Some(failure),
         };
         if let Some(failure) = failure {
-            return Err(store_error(&directory, &identity, failure));
+            return Err(store_error(&directory, &identity, &replica, failure, &shutdown).await);
         }
         replica.require_recipient(false);
         tracing::info!(
@@ -303,9 +307,9 @@ pub async fn run(
         ) => match shutdown.is_cancelled() {
             true => None,
             // Without a shutdown request, the leader tasks end only because Raft has stopped, which is a failure.
-            false => Some(store_error(&directory, &identity, replica.failed().await)),
+            false => Some(store_error(&directory, &identity, &replica, replica.failed().await, &shutdown).await),
         },
-        failure = replica.failed() => Some(store_error(&directory, &identity, failure)),
+        failure = replica.failed() => Some(store_error(&directory, &identity, &replica, failure, &shutdown).await),
         () = wait_until_removed(&identity, &replica, &client_tls) => Some(anyhow!(
             "server {} (id {}) was removed from the cluster; to rejoin, empty {} and start with --join",
             identity.name,
@@ -335,9 +339,18 @@ pub async fn run(
 }
 
 /// Returns the error with which the server exits after its replica has stopped.
-fn store_error(directory: &Directory, identity: &Identity, failure: Failure) -> anyhow::Error {
+async fn store_error(
+    directory: &Directory,
+    identity: &Identity,
+    replica: &Replica,
+    failure: Failure,
+    shutdown: &CancellationToken,
+) -> anyhow::Error {
     match failure {
-        Failure::Damaged(cause) => repair::stop_for_repair(directory, identity, cause),
+        Failure::Damaged(cause) => {
+            let members = replica.status().members;
+            repair::stop_for_repair(directory, identity, &members, cause, shutdown).await
+        }
         Failure::Stopped(reason) => anyhow!("the store has failed: {reason}"),
     }
 }
@@ -360,7 +373,7 @@ async fn load_or_create_identity(
         }
         // Add the addresses from `--join` to the stored list of other servers, because all servers in that list may
         // have been replaced while this server was down.
-        if let Start::Join { servers, .. } = &options.start {
+        if let Start::Join { servers, .. } | Start::Resume { servers } = &options.start {
             identity.others.retain(|known| !servers.contains(known));
             identity.others.extend(servers.iter().cloned());
         }
@@ -408,7 +421,7 @@ async fn load_or_create_identity(
                 sleep_with_backoff(&mut backoff, shutdown).await?;
             }
         }
-        Start::Resume => bail!(
+        Start::Resume { .. } => bail!(
             "{} contains no server yet: create a cluster with --bootstrap, or join one with --join HOST:PORT \
              --token TOKEN",
             options.data.display()

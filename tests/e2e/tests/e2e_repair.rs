@@ -66,6 +66,14 @@ fn damaged_servers_repair_themselves_until_no_intact_copy_is_left() -> Result<()
     wait_until_repaired(&cluster, "server-1", old_id)?;
     kubectl.ok(&["get", "configmap", "before"])?;
 
+    // Damage at the first start after an upgrade from 0.1.0, which saves no member list.
+    let old_id = server_id(&cluster, "server-2")?;
+    let args = cluster.stop_machine("server-2", Signal::SIGKILL)?;
+    corrupt_manifest(&cluster, "server-2")?;
+    std::fs::remove_file(cluster.data().join("server-2/members.json"))?;
+    cluster.start_machine("server-2", &trireme()?, &args)?;
+    wait_until_repaired(&cluster, "server-2", old_id)?;
+
     // Damage while running, on the leader. Nothing restarts the process, so the server must restart itself.
     let leader = cluster.leader()?;
     let old_id = server_id(&cluster, &leader)?;
