@@ -231,3 +231,21 @@ fn nodes_fail_over_to_servers_that_joined_later() -> Result<()> {
     ensure_valid(&machines, &round)?;
     machines.end()
 }
+
+/// The first release serves as the planted bug: its node agents do not discover servers.
+#[test]
+#[ignore = "takes about a minute"]
+fn late_servers_finds_missing_server_discovery() -> Result<()> {
+    let mut machines = Machines::start(3, 1, true)?;
+    // If the release is unavailable, the skip has already been reported.
+    if let Some(older) = machines.older.clone() {
+        machines.program = older;
+        let round = run(&machines, named("late-servers")?, &["set"], SEED)?;
+        let failover = round.tried.iter().find(|it| it.workload == "failover");
+        ensure!(
+            failover.is_some_and(|it| matches!(it.verdict, Verdict::Invalid(_))),
+            "the round did not find the bug"
+        );
+    }
+    machines.end()
+}
