@@ -9,9 +9,10 @@
 //!
 //! A follower that has lost entries is quarantined, and so is a replica whose hash differs from the hash of a quorum. A
 //! quarantined replica stops with [`Failure::Damaged`](crate::Failure::Damaged). If no quorum agrees on a hash, the
-//! leader only raises [`Alarm::Divergence`], because it cannot tell which replicas are correct.
+//! leader only raises [`Alarm::Divergence`], because it cannot tell which replicas are correct. The alarm stays
+//! raised while any of the replicas that disagreed is a member but returns no hash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,6 +77,27 @@ fn verdict(hashes: &BTreeMap<u64, u32>, voters: &[u64]) -> Verdict {
     }
 }
 
+/// The members that took part in an undecided comparison of the current slice. Without the hash of one of them, the
+/// remaining hashes can be equal although the replicas still differ.
+#[derive(Default)]
+struct Participants(BTreeSet<u64>);
+
+impl Participants {
+    /// Returns the verdict on one round, which stays undecided while the hash of a participant is missing.
+    fn verdict(&mut self, hashes: &BTreeMap<u64, u32>, voters: &[u64]) -> Verdict {
+        let is_complete = self.0.iter().all(|id| hashes.contains_key(id));
+        let result = match verdict(hashes, voters) {
+            Verdict::Equal if !is_complete => Verdict::Undecided,
+            other => other,
+        };
+        match result {
+            Verdict::Undecided => self.0.extend(hashes.keys()),
+            Verdict::Equal | Verdict::Diverged(_) => self.0.retain(|id| !hashes.contains_key(id)),
+        }
+        result
+    }
+}
+
 impl Core {
     /// Compares the replicas while this server is the leader. Runs until the replica stops.
     pub async fn compare_replicas(self: Arc<Self>) {
@@ -84,9 +106,11 @@ impl Core {
         let comparing = async {
             let mut start = Bytes::new();
             let mut idle_rounds: u32 = 0;
+            let mut participants = Participants::default();
             loop {
                 if !leadership.borrow().is_leader {
                     self.alarms.set(Alarm::Divergence, false);
+                    participants = Participants::default();
                 }
                 if leadership.wait_for(|now| now.is_leader).await.is_err() {
                     return;
@@ -94,7 +118,7 @@ impl Core {
                 tokio::time::sleep(interval).await;
                 let from = (idle_rounds == 0).then(|| start.clone());
                 idle_rounds = idle_rounds.saturating_sub(1);
-                match self.compare_once(from).await {
+                match self.compare_once(from, &mut participants).await {
                     Some(end) if end == END_OF_KEYS => {
                         (start, idle_rounds) = (Bytes::new(), ROUNDS_BETWEEN_PASSES);
                     }
@@ -108,8 +132,13 @@ impl Core {
 
     /// Runs one round, which includes the slice that begins at `start` if that key is given. Returns the end of the
     /// slice if the next round can move on to the following slice.
-    async fn compare_once(&self, start: Option<Bytes>) -> Option<Bytes> {
+    async fn compare_once(
+        &self,
+        start: Option<Bytes>,
+        participants: &mut Participants,
+    ) -> Option<Bytes> {
         let status = self.status();
+        participants.0.retain(|id| status.members.contains_key(id));
         if status.leader != Some(self.id) || status.members.len() == 1 {
             return None;
         }
@@ -131,7 +160,7 @@ impl Core {
         let (slice, own_hash) = own?;
         let hashes = replies.iter().filter_map(|(id, it)| Some((*id, it.hash?)));
         let hashes = hashes.chain([(self.id, own_hash)]).collect();
-        let verdict = verdict(&hashes, &status.voters);
+        let verdict = participants.verdict(&hashes, &status.voters);
         self.alarms
             .set(Alarm::Divergence, verdict != Verdict::Equal);
         self.health
@@ -284,6 +313,24 @@ mod tests {
             verdict_of(&[(1, 7), (2, 7), (3, 8)], &[1, 2, 3, 4, 5]),
             Verdict::Undecided
         );
+    }
+
+    #[test]
+    fn an_undecided_verdict_stands_until_every_participant_returns_a_hash() {
+        let mut participants = Participants::default();
+        let mut round = |hashes: &[(u64, u32)]| {
+            participants.verdict(&hashes.iter().copied().collect(), &[1, 2, 3])
+        };
+        assert_eq!(round(&[(1, 7), (3, 8)]), Verdict::Undecided);
+        assert_eq!(round(&[(1, 7)]), Verdict::Undecided);
+        // Server 2 took no part, so its absence does not matter.
+        assert_eq!(round(&[(1, 9), (3, 9)]), Verdict::Equal);
+        assert_eq!(round(&[(1, 7)]), Verdict::Equal);
+
+        assert_eq!(round(&[(1, 7), (3, 8)]), Verdict::Undecided);
+        assert_eq!(round(&[(1, 7), (2, 7), (3, 8)]), Verdict::Diverged(vec![3]));
+        // Server 3 is quarantined and returns no more hashes.
+        assert_eq!(round(&[(1, 7), (2, 7)]), Verdict::Equal);
     }
 
     #[test]
