@@ -139,7 +139,12 @@ impl Core {
     ) -> Option<Bytes> {
         let status = self.status();
         participants.0.retain(|id| status.members.contains_key(id));
-        if status.leader != Some(self.id) || status.members.len() == 1 {
+        if status.leader != Some(self.id) {
+            return None;
+        }
+        if status.members.len() == 1 {
+            self.alarms.set(Alarm::Divergence, false);
+            self.health.set_undecided_divergence(false);
             return None;
         }
         let own = start.and_then(|start| self.next_slice(start).ok());

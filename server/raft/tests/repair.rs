@@ -208,6 +208,27 @@ async fn divergence_without_an_agreeing_quorum_only_raises_an_alarm() {
 }
 
 #[tokio::test]
+async fn undecided_divergence_ends_when_one_member_is_left() {
+    let mut fleet = fleet_with_a_key().await;
+    fleet.at(1).remove(2).await.unwrap();
+    fleet.kill(2).await;
+    diverge(&mut fleet, 3, "wrong").await;
+    let leader = fleet.leader().await;
+    let other = if leader == 1 { 3 } else { 1 };
+    let replica = fleet.at(leader);
+    wait_until(replica, "the alarm is raised", |it| {
+        it.alarms.contains(&Alarm::Divergence)
+    })
+    .await;
+    replica.remove(other).await.unwrap();
+    wait_until(replica, "the integrity check passes", |_| {
+        let health = replica.health();
+        health.problem(trireme_raft::Check::Integrity).is_none()
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn follower_that_lost_acknowledged_entries_is_quarantined() {
     let mut fleet = fleet_with_a_key().await;
     fleet.kill(3).await;
