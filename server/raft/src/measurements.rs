@@ -49,7 +49,7 @@ pub struct Measurements {
     pub sync_counts: [u64; SYNC_BUCKETS_MS.len() + 1],
     /// The total duration of all log syncs.
     pub sync_total: Duration,
-    /// The smoothed round-trip time to each peer, by server ID.
+    /// The minimum round-trip time over one second to each peer, by server ID.
     pub round_trips: BTreeMap<u64, Duration>,
     /// The number of elections that this replica has won, by cause.
     pub elections: BTreeMap<ElectionCause, u64>,

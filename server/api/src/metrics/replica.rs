@@ -82,7 +82,7 @@ fn write_network(encoder: &mut Encoder<'_>, measurements: &Measurements, status:
         let longest = round_trips.entry(&member.name).or_default();
         *longest = measured.unwrap_or_default().max(*longest);
     }
-    let help = "Smoothed round-trip time to the server named by the label `peer`, or 0 if this server has not measured it.";
+    let help = "Minimum round-trip time over 1 s to the server named by the label `peer`, or 0 if this server has no recent measurement.";
     let mut family = encoder.family("trireme_raft_peer_round_trip_seconds", Gauge, help);
     for (peer, round_trip) in round_trips {
         family.sample(&Labels::new().with("peer", peer), round_trip.as_secs_f64());
