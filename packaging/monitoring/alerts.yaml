@@ -8,10 +8,11 @@ groups:
     labels: {severity: critical}
     annotations: {summary: "Prometheus cannot scrape any Trireme server."}
   - alert: TriremeNoLeader
-    expr: trireme_raft_has_leader == 0
+    # A server that loses quorum can still remember the last leader.
+    expr: trireme_raft_has_leader == 0 or min without (check) (trireme_server_health_check{check="quorum"}) == 0
     for: 1m
     labels: {severity: critical}
-    annotations: {summary: "{{ $labels.instance }} has no Raft leader and cannot accept writes. Run trireme status."}
+    annotations: {summary: "{{ $labels.instance }} has no Raft leader or no quorum, and cannot accept writes. Run trireme status."}
   - alert: TriremeServerMissing
     expr: count(trireme_raft_voters) < max(trireme_raft_voters)
     for: 5m

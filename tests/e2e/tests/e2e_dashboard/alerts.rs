@@ -102,12 +102,18 @@ const HEALTHY: [(&str, &str); 31] = [
 
 /// The failure scenarios. Each entry has the name of the alert that must fire, a metric series, and the values of that
 /// series that trigger the alert.
-const SCENARIOS: [(&str, &str, &str); 20] = [
+const SCENARIOS: [(&str, &str, &str); 21] = [
     ("TriremeNoServer", "trireme_raft_term{instance='N'}", "3x10"),
     (
         "TriremeNoLeader",
         "trireme_raft_has_leader{instance='2'}",
         "1x25 0x5",
+    ),
+    // Quorum is lost for long enough to fire this alert, but not yet `TriremeServerUnhealthy`.
+    (
+        "TriremeNoLeader",
+        "trireme_server_health_check{instance='2',check='quorum'}",
+        "1x28 0 0",
     ),
     (
         "TriremeServerMissing",
@@ -231,10 +237,9 @@ fn each_alert_fires_only_for_its_scenario() -> Result<()> {
     let text = std::fs::read_to_string(&rules)?;
     let names = text.lines().filter_map(|it| it.split_once("- alert: "));
     let names: Vec<&str> = names.map(|(_, name)| name).collect();
-    ensure!(
-        names == SCENARIOS.map(|it| it.0),
-        "every alert needs a scenario: {names:?}"
-    );
+    let mut covered = SCENARIOS.map(|it| it.0).to_vec();
+    covered.dedup();
+    ensure!(names == covered, "every alert needs a scenario: {names:?}");
     let cases = SCENARIOS.map(Some).into_iter().chain([None]).map(case);
     let tests = tempfile::NamedTempFile::new()?;
     let all = json!({"rule_files": [rules], "tests": cases.collect::<Value>()});
