@@ -6,7 +6,7 @@ mod failure_tolerance;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
@@ -29,6 +29,9 @@ const NO_QUORUM: &str = "Quorum is lost: nothing can be read or written until mo
 
 const NO_LEADER: &str = "The cluster has no leader: nothing can be read or written. See the HEALTH column for each server's problem; a \
      server whose disk is completely full cannot vote.";
+
+/// The health message of a leader that has lost contact with a quorum.
+const LEADER_WITHOUT_QUORUM: &str = "a quorum of the servers does not respond";
 
 /// How long to wait for an election before reporting that there is no leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,6 +60,9 @@ pub struct Status {
     /// Resources that the user may not list in all namespaces. They are missing from `nodes` and `workloads`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub forbidden: Vec<String>,
+    /// The reason why the nodes and workloads could not be listed although the cluster has a leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub list_error: Option<String>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -107,6 +113,9 @@ pub async fn run(options: Options) -> Result<()> {
         Format::Json => println!("{}", serde_json::to_string_pretty(&status)?),
         Format::Text => print!("{}", text(&status)),
     }
+    if let Some(error) = status.list_error {
+        bail!("failed to list the nodes and workloads: {error}");
+    }
     Ok(())
 }
 
@@ -153,6 +162,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
         workloads: Vec::new(),
         level: ClusterVersion::of(&cluster),
         forbidden: Vec::new(),
+        list_error: None,
     };
     if !status.majority {
         // Without quorum, no objects can be read.
@@ -165,7 +175,13 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
         anyhow::Ok((nodes, workloads, forbidden))
     };
     let read = if status.led {
-        Some(objects.await?)
+        match objects.await {
+            Ok(read) => Some(read),
+            Err(error) => {
+                status.list_error = Some(format!("{error:#}"));
+                return Ok(status);
+            }
+        }
     } else {
         let read = tokio::time::timeout(ELECTION_TIMEOUT, objects).await;
         read.ok().and_then(Result::ok)
@@ -229,8 +245,15 @@ async fn nodes(
     Ok(nodes.collect())
 }
 
-/// Returns true if more than half of the voters are reachable.
+/// Returns true if more than half of the voters are reachable, unless the leader reports that it cannot reach them. A
+/// server can respond on its API port while its Raft port is partitioned.
 fn has_quorum(servers: &[Server]) -> bool {
+    // A deposed leader keeps its role until it learns of the new term.
+    let leaders = servers.iter().filter(|server| server.role == "leader");
+    let leader = leaders.max_by_key(|server| server.term);
+    if leader.is_some_and(|server| server.message.contains(LEADER_WITHOUT_QUORUM)) {
+        return false;
+    }
     let voters = servers.iter().filter(|server| server.role != "learner");
     let reachable = voters.clone().filter(|server| server.pid.is_some());
     2 * reachable.count() > voters.count()
@@ -379,6 +402,9 @@ pub fn text(status: &Status) -> String {
     }
     if !status.led {
         return format!("{}\n{NO_LEADER}\n", table(&headings, &servers));
+    }
+    if status.list_error.is_some() {
+        return table(&headings, &servers);
     }
     let omitted = match status.forbidden.join(", ") {
         resources if resources.is_empty() => resources,

@@ -277,6 +277,9 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     let seconds = start_time.elapsed().as_secs_f64();
     let summary = status::collect_status(&client, Some(state)).await?;
     println!("\n{}", status::text(&summary));
+    if let Some(error) = &summary.list_error {
+        anyhow::bail!("failed to list the nodes and workloads: {error}");
+    }
     if let Some(url) = gateway {
         println!(
             "ingress gateway: {url} (to expose a Service there, create a VirtualService and a Gateway with the \

@@ -30,7 +30,11 @@ export function quorum(servers) {
   const required = Math.floor(voters.length / 2) + 1;
   // Only a reachable server reports a term.
   if (voters.filter((it) => it.term).length < required) return ['bad', 'No quorum'];
-  if (!servers.some((it) => it.role === 'leader')) return ['bad', 'No leader'];
+  // A deposed leader keeps its role until it learns of the new term.
+  const [leader] = servers.filter((it) => it.role === 'leader').sort((a, b) => b.term - a.term);
+  if (!leader) return ['bad', 'No leader'];
+  // A server can respond on its API port while its Raft port is partitioned.
+  if (leader.message.includes('a quorum of the servers does not respond')) return ['bad', 'No quorum'];
   const tone = healthy.length < required ? 'bad' : healthy.length < voters.length ? 'wait' : 'good';
   if (healthy.length <= required) return [tone, 'No failure tolerance'];
   const nodes = objects(pathOf('nodes'));

@@ -180,6 +180,7 @@ fn evaluate(status: &ReplicaStatus, observations: Observations) -> Health {
     let has_no_leader = status.leader.is_none();
     fail_if(has_no_leader, Check::Quorum, Unready, "no leader is known");
     let message = match status.role {
+        // `trireme status` and the dashboard recognize quorum loss by this text.
         Role::Leader => "a quorum of the servers does not respond",
         _ => "no contact with the leader",
     };
