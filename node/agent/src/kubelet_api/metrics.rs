@@ -2,7 +2,9 @@
 
 use super::usage::{ContainerUsage, Interface, PodUsage, UsageSnapshot};
 use jiff::Timestamp;
+use std::time::UNIX_EPOCH;
 use trireme_container::Stats;
+use trireme_identity::Validity;
 use trireme_metrics::{Encoder, Labels, MetricType};
 
 /// A Prometheus text response that is being built. All of its samples have the timestamp `at_ms`.
@@ -81,7 +83,7 @@ fn seconds(cpu_ns: u64) -> f64 {
 
 /// Renders `/metrics`, which holds the agent's own metrics and the resource usage of containers. Container usage is
 /// included for compatibility, because the first Trireme release served it only on this path.
-pub(crate) fn agent(usage: &UsageSnapshot) -> String {
+pub(crate) fn agent(usage: &UsageSnapshot, certificate: Validity) -> String {
     let mut page = Page::new(usage.at);
     let containers = usage
         .pods
@@ -103,6 +105,25 @@ pub(crate) fn agent(usage: &UsageSnapshot) -> String {
         ),
     ] {
         page.family(name, MetricType::Gauge, help, [(labels, value as f64)]);
+    }
+    for (name, help, time) in [
+        (
+            "trireme_certificate_expiration_timestamp_seconds",
+            "Unix time at which the node's certificate expires. The label `certificate` is `node`.",
+            certificate.ends,
+        ),
+        (
+            "trireme_certificate_renewal_timestamp_seconds",
+            "Unix time at which the node is due to renew its certificate. The label `certificate` is `node`.",
+            certificate.renewal_time(),
+        ),
+    ] {
+        let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let sample = (
+            labels(&[("certificate", "node")]),
+            since_epoch.as_secs() as f64,
+        );
+        page.family(name, MetricType::Gauge, help, [sample]);
     }
     page.containers(usage);
     page.text
@@ -356,8 +377,16 @@ mod tests {
     }
 
     #[test]
-    fn agent_page_keeps_first_release_metrics() {
-        let page = agent(&measured());
+    fn agent_page_has_the_certificate_and_keeps_first_release_metrics() {
+        let certificate = Validity {
+            begins: UNIX_EPOCH,
+            ends: UNIX_EPOCH + std::time::Duration::from_secs(9000),
+        };
+        let page = agent(&measured(), certificate);
+        has(
+            &page,
+            "trireme_certificate_expiration_timestamp_seconds{certificate=\"node\"} 9000 1000000",
+        );
         let container = "container=\"main\",namespace=\"default\",pod=\"web\"";
         for line in [
             "kubelet_running_pods 1 1000000".to_owned(),

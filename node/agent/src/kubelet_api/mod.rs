@@ -249,7 +249,8 @@ async fn handle_request(
         }
         ["metrics"] if get => {
             let usage = server.usage.measure(&server.pods, &server.runtime);
-            text(StatusCode::OK, metrics::agent(&usage))
+            let certificate = server.context.config.identity.validity();
+            text(StatusCode::OK, metrics::agent(&usage, certificate))
         }
         ["metrics", "resource"] if get => {
             let usage = server.usage.measure(&server.pods, &server.runtime);
