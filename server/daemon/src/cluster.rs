@@ -199,10 +199,15 @@ impl Cluster for ClusterService {
             let reply = self.peers.remove_server(&leader, id).await?;
             return Ok(Response::new(reply));
         }
-        if !self.replica.status().members.contains_key(&id) {
+        let ids = self.replica.status().ids_of_server(id);
+        if ids.is_empty() {
             return Err(Status::not_found(format!("no server has the ID {id}")));
         }
-        self.replica.remove(id).await.map_err(membership_status)?;
+        // A server that is being repaired is also a learner under a new ID. Remove learners first, so that none is
+        // promoted in place of the removed voter.
+        for id in ids.into_iter().rev() {
+            self.replica.remove(id).await.map_err(membership_status)?;
+        }
         Ok(Response::new(RemoveServerReply {
             servers: self.servers(),
         }))
