@@ -5,7 +5,7 @@
 //! ([`members`]). The relay has no credentials and does not terminate TLS, so its clients authenticate the API server
 //! themselves.
 
-mod health;
+pub mod health;
 mod members;
 
 use std::net::SocketAddr;

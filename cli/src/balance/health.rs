@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -69,6 +69,18 @@ impl Server {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
+}
+
+/// Returns true if the server at this API address passes `/readyz`. A degraded server, such as one whose store has
+/// reached its quota, is unhealthy but ready.
+pub async fn is_ready(api_address: &str) -> bool {
+    let check = async {
+        // The request carries no credentials, so the server's certificate need not be verified.
+        let tls = TlsConnector::from(Arc::new(trireme_client::unverified_config()?));
+        let address = tokio::net::lookup_host(api_address).await?.next();
+        check_ready(address.context("no IP address")?, &tls, None).await
+    };
+    matches!(tokio::time::timeout(CHECK_TIMEOUT, check).await, Ok(Ok(_)))
 }
 
 type Connection = SendRequest<Empty<Bytes>>;

@@ -9,6 +9,8 @@ use trireme_client::{Client, ClientConfig};
 use trireme_identity::{CertificateAuthority, Validity};
 use trireme_server::Directory;
 
+use crate::balance::health;
+
 /// Time allowed for a new CA to reach all nodes, which fetch the CA bundle every hour.
 const CA_PROPAGATION_DELAY: Duration = Duration::from_secs(2 * 3600);
 
@@ -74,10 +76,13 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
             .server
             .as_ref()
             .context("the cluster status contains a server without a name")?;
+        // A degraded server can still receive the CA.
+        let is_ready =
+            entry.healthy || (entry.pid != 0 && health::is_ready(&server.api_address).await);
         ensure!(
-            entry.healthy,
-            "{} is unhealthy ({}), but every server must receive the new CA: start it, or remove it with `trireme \
-             member remove`",
+            is_ready,
+            "{} is unhealthy ({}), but every server must receive the new CA: try again when it is ready, or remove \
+             it with `trireme member remove`",
             server.name,
             entry.message
         );

@@ -14,6 +14,7 @@ use trireme_model::kinds;
 use super::pending;
 use super::process::tail;
 use super::state::{Machine, State};
+use crate::balance::health;
 use crate::status::is_ready;
 
 /// Interval at which `trireme up` checks a readiness condition that it is waiting for.
@@ -77,7 +78,7 @@ pub async fn kubeconfig(data: &Path, first: &Machine, state: &State) -> Result<(
     super::kubeconfig::ensure(&data.join("kubeconfig"), &source, state.api_port)
 }
 
-/// Waits until every server is a healthy voter.
+/// Waits until every server is a voter and is ready. A degraded server is ready.
 pub async fn servers(client: &Client, state: &State, report: &impl Fn(String)) -> Result<()> {
     let expected = state.servers().count();
     let mut reported = 0;
@@ -85,11 +86,15 @@ pub async fn servers(client: &Client, state: &State, report: &impl Fn(String)) -
         let Ok(status) = client.cluster_status().await else {
             return Ok(Some("no server is reachable yet".to_owned()));
         };
-        let count = status
-            .servers
-            .iter()
-            .filter(|server| server.healthy && matches!(&*server.role, "leader" | "follower"))
-            .count();
+        let mut count = 0;
+        for entry in status.servers {
+            // The PID of a server that is unreachable or being repaired is 0.
+            let is_running_voter = entry.pid != 0 && matches!(&*entry.role, "leader" | "follower");
+            let address = entry.server.unwrap_or_default().api_address;
+            if is_running_voter && (entry.healthy || health::is_ready(&address).await) {
+                count += 1;
+            }
+        }
         Ok(progress(count, expected, "servers", &mut reported, report))
     })
     .await
