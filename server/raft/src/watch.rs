@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +26,15 @@ const PAGE_REVISIONS: usize = 256;
 pub struct WatchBatch {
     pub revision: Revision,
     pub events: Vec<Arc<Event>>,
+}
+
+/// The source from which a watch has fetched events.
+enum Fetched {
+    /// No new events are available.
+    Nothing,
+    FromMemory,
+    /// A page was read from the store. It may contain no matching events.
+    FromStore,
 }
 
 pub struct Watch {
@@ -87,9 +97,14 @@ impl Watch {
                 return None;
             }
             match self.fill() {
-                Ok(true) => continue,
-                Ok(false) if self.terminated => return None,
-                Ok(false) => {}
+                Ok(Fetched::FromMemory) => continue,
+                Ok(Fetched::FromStore) => {
+                    // A watch that catches up never waits, so it must yield explicitly.
+                    tokio::task::yield_now().await;
+                    continue;
+                }
+                Ok(Fetched::Nothing) if self.terminated => return None,
+                Ok(Fetched::Nothing) => {}
                 Err(error) => {
                     self.terminated = true;
                     return Some(Err(error));
@@ -112,21 +127,49 @@ impl Watch {
         }
     }
 
+    /// Like [`next`](Self::next), but neither waits nor yields, and registers no waker. Returns `Poll::Pending` only if
+    /// the watch has caught up. A call reads at most one page from the store, and returns a progress notification if
+    /// that page has no matching events.
+    pub fn try_next(&mut self) -> Poll<Option<Result<WatchBatch, WatchError>>> {
+        if self.queue.is_empty() && !self.terminated {
+            match self.fill() {
+                Ok(Fetched::FromStore) if self.queue.is_empty() => {
+                    self.queue.push_back(WatchBatch {
+                        revision: self.after,
+                        events: Vec::new(),
+                    });
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    self.terminated = true;
+                    return Poll::Ready(Some(Err(error)));
+                }
+            }
+        }
+        match self.queue.pop_front() {
+            Some(batch) => {
+                self.reported = self.reported.max(batch.revision);
+                Poll::Ready(Some(Ok(batch)))
+            }
+            None if self.terminated => Poll::Ready(None),
+            None => Poll::Pending,
+        }
+    }
+
     /// Returns the revision up to which [`next`](Self::next) has delivered all events.
     pub fn revision(&self) -> Revision {
         self.reported
     }
 
-    /// Fetches the next matching events and appends them to `self.queue`. Returns false if no new events are available
-    /// yet.
-    fn fill(&mut self) -> Result<bool, WatchError> {
+    /// Fetches the next matching events and appends them to `self.queue`.
+    fn fill(&mut self) -> Result<Fetched, WatchError> {
         match self
             .applied
             .poll_events(&self.watcher, self.after, PAGE_REVISIONS)
         {
             BufferPoll::Closed => {
                 self.terminated = true;
-                Ok(false)
+                Ok(Fetched::Nothing)
             }
             BufferPoll::Ready {
                 revisions: revision_events,
@@ -147,7 +190,10 @@ impl Watch {
                                 .collect(),
                         }
                     }));
-                Ok(!revision_events.is_empty())
+                Ok(match revision_events.is_empty() {
+                    true => Fetched::Nothing,
+                    false => Fetched::FromMemory,
+                })
             }
             BufferPoll::Behind => {
                 let page = self.read_from_store()?;
@@ -165,7 +211,7 @@ impl Watch {
                             events: events(revision_events.events),
                         }),
                 );
-                Ok(true)
+                Ok(Fetched::FromStore)
             }
         }
     }

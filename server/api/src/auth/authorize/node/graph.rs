@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Poll;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use trireme_model::volumes::ephemeral_claim;
 use trireme_model::{Value, kinds, meta};
 use trireme_raft::Watch;
@@ -103,8 +103,7 @@ impl Graph {
 impl Index {
     /// Applies all pending watch events. Returns false if the watch has ended and events may be lost.
     fn apply_pending(&mut self, watch: &mut Watch) -> bool {
-        // A pending event is ready on the first poll, so there is no need to await the watch.
-        while let Some(next) = watch.next().now_or_never() {
+        while let Poll::Ready(next) = watch.try_next() {
             let Some(Ok(batch)) = next else {
                 return false;
             };
