@@ -13,8 +13,8 @@ use trireme_model::status::Status;
 use trireme_state::{Event, EventKind, Revision};
 
 use crate::request::attributes::Attributes;
-use crate::request::errors;
 use crate::request::identity::Identity;
+use crate::request::{errors, offload};
 use crate::storage::store::{Store, WatchCache, spawn_watch_cache};
 use rbac::Policy;
 
@@ -109,6 +109,21 @@ impl Authorizer {
                 attributes.name,
             ),
         })
+    }
+
+    /// Like [`check`](Self::check), but repeats a denied check off the async runtime if it depends on the Node
+    /// authorizer's graph, which denies access on the runtime while it is not up to date.
+    pub async fn check_with_graph(
+        &self,
+        identity: &Identity,
+        attributes: &Attributes<'_>,
+    ) -> Result<(), Status> {
+        let decision = self.check(identity, attributes);
+        if decision.is_ok() || identity.node().is_none() || !node::uses_graph(attributes) {
+            return decision;
+        }
+        offload::leave_runtime().await;
+        self.check(identity, attributes)
     }
 
     /// Waits until this server authorizes requests with the RBAC change that was stored at `revision`. Logs a warning

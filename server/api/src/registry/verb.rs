@@ -97,7 +97,10 @@ impl<'a> Caller<'a> {
             field_selector: selection.map(|selection| &selection.fields),
             label_selector: selection.map(|selection| &selection.labels),
         };
-        let decision = self.registry.authorizer.check(self.identity, &attributes);
+        let authorizer = &self.registry.authorizer;
+        let decision = authorizer
+            .check_with_graph(self.identity, &attributes)
+            .await;
         if decision.is_ok() || self.identity.node().is_none() {
             return decision;
         }
@@ -108,7 +111,9 @@ impl<'a> Caller<'a> {
             .store
             .ensure_fresh(Freshness::Linearizable)
             .await?;
-        self.registry.authorizer.check(self.identity, &attributes)
+        authorizer
+            .check_with_graph(self.identity, &attributes)
+            .await
     }
 }
 

@@ -82,6 +82,11 @@ pub(crate) async fn leave_runtime() {
     .await;
 }
 
+/// Returns true if the current request runs on the async runtime and [`leave_runtime`] would move it.
+pub(crate) fn can_leave_runtime() -> bool {
+    PLACEMENT.get() != Placement::Fixed
+}
+
 /// Moves the current request off the async runtime with [`leave_runtime`] if the size of its input, `bytes`, is at
 /// least [`MIN_BYTES`].
 pub(crate) async fn if_large(bytes: usize) {

@@ -18,6 +18,19 @@ pub(crate) const LEASE_NAMESPACE: &str = "kube-node-lease";
 
 const READ: [&str; 3] = ["get", "list", "watch"];
 
+/// Returns true if [`allows`] may query the graph for this request.
+pub(crate) fn uses_graph(request: &Attributes<'_>) -> bool {
+    matches!(
+        request.resource,
+        "secrets"
+            | "configmaps"
+            | "serviceaccounts"
+            | "persistentvolumeclaims"
+            | "persistentvolumes"
+            | "resourceclaims"
+    )
+}
+
 pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attributes<'_>) -> bool {
     if request.path.is_some() {
         return false;

@@ -2,10 +2,11 @@
 //! pods reference and the volumes that those pods mount. Kubernetes calls this index the graph.
 //!
 //! The index watches this server's local replica of the store, and applies pending watch events at the start of each
-//! query. Results are therefore as fresh as the replica, and a query does not need to list objects or wait.
+//! query. Results are therefore as fresh as the replica. Loading the index and applying a long backlog are too
+//! expensive for the async runtime, so a query on the runtime fails closed and the request repeats it on the executor.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -14,7 +15,12 @@ use trireme_model::{Value, kinds, meta};
 use trireme_raft::Watch;
 use trireme_state::EventKind;
 
-use crate::storage::store::{Store, prefix_range};
+use crate::request::offload;
+use crate::storage::store::{Store, event_bytes, prefix_range};
+
+/// Minimum cost of a watch batch, in bytes. A batch may have needed a read from the store, however small its events
+/// are. This limits a query on the async runtime to 32 batches.
+const MIN_BATCH_COST_BYTES: usize = offload::MIN_READ_BYTES / 32;
 
 /// The kinds that a node may read only if one of its pods references the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,11 +75,23 @@ impl Graph {
     }
 
     /// Evaluates `predicate` on the index of which nodes' pods reference which objects, after bringing the index up to
-    /// date with the store. Returns false if the index cannot be loaded. Must be called within a Tokio runtime.
+    /// date with the store. Returns false if the index cannot be loaded. On the async runtime, also returns false if
+    /// the index is locked, not loaded or far behind.
     pub(super) fn query(&self, predicate: impl FnOnce(&Index) -> bool) -> bool {
+        if offload::can_leave_runtime() {
+            let mut state = match self.state.try_lock() {
+                Ok(state) => state,
+                Err(TryLockError::Poisoned(error)) => error.into_inner(),
+                Err(TryLockError::WouldBlock) => return false,
+            };
+            let Some((watch, index)) = state.as_mut() else {
+                return false;
+            };
+            return index.apply_pending(watch, offload::MIN_READ_BYTES) && predicate(index);
+        }
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((watch, index)) = state.as_mut()
-            && index.apply_pending(watch)
+            && index.apply_pending(watch, usize::MAX)
         {
             return predicate(index);
         }
@@ -101,8 +119,10 @@ impl Graph {
 }
 
 impl Index {
-    /// Applies all pending watch events. Returns false if the watch has ended and events may be lost.
-    fn apply_pending(&mut self, watch: &mut Watch) -> bool {
+    /// Applies pending watch events until their size reaches `max_bytes`. Returns false if the index may be stale,
+    /// because that limit was reached or the watch has ended.
+    fn apply_pending(&mut self, watch: &mut Watch, max_bytes: usize) -> bool {
+        let mut bytes = 0;
         while let Poll::Ready(next) = watch.try_next() {
             let Some(Ok(batch)) = next else {
                 return false;
@@ -112,6 +132,10 @@ impl Index {
                     EventKind::Put => self.put(&event.kv.key, &event.kv.value),
                     EventKind::Delete => self.remove(&event.kv.key),
                 }
+            }
+            bytes += event_bytes(&batch.events).max(MIN_BATCH_COST_BYTES);
+            if bytes >= max_bytes {
+                return false;
             }
         }
         true
