@@ -10,6 +10,7 @@ use super::cel_authorizer::RequestAuthorizer;
 use super::configuration::{Binding, BoundPolicy, Policy};
 use super::{exemptions, parameters};
 use crate::admission::review::Review;
+use crate::request::offload;
 
 /// Maximum number of validation failures in one audit annotation.
 const MAX_AUDITED_FAILURES: usize = 50;
@@ -69,6 +70,11 @@ async fn plan_evaluations<'a, Rules>(
                     .push(misconfigured(Some(binding), &error));
                 continue;
             }
+        }
+        // The cost of reading the parameters and evaluating CEL depends on user input. Essential writes stay on the
+        // async runtime, so that they do not queue behind expensive requests.
+        if !exemptions::is_essential_write(review) {
+            offload::leave_runtime().await;
         }
         match parameters::resolve(review, &policy.param_kind, binding).await {
             Ok(params) => {

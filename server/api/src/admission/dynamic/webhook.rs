@@ -17,6 +17,7 @@ use super::cel_authorizer::RequestAuthorizer;
 use super::exemptions;
 use crate::admission::review::{Feedback, Review};
 use crate::egress::webhook;
+use crate::request::offload;
 
 const REVIEW: &str = "AdmissionReview";
 /// The timeout for a webhook without `timeoutSeconds`. The field is normally defaulted, so it is missing only in
@@ -102,6 +103,10 @@ impl Webhook {
             return Ok(None);
         };
         let subject = AdmissionSubject::of(review, kind).await?;
+        // The cost of CEL depends on user input. Essential writes must not queue behind expensive requests.
+        if !self.conditions.is_empty() && !exemptions::is_essential_write(review) {
+            offload::leave_runtime().await;
+        }
         match self.conditions(review, &subject) {
             Match::Yes => {}
             Match::Error(error) if self.fail_closed && !exemptions::is_essential_write(review) => {
