@@ -14,7 +14,8 @@ pub(crate) mod watch;
 
 use std::sync::Arc;
 
-use trireme_model::kinds::{Kind, NAMESPACE, RESOURCE_QUOTA};
+use trireme_model::istio::host_ownership::CLAIMING_KINDS;
+use trireme_model::kinds::{Kind, NAMESPACE, RESOURCE_QUOTA, SERVICE};
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, meta};
@@ -118,11 +119,15 @@ impl<'a> Caller<'a> {
 }
 
 /// Returns true if admission may read whole collections of a namespace for this write. It recounts the usage of a
-/// ResourceQuota when its status is written, and checks the existing pods when the labels of a Namespace change.
+/// ResourceQuota when its status is written, and checks the existing pods when the labels of a Namespace change. It
+/// also compares a Service with the workloads, and an object that claims hostnames with the existing claims.
 fn admission_scans_namespace(verb: &str, target: &Target) -> bool {
     match target.subresource_name() {
         "status" => target.kind == *RESOURCE_QUOTA,
-        "" => target.kind == *NAMESPACE && matches!(verb, "update" | "patch"),
+        "" if target.kind == *NAMESPACE => matches!(verb, "update" | "patch"),
+        "" if matches!(verb, "create" | "update" | "patch") => {
+            target.kind == *SERVICE || CLAIMING_KINDS.contains(&&target.kind)
+        }
         _ => false,
     }
 }

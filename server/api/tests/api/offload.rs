@@ -123,6 +123,19 @@ async fn reading_a_large_collection_leaves_the_runtime() {
 }
 
 #[tokio::test]
+async fn updating_a_service_leaves_the_runtime() {
+    let fixture = Fixture::new(Cluster::start().await).await;
+    let services = "/api/v1/namespaces/default/services";
+    let spec = json!({"clusterIP": "None", "selector": {"app": "web"}, "ports": [{"port": 80}]});
+    let service = json!({"metadata": {"name": "web"}, "spec": spec});
+    let cluster = &fixture.server.cluster;
+    let mut service = cluster.call("POST", services, service).await.ok();
+    service["spec"]["selector"]["app"] = "shop".into();
+    let path = format!("{services}/web");
+    fixture.assert_offloaded("PUT", &path, service).await;
+}
+
+#[tokio::test]
 async fn rebuilding_the_served_kinds_and_openapi_leaves_the_runtime() {
     let cluster = Cluster::start().await;
     cluster.create_crd(crate::crd::definition()).await;
