@@ -136,6 +136,15 @@ async fn updating_a_service_leaves_the_runtime() {
 }
 
 #[tokio::test]
+async fn listing_at_an_exact_revision_leaves_the_runtime() {
+    let fixture = Fixture::new(Cluster::start().await).await;
+    let list = fixture.server.cluster.get(LEASES).await.ok();
+    let revision = list["metadata"]["resourceVersion"].as_str().unwrap();
+    let path = format!("{LEASES}?resourceVersion={revision}&resourceVersionMatch=Exact");
+    fixture.assert_offloaded("GET", &path, Value::Null).await;
+}
+
+#[tokio::test]
 async fn rebuilding_the_served_kinds_and_openapi_leaves_the_runtime() {
     let cluster = Cluster::start().await;
     cluster.create_crd(crate::crd::definition()).await;

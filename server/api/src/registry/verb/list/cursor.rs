@@ -195,6 +195,10 @@ impl Cursor {
         if !is_first {
             // Yield between chunks, so that other requests get their turn and the request timeout can fire.
             tokio::task::yield_now().await;
+        }
+        // The revision is set for every chunk of a continued or `Exact` list, and otherwise from the second chunk on. A
+        // read at a past revision scans superseded versions, which the chunk's size limit does not bound.
+        if self.revision.is_some() {
             offload::leave_runtime().await;
         }
         let limit = match self.request.limit > 0 && self.request.selection.is_everything() {
