@@ -87,6 +87,10 @@ async fn run_watch<F: WatchCache>(
         let applied;
         if event_bytes(&batch.events) < F::OFFLOAD_BYTES {
             applied = cache.apply_events(store, &batch.events, revision);
+            if !batch.events.is_empty() {
+                // The cost of a small update can grow with the size of the cache, so do not apply a backlog in one poll.
+                tokio::task::yield_now().await;
+            }
         } else {
             let apply = move |cache: &mut F, store: &Store| {
                 cache.apply_events(store, &batch.events, revision)
