@@ -80,6 +80,8 @@ pub(crate) struct Watcher {
     bookmarks: bool,
     revision: Revision,
     sent_revision: Revision,
+    /// Total size of the events that the selectors have filtered out since the watch last yielded for that reason.
+    filtered_bytes: usize,
     next_bookmark: Instant,
     deadline: Instant,
     _gauge: GaugeGuard,
@@ -151,6 +153,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         bookmarks: request.bookmarks,
         revision: after,
         sent_revision: after,
+        filtered_bytes: 0,
         next_bookmark: now + BOOKMARK_INTERVAL,
         deadline: now + timeout,
         _gauge: caller.registry.metrics.watcher(),
@@ -249,7 +252,8 @@ impl Watcher {
                 }
             };
             self.revision = self.revision.max(batch.revision);
-            offload::if_large_read(event_bytes(&batch.events)).await;
+            let bytes = event_bytes(&batch.events);
+            offload::if_large_read(bytes).await;
             let mut items = Vec::new();
             let frames = &self.registry.frames;
             let shared = batch.events.iter().map(|it| frames.share(&self.kind, it));
@@ -274,6 +278,11 @@ impl Watcher {
                 return Some(items);
             }
             // A watch that catches up on events that its selectors filter out never waits, so it must yield explicitly.
+            self.filtered_bytes += bytes;
+            if self.filtered_bytes >= offload::MIN_READ_BYTES {
+                self.filtered_bytes = 0;
+                tokio::task::yield_now().await;
+            }
             tokio::task::coop::consume_budget().await;
         }
     }
