@@ -1,5 +1,7 @@
 //! Executes the writes that the controllers plan. The writes go through the API, like those of any other client.
 
+mod time_slice;
+
 use futures_util::StreamExt;
 use serde_json::json;
 use trireme_client::{Client, DeleteOptions, Error, EventRecorder, ListOptions, PatchType};
@@ -9,6 +11,7 @@ use trireme_model::meta;
 use trireme_state::Revision;
 
 use crate::{bind, event};
+pub(crate) use time_slice::TimeSlice;
 
 /// Maximum number of concurrent writes from one reconciliation. This is enough to fill a batch of Raft log entries, but
 /// low enough that users' writes are not starved.
@@ -41,10 +44,24 @@ pub async fn execute(
     kinds: &Kinds,
     plan: Plan,
 ) -> Outcome {
-    let mut intents = plan.intents;
+    let intents = plan.intents;
     if !intents.is_empty() && intents.iter().all(is_binding) {
         return bind::bind_all(client, recorder, kinds, intents).await;
     }
+    // Encoding the requests and parsing the responses of many large writes must not block the async runtime.
+    let slice = TimeSlice::new();
+    slice
+        .run(execute_waves(client, recorder, kinds, intents, &slice))
+        .await
+}
+
+async fn execute_waves(
+    client: &Client,
+    recorder: &EventRecorder,
+    kinds: &Kinds,
+    mut intents: Vec<Intent>,
+    slice: &TimeSlice,
+) -> Outcome {
     let mut outcome = Outcome::default();
     intents.sort_by_key(|intent| intent.wave);
     let mut rest = intents.into_iter().peekable();
@@ -54,7 +71,7 @@ pub async fn execute(
             batch.push(intent);
         }
         let mut results = futures_util::stream::iter(batch)
-            .map(|intent| execute_intent(client, recorder, kinds, intent))
+            .map(|intent| slice.limit(execute_intent(client, recorder, kinds, intent)))
             .buffer_unordered(MAX_CONCURRENT_WRITES);
         let mut failed = false;
         while let Some(result) = results.next().await {
