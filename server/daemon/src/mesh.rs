@@ -13,16 +13,19 @@ use trireme_model::istio::host_ownership::{CLAIMING_KINDS, CREATE_REVISION_ANNOT
 use trireme_model::kinds::Kind;
 use trireme_model::{Value, meta};
 use trireme_raft::Replica;
-use trireme_state::{EventKind, KeyValue};
+use trireme_state::{EventKind, KeyValue, RangeRequest, Revision};
 use trireme_xds::NodeId;
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds_server::mesh::{IdentifyFn, Principal};
 use trireme_xds_server::{Admit, MeshSource};
 
+use crate::execute::TimeSlice;
 use crate::stored::{self, object};
 
 /// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
 const RELIST_DELAY: Duration = Duration::from_millis(100);
+/// Size limit of one page of a list. Parsing this much takes a few milliseconds.
+const PAGE_BYTES: usize = 256 << 10;
 /// The key in a user's `extra` attributes whose value names the pod that the service account token is bound to.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 /// Storage key prefix of all RBAC roles and bindings.
@@ -39,9 +42,11 @@ pub async fn run_informer(
     shutdown: CancellationToken,
 ) {
     let mut is_relist = false;
+    let slice = TimeSlice::new();
     loop {
+        let informer = list_and_watch(&replica, &api, &source, &conditions, is_relist, &slice);
         tokio::select! {
-            error = list_and_watch(&replica, &api, &source, &conditions, is_relist) => {
+            error = slice.run(informer) => {
                 tracing::debug!(error, "relisting the objects that the mesh control plane watches");
             }
             () = shutdown.cancelled() => return,
@@ -62,6 +67,7 @@ async fn list_and_watch(
     source: &MeshSource,
     conditions: &watch::Sender<u64>,
     is_relist: bool,
+    slice: &TimeSlice,
 ) -> String {
     // Catch up with the leader first. A server that has just joined has no objects yet, and must not send an empty
     // configuration to proxies.
@@ -71,16 +77,11 @@ async fn list_and_watch(
     let revision = replica.revision();
     let kinds = Mesh::watched();
     let mut all = Vec::new();
-    for kind in kinds {
-        let kvs = match stored::all(replica, kind, revision) {
-            Ok(kvs) => kvs,
+    for &kind in kinds {
+        match list(replica, kind, revision, slice).await {
+            Ok(objects) => all.extend(objects.into_iter().map(|it| (kind, Change::Upsert(it)))),
             Err(error) => return error,
-        };
-        all.extend(
-            kvs.iter()
-                .filter(|kv| std::str::from_utf8(&kv.key).is_ok_and(|key| is_watched(kind, key)))
-                .filter_map(|kv| Some((*kind, Change::Upsert(read(kind, kv)?)))),
-        );
+        }
     }
     let mut watch = match stored::watch(replica, revision) {
         Ok(watch) => watch,
@@ -89,10 +90,20 @@ async fn list_and_watch(
     if is_relist {
         source.restart();
     }
-    source.apply(all);
+    // Proxies receive no configuration until `complete` is called, so the list can be applied in parts.
+    let mut rest = all.into_iter();
+    while !rest.as_slice().is_empty() {
+        source.apply(std::iter::from_fn(|| match slice.is_exhausted() {
+            true => None,
+            false => rest.next(),
+        }));
+        slice.yield_if_exhausted().await;
+    }
+    drop(rest);
     source.complete();
     conditions.send_modify(|round| *round += 1);
     while let Some(batch) = watch.next().await {
+        slice.yield_if_exhausted().await;
         let batch = match batch {
             Ok(batch) => batch,
             Err(error) => return error.to_string(),
@@ -128,6 +139,40 @@ async fn list_and_watch(
         }
     }
     "the local Raft replica has stopped".to_owned()
+}
+
+/// Reads the objects of one kind that the mesh uses, page by page.
+async fn list(
+    replica: &Replica,
+    kind: &Kind,
+    revision: Revision,
+    slice: &TimeSlice,
+) -> Result<Vec<Value>, String> {
+    let prefix = kind.prefix(None);
+    let mut request = RangeRequest {
+        // `0` is the byte after `/`.
+        end: format!("{}0", prefix.trim_end_matches('/')).into(),
+        start: prefix.into(),
+        revision: Some(revision),
+        limit_bytes: PAGE_BYTES,
+        skip_count: true,
+        ..RangeRequest::default()
+    };
+    let mut objects = Vec::new();
+    loop {
+        slice.yield_if_exhausted().await;
+        let page = replica.range(&request).map_err(|error| error.to_string())?;
+        objects.extend(
+            page.kvs
+                .iter()
+                .filter(|kv| std::str::from_utf8(&kv.key).is_ok_and(|key| is_watched(kind, key)))
+                .filter_map(|kv| read(kind, kv)),
+        );
+        match page.kvs.last() {
+            Some(last) if page.more => request.start = [&last.key[..], &[0]].concat().into(),
+            _ => return Ok(objects),
+        }
+    }
 }
 
 /// Decodes a stored object for the service mesh. If its kind can claim hostnames, the object is annotated with the
