@@ -115,6 +115,8 @@ impl Keyring {
                     false => undecryptable += 1,
                 }
             }
+            // A pass that finds nothing to re-encrypt never waits, so it must yield explicitly.
+            tokio::task::yield_now().await;
         }
         if reencrypted > 0 {
             tracing::info!(
