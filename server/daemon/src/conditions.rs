@@ -13,6 +13,7 @@ use trireme_mesh::conditions::{CONTROLLER, plan, warnings};
 use trireme_model::kinds::Kinds;
 use trireme_xds_server::MeshSource;
 
+use crate::control_loop::resume_panic;
 use crate::event;
 use crate::execute::execute;
 
@@ -83,7 +84,11 @@ pub async fn run(
         }
         changes.mark_unchanged();
         let now = jiff::Timestamp::now();
-        let Some((plan, warnings)) = source.with(|mesh| (plan(mesh, now), warnings(mesh))) else {
+        // The analysis covers the whole mesh, so it runs off the async runtime.
+        let source = source.clone();
+        let analyze = move || source.with(|mesh| (plan(mesh, now), warnings(mesh)));
+        let analysis = resume_panic(tokio::task::spawn_blocking(analyze).await);
+        let Some((plan, warnings)) = analysis.flatten() else {
             continue;
         };
         record_new(&recorder, &mut recorded, warnings, now);
