@@ -10,9 +10,9 @@ use crate::auth::authenticate;
 use crate::registry::verb::Caller;
 use crate::registry::verb::create::{check_type, set_request_namespace};
 use crate::request::attributes::Attributes;
-use crate::request::clock;
 use crate::request::identity::{Identity, user_info};
 use crate::request::route::Target;
+use crate::request::{clock, offload};
 use crate::storage::store::Freshness;
 
 pub(crate) async fn evaluate(
@@ -35,7 +35,7 @@ pub(crate) async fn evaluate(
         response["status"] = json!({ "userInfo": user_info(caller.identity) });
     } else if *kind == *kinds::SELF_SUBJECT_ACCESS_REVIEW {
         validate_review(kind, &review)?;
-        response["status"] = decide(caller, kind, caller.identity, &spec)?;
+        response["status"] = decide(caller, kind, caller.identity, &spec).await?;
         response["spec"] = spec;
     } else if *kind == *kinds::TOKEN_REVIEW {
         if let Some(error) = validate::create(kind, &review).pop() {
@@ -51,7 +51,7 @@ pub(crate) async fn evaluate(
         }
         validate_review(kind, &review)?;
         let identity = subject(&spec);
-        response["status"] = decide(caller, kind, &identity, &spec)?;
+        response["status"] = decide(caller, kind, &identity, &spec).await?;
         response["spec"] = spec;
     } else if *kind == *kinds::SELF_SUBJECT_RULES_REVIEW {
         let namespace = spec
@@ -146,12 +146,16 @@ fn subject(spec: &Value) -> Identity {
     }
 }
 
-fn decide(
+async fn decide(
     caller: &Caller<'_>,
     kind: &Kind,
     identity: &Identity,
     spec: &Value,
 ) -> Result<Value, Status> {
+    if identity.node().is_some() {
+        // The Node authorizer's graph can only be loaded off the async runtime.
+        offload::leave_runtime().await;
+    }
     let resource = spec
         .get("resourceAttributes")
         .filter(|attributes| attributes.is_object());
