@@ -35,6 +35,7 @@ use trireme_state::{ClusterVersion, Command, FIRST_CLUSTER_VERSION, MAX_CLUSTER_
 
 use crate::describe;
 use crate::entry::Proposal;
+use crate::joint_consensus::RETAIN_REMOVED_VOTERS;
 use crate::link::Purpose;
 use crate::member::{Finalization, Member};
 use crate::membership::change_response;
@@ -303,7 +304,11 @@ impl Core {
         let this_term = Precondition::CommittedLeaderId {
             committed_leader_id: term,
         };
-        let added = change_response(self.raft.change_membership_if(new, true, [this_term]).await);
+        let added = change_response(
+            self.raft
+                .change_membership_if(new, RETAIN_REMOVED_VOTERS, [this_term])
+                .await,
+        );
         drop(adding);
         if matches!(added, ChangeResponse::Done) {
             let metrics = self.raft.wait(None);

@@ -169,8 +169,14 @@ impl Core {
     }
 
     /// Returns the time that a candidate needs to connect to its peers and to request their votes.
-    fn campaign_spacing(&self) -> Duration {
+    pub fn campaign_spacing(&self) -> Duration {
         CAMPAIGN_SPACING + 3 * self.vote_latency()
+    }
+
+    /// Returns the longest time from a follower's last heartbeat until that follower has requested votes.
+    pub fn longest_election(&self) -> Duration {
+        let timeout = self.timing.election_timeout(self.vote_latency(), 1.0);
+        self.timing.lease() + timeout + self.campaign_spacing()
     }
 
     /// Returns when this server campaigns unless it receives another message first.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::TryFutureExt;
 use futures_util::stream::{BoxStream, StreamExt};
 use openraft::raft::StreamAppendResult;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -32,6 +32,7 @@ const MAX_UNANSWERED: usize = 64;
 pub struct Heartbeats {
     link: Arc<Link>,
     interval: Duration,
+    paused: watch::Receiver<bool>,
     /// The open heartbeat stream, if any. It is wrapped in a mutex only because openraft requires the network type that
     /// contains this struct to be `Sync`. The mutex is never locked.
     stream: std::sync::Mutex<Option<Stream>>,
@@ -44,10 +45,11 @@ struct Stream {
 }
 
 impl Heartbeats {
-    pub fn new(link: Arc<Link>, interval: Duration) -> Heartbeats {
+    pub fn new(link: Arc<Link>, interval: Duration, paused: watch::Receiver<bool>) -> Heartbeats {
         Heartbeats {
             link,
             interval,
+            paused,
             stream: Default::default(),
         }
     }
@@ -57,6 +59,8 @@ impl Heartbeats {
         &mut self,
         mut request: Payload,
     ) -> Result<StreamAppendResult<Types>, Status> {
+        // An error means that the replica has stopped.
+        let _ = self.paused.wait_for(|is_paused| !is_paused).await;
         request.round_trip_us = self.link.round_trip().map_or(0, to_micros);
         let slot = self.stream.get_mut().unwrap_or_else(|it| it.into_inner());
         let stream = slot.get_or_insert_with(|| Stream::open(&self.link));

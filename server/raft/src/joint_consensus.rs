@@ -16,6 +16,10 @@ use crate::describe;
 use crate::entry::LogId;
 use crate::replica::Core;
 
+/// The `retain` argument of every membership change. Any change also completes an interrupted one, so even adding a
+/// learner can remove voters. Those voters must not stay as learners.
+pub const RETAIN_REMOVED_VOTERS: bool = false;
+
 /// How often the leader checks for a membership change that is stuck in Raft joint consensus. A change is considered
 /// stuck if the joint configuration is the same at two consecutive checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,7 +46,11 @@ impl Core {
                 // Submit an empty change. It makes openraft exit joint consensus and switch to the new voter set of the
                 // interrupted change.
                 let second_step = ChangeMembers::AddVoterIds(BTreeSet::new());
-                match self.raft.change_membership(second_step, false).await {
+                match self
+                    .raft
+                    .change_membership(second_step, RETAIN_REMOVED_VOTERS)
+                    .await
+                {
                     Ok(_) => tracing::info!("completed an interrupted membership change"),
                     Err(error) => {
                         tracing::debug!(error = %describe::raft(&error, describe::write), "failed to complete an interrupted membership change")

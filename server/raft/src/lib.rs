@@ -52,6 +52,7 @@ mod forward;
 mod golden;
 mod health;
 mod heartbeat;
+mod heartbeat_pause;
 mod history_limit;
 mod history_size;
 mod integrity;

@@ -97,6 +97,8 @@ pub struct Links {
     timing: Timing,
     links: Mutex<BTreeMap<(u64, Purpose), Arc<Link>>>,
     pub round_trips: Arc<RoundTrips>,
+    /// True while this leader [sends no heartbeats](crate::heartbeat_pause).
+    pub heartbeats_paused: watch::Sender<bool>,
 }
 
 /// The state of a peer's disk, according to its last response to an append or a heartbeat. A peer responds only after it
@@ -123,6 +125,7 @@ impl Links {
             timing,
             links: Mutex::default(),
             round_trips: Arc::default(),
+            heartbeats_paused: watch::Sender::default(),
         }
     }
 

@@ -14,6 +14,7 @@ use crate::describe;
 use crate::entry::Types;
 use crate::error::MembershipError;
 use crate::fault_point::FaultPoint;
+use crate::joint_consensus::RETAIN_REMOVED_VOTERS;
 use crate::link::{Purpose, not_sent};
 use crate::member::Member;
 use crate::message::{ChangeMessage, ChangeResponse, parse, payload};
@@ -174,7 +175,11 @@ impl Core {
             ChangeMembers::AddVoterIds(BTreeSet::from([id])),
             ChangeMembers::RemoveVoters(voters),
         ]);
-        change_response(self.raft.change_membership(change, false).await)
+        change_response(
+            self.raft
+                .change_membership(change, RETAIN_REMOVED_VOTERS)
+                .await,
+        )
     }
 
     /// Updates the address or name of an existing member.
@@ -182,7 +187,7 @@ impl Core {
         let nodes = BTreeMap::from([(id, member.clone())]);
         let changed = self
             .raft
-            .change_membership(ChangeMembers::SetNodes(nodes), true)
+            .change_membership(ChangeMembers::SetNodes(nodes), RETAIN_REMOVED_VOTERS)
             .await;
         if changed.is_ok() && id != self.id {
             // openraft keeps using its existing connection handles (links) for this member, so they must learn the new
@@ -224,7 +229,11 @@ impl Core {
         } else {
             ChangeMembers::RemoveNodes(members)
         };
-        change_response(self.raft.change_membership(change, false).await)
+        change_response(
+            self.raft
+                .change_membership(change, RETAIN_REMOVED_VOTERS)
+                .await,
+        )
     }
 
     pub async fn transfer_as_leader(&self, to: u64) -> ChangeResponse {

@@ -66,7 +66,8 @@ impl RaftNetworkFactory<Types> for Network {
     async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> PeerNetwork {
         let mut network = self.to(target, member, Purpose::Log);
         let interval = Duration::from_millis(self.timing.heartbeat_ms);
-        network.heartbeats = Some(Heartbeats::new(network.link.clone(), interval));
+        let paused = self.links.heartbeats_paused.subscribe();
+        network.heartbeats = Some(Heartbeats::new(network.link.clone(), interval, paused));
         network
     }
 

@@ -97,6 +97,18 @@ impl Core {
             .collect()
     }
 
+    /// Returns how long ago a quorum last acknowledged this leader, or `None` if none has in the current term.
+    pub fn quorum_silence(&self) -> Option<Duration> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        // The only voter needs no acknowledgements, but openraft keeps the time of the last one, which may have come
+        // from a learner or from a removed voter.
+        if metrics.membership_config.voter_ids().eq([self.id]) {
+            return Some(Duration::ZERO);
+        }
+        metrics.last_quorum_acked.as_ref().map(|at| at.elapsed())
+    }
+
     /// Returns true if this server has had no leader, or has been the leader without a quorum, for longer than the
     /// proposal timeout. Also returns true while its disk has stalled and another server is the leader.
     pub fn has_lost_quorum(&self) -> bool {
@@ -105,14 +117,7 @@ impl Core {
         }
         let is_leader = self.leadership.borrow().is_leader;
         let since_contact = match is_leader {
-            true => {
-                let metrics = self.raft.metrics();
-                let metrics = metrics.borrow_watched();
-                metrics
-                    .last_quorum_acked
-                    .as_ref()
-                    .map(|acked| acked.elapsed())
-            }
+            true => self.quorum_silence(),
             false => Some(self.contact.elapsed()),
         };
         since_contact.is_some_and(|since_contact| since_contact > self.timing.propose())

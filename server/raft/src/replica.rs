@@ -30,7 +30,6 @@ use crate::encryption_at_rest::{Encryption, decrypt_all, decrypt_reply};
 use crate::engine::Engine;
 use crate::entry::Types;
 use crate::error::{MembershipError, OpenError, ProposeError, ReadError};
-use crate::fault_point::FaultPoint;
 use crate::forward::ForwardQueue;
 use crate::health::HealthMonitor;
 use crate::integrity::check_integrity;
@@ -152,10 +151,6 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         // have already committed an entry.
         enable_leader_restore: Some(timing.restores_leader()),
         max_payload_entries: 512,
-        // Make a leader without a quorum pause its heartbeats. Otherwise, the followers that it can still reach would
-        // reject votes forever, and could keep a connected quorum from electing a new leader.
-        quorum_loss_probe_interval: Some(2 * timing.election_max_ms)
-            .filter(|_| !FaultPoint::HeartbeatWithoutQuorum.fires()),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
         max_in_snapshot_log_to_keep: timing.keep_entries,
         // Effectively disable the lag threshold, so that a follower is sent a snapshot only when the log entries that
@@ -286,6 +281,8 @@ impl Replica {
             core.tasks.spawn(core.clone().complete_joint_consensus());
             core.tasks.spawn(core.clone().transfer_when_disk_full());
             core.tasks.spawn(core.clone().run_election_timer());
+            core.tasks
+                .spawn(core.clone().pause_heartbeats_without_quorum());
             core.tasks.spawn(core.clone().monitor_disk_latency());
             Ok(Arc::new(Replica {
                 core,

@@ -130,7 +130,12 @@ impl World {
         self.wait(
             REPORT_MS,
             "the quorum did not report that it is healthy",
-            |_| quorum.iter().all(|machine| is_healthy(*machine)),
+            |_| {
+                // A faulty leader that reaches a majority stays the leader, although it may not reach the whole quorum.
+                let is_faulty = |leader| !quorum.contains(&leader);
+                cluster.machines.leader().is_some_and(is_faulty)
+                    || quorum.iter().all(|machine| is_healthy(*machine))
+            },
         )?;
         self.wait(
             REPORT_MS,
