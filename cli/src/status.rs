@@ -95,6 +95,9 @@ pub struct Node {
     pub pods: usize,
     /// The node's `kubeletVersion`.
     pub version: String,
+    /// The number of servers that the node can reach, if they are a minority.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reachable_servers: Option<usize>,
 }
 
 #[derive(Debug, Serialize)]
@@ -239,6 +242,10 @@ async fn nodes(
                 .as_str()
                 .unwrap_or_default()
                 .to_owned(),
+            reachable_servers: node["metadata"]["annotations"]
+                [trireme_node::REACHABLE_SERVERS_ANNOTATION]
+                .as_str()
+                .map(|addresses| addresses.split(',').count()),
             name,
         }
     });

@@ -19,6 +19,8 @@ pub struct FailureTolerance {
     pub servers: Option<usize>,
     /// The ready nodes that may not know all servers.
     pub nodes_with_fixed_servers: Vec<String>,
+    /// The ready nodes that reach too few servers to tolerate as many failures as the quorum does.
+    pub nodes_with_few_servers: Vec<String>,
 }
 
 impl FailureTolerance {
@@ -27,37 +29,51 @@ impl FailureTolerance {
         let voters = servers.iter().filter(|server| server.role != "learner");
         let healthy = voters.clone().filter(|server| server.healthy).count();
         let quorum = healthy.saturating_sub(voters.count() / 2 + 1);
-        let fixed: Vec<String> = (nodes.into_iter().flatten())
-            .filter(|node| node.ready && node.version.contains(FIXED_SERVER_LIST_VERSION))
-            .map(|node| node.name.clone())
-            .collect();
-        let is_known = quorum == 0 || (nodes.is_some() && fixed.is_empty());
+        let ready = nodes.into_iter().flatten().filter(|node| node.ready);
+        let fixed = ready
+            .clone()
+            .filter(|node| node.version.contains(FIXED_SERVER_LIST_VERSION));
+        let tolerance_of = |node: &Node| node.reachable_servers.map_or(quorum, |count| count - 1);
+        let limited = ready.filter(|node| tolerance_of(node) < quorum);
+        let tolerance = limited.clone().map(tolerance_of).min().unwrap_or(quorum);
+        let is_known = tolerance == 0 || (nodes.is_some() && fixed.clone().next().is_none());
         FailureTolerance {
             quorum,
-            servers: is_known.then_some(quorum),
-            nodes_with_fixed_servers: fixed,
+            servers: is_known.then_some(tolerance),
+            nodes_with_fixed_servers: fixed.map(|node| node.name.clone()).collect(),
+            nodes_with_few_servers: limited.map(|node| node.name.clone()).collect(),
         }
     }
 
     /// Returns one line that describes the failure tolerance.
     pub fn text(&self) -> String {
         let unknown = "Failure tolerance is unknown";
-        match (self.servers, &self.nodes_with_fixed_servers[..]) {
+        let known = match (self.servers, summarize(&self.nodes_with_fixed_servers)) {
             (Some(0), _) => "No failure tolerance".to_owned(),
             (Some(1), _) => "Tolerates 1 server failure".to_owned(),
             (Some(count), _) => format!("Tolerates {count} server failures"),
-            (None, []) => format!("{unknown}: the nodes cannot be listed"),
-            (None, [first, others @ ..]) => {
-                let nodes = match others.len() {
-                    0 => first.clone(),
-                    count => format!("{first} and {count} more"),
-                };
-                format!(
+            (None, None) => return format!("{unknown}: the nodes cannot be listed"),
+            (None, Some(nodes)) => {
+                return format!(
                     "{unknown}: nodes of release 0.1 use only the servers that existed when they joined; upgrade {nodes}"
-                )
+                );
             }
+        };
+        match summarize(&self.nodes_with_few_servers) {
+            Some(nodes) => {
+                format!("{known}: only a minority of the servers is reachable from {nodes}")
+            }
+            None => known,
         }
     }
+}
+
+/// Returns the first name and the number of other names, or `None` if there are no names.
+fn summarize(names: &[String]) -> Option<String> {
+    Some(match names.split_first()? {
+        (first, []) => first.clone(),
+        (first, others) => format!("{first} and {} more", others.len()),
+    })
 }
 
 #[cfg(test)]
@@ -94,12 +110,20 @@ mod tests {
     }
 
     #[test]
-    fn tolerance_is_claimed_only_if_every_ready_node_tracks_the_members() {
+    fn tolerance_is_claimed_only_if_every_ready_node_can_fail_over() {
         let three = servers(&[("leader", true), ("follower", true), ("follower", true)]);
         let text = |nodes: Option<&[Node]>| FailureTolerance::of(&three, nodes).text();
         let current = [node("0.2.0+abc", true), node("0.1.0", false)];
         assert_eq!(text(Some(&current)), "Tolerates 1 server failure");
         assert!(text(Some(&[node("0.1.0+abc", true)])).ends_with("upgrade n1"));
         assert!(text(None).ends_with("the nodes cannot be listed"));
+        let firewalled = Node {
+            reachable_servers: Some(1),
+            ..node("0.2.0", true)
+        };
+        assert_eq!(
+            text(Some(&[firewalled])),
+            "No failure tolerance: only a minority of the servers is reachable from n1"
+        );
     }
 }

@@ -16,6 +16,7 @@ use crate::network::services::{self, Publishers, Services};
 use crate::network::{NodeNetwork, firewall, ipam, ipv6, loadbalancer, network_policy, routes};
 use crate::node::eviction::{self, EvictionManager};
 use crate::node::image_gc::{self, ImageGc};
+use crate::node::reachability;
 use crate::node::registration::{self, StatusReporter};
 use crate::plugin_watcher::{self, PluginWatcher};
 use crate::pod::{PodManager, dispatcher};
@@ -262,6 +263,7 @@ pub(crate) async fn run(
         context.clone(),
         shutdown.clone(),
     ));
+    tasks.spawn(reachability::run(context.clone(), shutdown.clone()));
     tasks.spawn(devices::registration::serve(
         device_manager,
         shutdown.clone(),

@@ -65,6 +65,7 @@ mod volumes;
 pub use config::{AgentConfig, BuiltinImage};
 pub use error::AgentError;
 pub use images::builtin::proxy_image;
+pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::sysctl;
 

@@ -19,9 +19,13 @@ export const otherServerLinks = () =>
   lastKnown.filter((it) => !it.asked && location.protocol === 'https:')
     .map((it) => h('a', { href: `https://${it.address}/dashboard/${location.hash}` }, `Go to ${it.name}`));
 
-/** Returns whether a node is ready and runs release 0.1, which uses only the servers that existed when the node joined. */
-const hasFixedServers = ({ status }) => status?.nodeInfo?.kubeletVersion?.includes('-trireme0.1.')
-  && status.conditions?.some((it) => it.type === 'Ready' && it.status === 'True');
+const isReady = ({ status }) => status?.conditions?.some((it) => it.type === 'Ready' && it.status === 'True');
+
+/** Returns whether a node runs release 0.1, which uses only the servers that existed when the node joined. */
+const hasFixedServers = ({ status }) => status.nodeInfo?.kubeletVersion?.includes('-trireme0.1.');
+
+/** Returns the number of servers that a node can reach. A node reports them only if they are a minority. */
+const reachableServers = ({ metadata }) => metadata.annotations?.['trireme.dev/reachable-servers']?.split(',').length ?? Infinity;
 
 /** Returns the tone, summary and optional explanation of the quorum status, by the same rules as `trireme status`. */
 export function quorum(servers) {
@@ -40,9 +44,14 @@ export function quorum(servers) {
   const nodes = objects(pathOf('nodes'));
   const unknown = 'Failure tolerance is unknown';
   if (!nodes.value) return [tone === 'good' ? 'idle' : tone, unknown, nodes.error && 'The nodes cannot be listed.'];
-  const fixed = nodes.value.filter(hasFixedServers).length;
-  if (fixed) return ['wait', unknown, `Nodes of release 0.1 use only the servers that existed when they joined. Upgrade ${count(fixed, 'node')}.`];
-  return [tone, `Tolerates ${count(healthy.length - required, 'server failure')}`];
+  const ready = nodes.value.filter(isReady);
+  const limits = ready.map((it) => reachableServers(it) - 1).filter((it) => it < healthy.length - required);
+  const tolerance = Math.min(healthy.length - required, ...limits);
+  const fixed = ready.filter(hasFixedServers).length;
+  if (fixed && tolerance) return ['wait', unknown, `Nodes of release 0.1 use only the servers that existed when they joined. Upgrade ${count(fixed, 'node')}.`];
+  const summary = tolerance ? `Tolerates ${count(tolerance, 'server failure')}` : 'No failure tolerance';
+  if (limits.length) return ['wait', summary, `Only a minority of the servers is reachable from ${count(limits.length, 'node')}.`];
+  return [tone, summary];
 }
 
 /** Returns a server's Raft role, or the reason why it reports none. */

@@ -1,5 +1,6 @@
 //! Tests that `trireme status`, `/readyz` and the metrics report the same health for a server.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -90,5 +91,51 @@ fn all_sources_agree_through_quorum_loss_and_repair() -> Result<()> {
     cluster.start_machine("server-2", &trireme()?, &second)?;
     wait_until_all_healthy(&cluster)?;
     ensure!(repairs()? == 1.0);
+    cluster.down()
+}
+
+/// Runs `nft` in the network namespace of node-1.
+fn nft(cluster: &Cluster, script: &str) -> Result<()> {
+    let node = cluster.machine("node-1")?;
+    let namespace = node["namespace"].as_str().context("no namespace")?;
+    let mut nsenter = Command::new("nsenter");
+    nsenter.args([&format!("--net={namespace}"), "nft", script]);
+    ensure!(nsenter.status()?.success(), "nft failed: {script}");
+    Ok(())
+}
+
+#[test]
+fn a_node_that_reaches_only_one_server_removes_the_failure_tolerance() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "1", "--no-sample"])?;
+    wait_until_all_healthy(&cluster)?;
+    // The agent probes the servers when it starts, so a restart saves the wait for the next probe.
+    let args = cluster.stop_machine("node-1", Signal::SIGTERM)?;
+    nft(
+        &cluster,
+        "add table ip firewall; add chain ip firewall out { type filter hook output priority 0; }",
+    )?;
+    for server in &SERVERS[1..] {
+        let machine = cluster.machine(server)?;
+        let address = machine["address"].as_str().context("no address")?;
+        nft(
+            &cluster,
+            &format!("add rule ip firewall out ip daddr {address} drop"),
+        )?;
+    }
+    cluster.start_machine("node-1", &trireme()?, &args)?;
+    eventually("the node limits the failure tolerance", TIMEOUT, || {
+        let tolerance = status(&cluster)?["failure_tolerance"].clone();
+        ensure!(
+            tolerance["quorum"] == 1 && tolerance["servers"] == 0,
+            "{tolerance}"
+        );
+        ensure!(
+            tolerance["nodes_with_few_servers"][0] == "node-1",
+            "{tolerance}"
+        );
+        Ok(())
+    })?;
+    nft(&cluster, "delete table ip firewall")?;
+    wait_until_all_healthy(&cluster)?;
     cluster.down()
 }

@@ -1,5 +1,6 @@
-//! Node-level control loops: registration, status and lease, node-pressure eviction, and image garbage collection.
+//! Node-level control loops: registration, status and lease, server reachability, node-pressure eviction, and image garbage collection.
 
 pub(crate) mod eviction;
 pub(crate) mod image_gc;
+pub(crate) mod reachability;
 pub(crate) mod registration;
