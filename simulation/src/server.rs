@@ -46,13 +46,20 @@ pub struct Server {
 }
 
 /// Opens connections to Raft peers over the simulated network.
-pub struct SimulatedDial;
+#[derive(Default)]
+pub struct SimulatedDial {
+    /// The delay that stands in for the TLS handshake.
+    pub handshake: Duration,
+}
 
 impl Dial for SimulatedDial {
     fn dial(&self, _id: u64, member: &Member) -> Dialing {
-        let address = member.peer_address.clone();
+        let (address, handshake) = (member.peer_address.clone(), self.handshake);
         Box::pin(async move {
             let stream = TcpStream::connect(address).await?;
+            if !handshake.is_zero() {
+                tokio::time::sleep(handshake).await;
+            }
             Ok(Box::new(stream) as Box<dyn PeerStream>)
         })
     }
@@ -154,7 +161,7 @@ pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
             disk.clone(),
             release.max_cluster_version(),
         )?)),
-        dial: Arc::new(SimulatedDial),
+        dial: Arc::new(SimulatedDial::default()),
         timing: Timing {
             release,
             ..server.timing.clone()
@@ -262,10 +269,17 @@ async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
             last = index;
         }
         verdict::record_writes(&record, &disk);
-        let next = replica.revision() + 1;
-        replica
-            .wait_for_revision(next, Duration::from_millis(250))
-            .await;
+        wait_for_next_revision(&replica).await;
+    }
+}
+
+/// Waits until the replica has applied another revision, or until its state is due to be sampled anyway.
+pub async fn wait_for_next_revision(replica: &Replica) {
+    const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+    let next = replica.revision() + 1;
+    if !replica.wait_for_revision(next, SAMPLE_INTERVAL).await {
+        // A stopped replica does not wait, and a loop that never sleeps would stop the simulated clock.
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 

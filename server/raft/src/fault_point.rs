@@ -29,7 +29,7 @@ pub enum FaultPoint {
     RemoveUnchecked,
     /// A planted bug: a heartbeat times out after one heartbeat interval, which can be shorter than the RTT.
     ShortRpcTimeout,
-    /// A planted bug: RTT samples are discarded, so the timeouts do not adapt.
+    /// A planted bug: the election and dial timeouts do not adapt to the RTT.
     IgnoreRoundTrip,
     /// A planted bug: a leader whose disk hangs keeps the leadership.
     SkipDiskTransfer,

@@ -25,6 +25,7 @@ use trireme_proto::raft::Payload;
 use trireme_proto::raft::raft_client::RaftClient;
 
 use crate::dial::Dial;
+use crate::fault_point::FaultPoint;
 use crate::member::Member;
 use crate::round_trip::{RoundTrips, from_micros};
 use crate::timing::Timing;
@@ -264,6 +265,9 @@ impl Link {
     /// Returns the timeout of the next connection attempt.
     pub fn dial_timeout(&self) -> Duration {
         let configured = Duration::from_millis(self.timing.dial_ms);
+        if FaultPoint::IgnoreRoundTrip.fires() {
+            return configured;
+        }
         let round_trip = self.round_trips.bounded(self.id);
         let factor = match round_trip.is_none() || self.state().has_timed_out {
             true => UNKNOWN_RTT_DIAL_FACTOR,

@@ -23,7 +23,7 @@ use super::plan::{Bug, Plan};
 use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
 use crate::machine::{InstalledServer, Machines, name};
 use crate::record::Record;
-use crate::server::{PEER_PORT, SimulatedDial, member, watch_leadership};
+use crate::server::{PEER_PORT, SimulatedDial, member, wait_for_next_revision, watch_leadership};
 use crate::sim::{Exit, TcpListener};
 use crate::verdict;
 
@@ -31,8 +31,6 @@ use crate::verdict;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum interval between two samples of a replica's state.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The files that a server keeps outside its store.
 #[derive(Default)]
@@ -87,6 +85,12 @@ impl Cluster {
         RefMut::map(self.directories.borrow_mut(), |all| {
             all.entry(machine).or_default()
         })
+    }
+
+    /// Returns a dialer that takes one more round trip than TCP, as TLS 1.3 does.
+    fn dial(&self) -> Arc<SimulatedDial> {
+        let handshake = self.plan.rtt;
+        Arc::new(SimulatedDial { handshake })
     }
 
     pub fn report(&self, machine: u64) -> Option<Report> {
@@ -211,7 +215,7 @@ async fn open(cluster: &Cluster, machine: u64) -> Result<Arc<Replica>, OpenError
     Replica::open(ReplicaConfig {
         id,
         storage: Storage::Engine(Arc::new(engine)),
-        dial: Arc::new(SimulatedDial),
+        dial: cluster.dial(),
         timing,
         free_space: None,
         cluster: None,
@@ -230,7 +234,7 @@ async fn replace_store(
     if plan.bug != Some(Bug::WipedUnconfirmed) {
         let (listener, stop) = (TcpListener::bind(PEER_PORT)?, CancellationToken::new());
         let _close_connections = stop.clone().drop_guard();
-        let dial = Arc::new(SimulatedDial);
+        let dial = cluster.dial();
         let confirmed = tokio::select! {
             biased;
             confirmed = wait_for_intact_quorum(name(machine), members, dial, plan.timing.clone()) => confirmed,
@@ -325,10 +329,6 @@ async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
         if status.revision > record.lock().written_through {
             verdict::record_writes(&record, &disk);
         }
-        let next = status.revision + 1;
-        if !replica.wait_for_revision(next, SAMPLE_INTERVAL).await {
-            // A stopped replica does not wait, and a loop that never sleeps would stop the simulated clock.
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        wait_for_next_revision(&replica).await;
     }
 }
