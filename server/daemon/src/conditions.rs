@@ -85,8 +85,11 @@ pub async fn run(
         changes.mark_unchanged();
         let now = jiff::Timestamp::now();
         // The analysis covers the whole mesh, so it runs off the async runtime.
-        let source = source.clone();
-        let analyze = move || source.with(|mesh| (plan(mesh, now), warnings(mesh)));
+        let (source, turn) = (source.clone(), source.take_turn().await);
+        let analyze = move || {
+            let _turn = turn;
+            source.with(|mesh| (plan(mesh, now), warnings(mesh)))
+        };
         let analysis = resume_panic(tokio::task::spawn_blocking(analyze).await);
         let Some((plan, warnings)) = analysis.flatten() else {
             continue;

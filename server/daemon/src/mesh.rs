@@ -87,6 +87,7 @@ async fn list_and_watch(
         Ok(watch) => watch,
         Err(error) => return error,
     };
+    let turn = source.take_turn().await;
     if is_relist {
         source.restart();
     }
@@ -101,6 +102,7 @@ async fn list_and_watch(
     }
     drop(rest);
     source.complete();
+    drop(turn);
     conditions.send_modify(|round| *round += 1);
     while let Some(batch) = watch.next().await {
         slice.yield_if_exhausted().await;
@@ -118,6 +120,7 @@ async fn list_and_watch(
             // batch, so that a client whose access was revoked does not receive a Secret that changed after the
             // revocation.
             api.wait_for_rbac(batch.revision).await;
+            let _turn = source.take_turn().await;
             source.reauthorize();
         }
         let changes = batch.events.iter().filter_map(|event| {
@@ -134,6 +137,7 @@ async fn list_and_watch(
         if changes.is_empty() {
             continue;
         }
+        let _turn = source.take_turn().await;
         if source.apply(changes).conditions {
             conditions.send_modify(|round| *round += 1);
         }
