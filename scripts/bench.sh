@@ -27,9 +27,9 @@ case "${1:-all}" in
   release)
     # The released binary is not stored in the repository.
     shift; scripts/setup.sh bench
-    archive="${TRIREME_RELEASES:-../shared/releases}/5c8f601f/trireme.zst"
+    archive="${TRIREME_RELEASES:-../shared/releases}/12b4c14/trireme.zst"
     if [ ! -e "$archive" ]; then
-      echo "bench: $archive not found, skipping the comparison (set TRIREME_RELEASES to the directory that contains 5c8f601f/)"
+      echo "bench: $archive not found, skipping the comparison (set TRIREME_RELEASES to the directory that contains 12b4c14/)"
       exit 0
     fi
     old=$(mktemp)

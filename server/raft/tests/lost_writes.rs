@@ -208,17 +208,24 @@ fn flushed() -> (TempDir, PathBuf) {
 
 #[test]
 fn a_corrupt_sst_block_is_rejected_at_start() {
-    let (store, _) = flushed();
-    let image = image_of(store.path());
-    let ssts = files_with(&image, ".sst");
-    assert!(ssts.len() > 1, "{ssts:?}");
-    for sst in ssts {
+    // There is one SST file for the `Meta` column family and one for `State`. Each case needs a new store, because all
+    // copies of a file share their entries in the process's block cache, where an intact block would hide the damage.
+    for position in 0..2 {
+        let store = TempDir::new().unwrap();
+        let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
+        persist(&engine, Column::Meta, 0, 100).unwrap();
+        persist(&engine, Column::State, 1, 100).unwrap();
+        // A checkpoint flushes every column family without reading the new files.
+        let (done, result) = mpsc::channel();
+        engine.checkpoint(Box::new(move |made| done.send(made.map(drop)).unwrap()));
+        result.recv().unwrap().unwrap();
+        drop(engine);
+        let image = image_of(store.path());
+        let sst = &files_with(&image, ".sst")[position];
         // Every SST file begins with a data block.
-        assert_rejected(open_after(&image, &sst, |it| it[10] ^= 1), &sst);
+        assert_rejected(open_after(&image, sst, |it| it[10] ^= 1), sst);
+        assert_eq!(open_as(&image, &Owner::new(1)), Ok(2));
     }
-    // Open the undamaged store files last. All copies of an SST file share their entries in the process's block cache,
-    // so cached intact blocks could hide the corruption in a damaged copy.
-    assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
 }
 
 #[test]

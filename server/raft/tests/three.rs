@@ -87,7 +87,11 @@ async fn a_member_is_reachable_at_its_new_address() {
             .await
             .unwrap();
         fleet.converged().await;
-        assert_eq!(fleet.at(moving).status().members[&moving], member);
+        // The status is published shortly after the entries have been applied.
+        wait_until(fleet.at(moving), "the new address is known", |status| {
+            status.members[&moving] == member
+        })
+        .await;
         assert_eq!(fleet.at(moving).status().voters.len(), 3);
     }
 }
