@@ -85,9 +85,9 @@ pub async fn run(
         changes.mark_unchanged();
         let now = jiff::Timestamp::now();
         // The analysis covers the whole mesh, so it runs off the async runtime.
-        let (source, turn) = (source.clone(), source.take_turn().await);
+        let (source, guard) = (source.clone(), source.lock_updates().await);
         let analyze = move || {
-            let _turn = turn;
+            let _guard = guard;
             source.with(|mesh| (plan(mesh, now), warnings(mesh)))
         };
         let analysis = resume_panic(tokio::task::spawn_blocking(analyze).await);

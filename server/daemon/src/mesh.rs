@@ -87,7 +87,7 @@ async fn list_and_watch(
         Ok(watch) => watch,
         Err(error) => return error,
     };
-    let turn = source.take_turn().await;
+    let guard = source.lock_updates().await;
     if is_relist {
         source.restart();
     }
@@ -102,7 +102,7 @@ async fn list_and_watch(
     }
     drop(rest);
     source.complete();
-    drop(turn);
+    drop(guard);
     conditions.send_modify(|round| *round += 1);
     while let Some(batch) = watch.next().await {
         slice.yield_if_exhausted().await;
@@ -120,7 +120,7 @@ async fn list_and_watch(
             // batch, so that a client whose access was revoked does not receive a Secret that changed after the
             // revocation.
             api.wait_for_rbac(batch.revision).await;
-            let _turn = source.take_turn().await;
+            let _guard = source.lock_updates().await;
             source.reauthorize();
         }
         let changes = batch.events.iter().filter_map(|event| {
@@ -137,7 +137,7 @@ async fn list_and_watch(
         if changes.is_empty() {
             continue;
         }
-        let _turn = source.take_turn().await;
+        let _guard = source.lock_updates().await;
         if source.apply(changes).conditions {
             conditions.send_modify(|round| *round += 1);
         }
@@ -152,11 +152,10 @@ async fn list(
     revision: Revision,
     slice: &TimeSlice,
 ) -> Result<Vec<Value>, String> {
-    let prefix = kind.prefix(None);
+    let (start, end) = stored::prefix_range(&kind.prefix(None));
     let mut request = RangeRequest {
-        // `0` is the byte after `/`.
-        end: format!("{}0", prefix.trim_end_matches('/')).into(),
-        start: prefix.into(),
+        start,
+        end,
         revision: Some(revision),
         limit_bytes: PAGE_BYTES,
         skip_count: true,

@@ -12,7 +12,7 @@ use trireme_state::{KeyValue, RangeRequest, Revision};
 const REGISTRY: &str = "/registry/";
 
 /// Returns the key range for a prefix that ends with a slash. `0` is the byte after `/`.
-fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
+pub fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
     let end = format!("{}0", prefix.trim_end_matches('/'));
     (prefix.to_owned().into(), end.into())
 }

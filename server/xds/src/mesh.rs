@@ -65,7 +65,8 @@ pub struct MeshSource {
 #[derive(Default)]
 struct Shared {
     state: RwLock<State>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// See [`MeshSource::lock_updates`].
+    update_lock: Arc<tokio::sync::Mutex<()>>,
     issue: OnceLock<IssueFn>,
     identify: OnceLock<IdentifyFn>,
     /// Wakes the xDS streams when the mesh configuration changes. The value is the generation, a counter that increases
@@ -189,8 +190,8 @@ impl MeshSource {
 
     /// Serializes updates with long reads on other threads. Both hold the returned guard, so that an update waits for a
     /// read without blocking its async runtime.
-    pub async fn take_turn(&self) -> tokio::sync::OwnedMutexGuard<()> {
-        self.shared.turn.clone().lock_owned().await
+    pub async fn lock_updates(&self) -> tokio::sync::OwnedMutexGuard<()> {
+        self.shared.update_lock.clone().lock_owned().await
     }
 
     /// Calls a function with the mesh, for example to explain a route or compute conditions. Returns `None` until the
