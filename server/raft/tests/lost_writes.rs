@@ -69,6 +69,12 @@ fn persist(engine: &RocksEngine, column: Column, number: usize, bytes: usize) ->
     result.recv().unwrap()
 }
 
+fn checkpoint(engine: &RocksEngine) {
+    let (done, result) = mpsc::channel();
+    engine.checkpoint(Box::new(move |made| done.send(made.map(drop)).unwrap()));
+    result.recv().unwrap().unwrap();
+}
+
 /// Performs `count` synced writes of `bytes` bytes each, and then simulates a crash. Returns the store's files.
 fn crashed_after(count: usize, bytes: usize) -> Image {
     let store = TempDir::new().unwrap();
@@ -208,6 +214,17 @@ fn flushed() -> (TempDir, PathBuf) {
 
 #[test]
 fn a_corrupt_sst_block_is_rejected_at_start() {
+    let (store, sst) = flushed();
+    let image = image_of(store.path());
+    let middle = image[&sst].len() / 2;
+    assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
+    // Open the undamaged store files last. All copies of an SST file share their entries in the process's block cache,
+    // so cached intact blocks could hide the corruption in a damaged copy.
+    assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
+}
+
+#[test]
+fn a_corrupt_meta_or_state_sst_is_reported_as_damage() {
     // There is one SST file for the `Meta` column family and one for `State`. Each case needs a new store, because all
     // copies of a file share their entries in the process's block cache, where an intact block would hide the damage.
     for position in 0..2 {
@@ -216,9 +233,7 @@ fn a_corrupt_sst_block_is_rejected_at_start() {
         persist(&engine, Column::Meta, 0, 100).unwrap();
         persist(&engine, Column::State, 1, 100).unwrap();
         // A checkpoint flushes every column family without reading the new files.
-        let (done, result) = mpsc::channel();
-        engine.checkpoint(Box::new(move |made| done.send(made.map(drop)).unwrap()));
-        result.recv().unwrap().unwrap();
+        checkpoint(&engine);
         drop(engine);
         let image = image_of(store.path());
         let sst = &files_with(&image, ".sst")[position];
@@ -273,9 +288,7 @@ fn a_wal_that_rocksdb_deleted_is_not_a_loss() {
     let before = image_of(store.path());
     persist(&engine, Column::State, 0, 100).unwrap();
     // Create a checkpoint, which flushes every column family and so lets RocksDB delete the first WAL file.
-    let (done, result) = mpsc::channel();
-    engine.checkpoint(Box::new(move |made| done.send(made.map(drop)).unwrap()));
-    result.recv().unwrap().unwrap();
+    checkpoint(&engine);
     let wal = store.path().join(&files_with(&before, ".log")[0]);
     let deadline = Instant::now() + fleet::TIMEOUT;
     while wal.exists() {
