@@ -35,6 +35,7 @@ use trireme_state::{ClusterVersion, Command, FIRST_CLUSTER_VERSION, MAX_CLUSTER_
 
 use crate::describe;
 use crate::entry::Proposal;
+use crate::fault_point::FaultPoint;
 use crate::joint_consensus::RETAIN_REMOVED_VOTERS;
 use crate::link::Purpose;
 use crate::member::{Finalization, Member};
@@ -304,9 +305,10 @@ impl Core {
         let this_term = Precondition::CommittedLeaderId {
             committed_leader_id: term,
         };
+        let retain = RETAIN_REMOVED_VOTERS || FaultPoint::RetainRemovedVoters.fires();
         let added = change_response(
             self.raft
-                .change_membership_if(new, RETAIN_REMOVED_VOTERS, [this_term])
+                .change_membership_if(new, retain, [this_term])
                 .await,
         );
         drop(adding);

@@ -2,7 +2,7 @@
 //!
 //! It replaces openraft's timer, whose timeouts cannot change at runtime. This timer adapts to the RTT and the fsync
 //! latency, and skips the election timeout when the leader has closed its connection. It affects only liveness: openraft
-//! still runs the pre-vote and the vote, and enforces the leader lease.
+//! still runs the pre-vote and the vote.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -75,6 +75,14 @@ impl ElectionTimer {
     /// Returns the term of the last message from another server that was the leader.
     pub fn leader_term(&self) -> Option<u64> {
         self.observed().leader.map(|leader| leader.term)
+    }
+
+    /// Returns the time since the last message from a leader of `term` or of a later term. Returns `None` if there was
+    /// no such message, or if that leader has started a leader transfer.
+    pub fn leader_silence(&self, term: u64) -> Option<Duration> {
+        let observed = *self.observed();
+        let leader = observed.leader.filter(|leader| leader.term >= term)?;
+        (observed.transfer_term != Some(leader.term)).then(|| leader.at.elapsed())
     }
 
     /// Records that the leader of `term` has started a leader transfer, which ends its lease.
@@ -290,7 +298,7 @@ impl Core {
                 }
                 if wait.is_zero() {
                     self.record_campaign(&mut campaigns);
-                    if self.raft.trigger().elect(!is_only_voter).await.is_err() {
+                    if self.campaign(!is_only_voter).await.is_err() {
                         return;
                     }
                     wait = Duration::from_millis(self.timing.election_min_ms);

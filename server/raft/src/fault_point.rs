@@ -31,6 +31,12 @@ pub enum FaultPoint {
     ShortRpcTimeout,
     /// A planted bug: the election and dial timeouts do not adapt to the RTT.
     IgnoreRoundTrip,
+    /// A planted bug: the time for which the leader accepts writes does not adapt to the RTT.
+    FixedLease,
+    /// A planted bug: the only voter reports a lost quorum when its learner stops responding.
+    OnlyVoterNeedsAcks,
+    /// A planted bug: adding a learner during joint consensus keeps the removed voters as learners.
+    RetainRemovedVoters,
     /// A planted bug: a leader whose disk hangs keeps the leadership.
     SkipDiskTransfer,
     /// A planted bug: a leader without a quorum keeps sending heartbeats.

@@ -57,6 +57,7 @@ mod history_limit;
 mod history_size;
 mod integrity;
 mod joint_consensus;
+mod leader_lease;
 mod leader_transfer;
 mod link;
 mod log;

@@ -213,7 +213,9 @@ impl Core {
 
     /// Appends a proposal to the leader's log, regardless of the quota and the free space, and waits for its outcome.
     pub async fn commit(&self, proposal: Proposal) -> ProposeResponse {
-        self.wait_for_lease().await;
+        if self.has_lease_expired() {
+            return ProposeResponse::NotLeader { leader: None };
+        }
         let written = async { self.proposals.enqueue(proposal).await.await };
         let written = tokio::select! {
             biased;

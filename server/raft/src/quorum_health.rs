@@ -15,10 +15,6 @@ use tokio::time::Instant;
 use crate::fault_point::FaultPoint;
 use crate::replica::Core;
 
-/// The part of the leader lease that must remain when a write is queued, so that the lease is still valid when openraft
-/// processes the write.
-const LEASE_RESERVE: Duration = Duration::from_millis(10);
-
 pub struct LeaderContact {
     start: Instant,
     /// Time of the last message from a leader, in milliseconds since `start`.
@@ -54,32 +50,6 @@ impl Core {
         2 * self.links.round_trips.slowest()
     }
 
-    /// On a slow network, waits for at most one heartbeat round until the leader lease is valid.
-    ///
-    /// openraft rejects writes while the lease is expired, which happens between two acknowledgements if the RTT is a
-    /// large part of the lease. Waiting here is faster than a retry by the server that forwarded the write.
-    pub async fn wait_for_lease(&self) {
-        let round = self.heartbeat_round();
-        let usable = self.timing.lease().saturating_sub(LEASE_RESERVE);
-        if round + Duration::from_millis(self.timing.heartbeat_ms) < usable {
-            return;
-        }
-        let mut metrics = self.raft.metrics();
-        let renewed = async {
-            loop {
-                let is_expired = {
-                    let metrics = metrics.borrow_and_update();
-                    let acked = metrics.last_quorum_acked.as_ref();
-                    metrics.state.is_leader() && acked.is_none_or(|at| at.elapsed() >= usable)
-                };
-                if !is_expired || metrics.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        tokio::time::timeout(round, renewed).await.ok();
-    }
-
     /// Returns the peers that have not responded to this leader for half of the proposal timeout, or have not responded
     /// at all in the current term.
     pub fn unresponsive_peers<'a, T: openraft::Instant + 'a>(
@@ -103,7 +73,9 @@ impl Core {
         let metrics = metrics.borrow_watched();
         // The only voter needs no acknowledgements, but openraft keeps the time of the last one, which may have come
         // from a learner or from a removed voter.
-        if metrics.membership_config.voter_ids().eq([self.id]) {
+        if metrics.membership_config.voter_ids().eq([self.id])
+            && !FaultPoint::OnlyVoterNeedsAcks.fires()
+        {
             return Some(Duration::ZERO);
         }
         metrics.last_quorum_acked.as_ref().map(|at| at.elapsed())

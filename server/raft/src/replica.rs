@@ -33,6 +33,7 @@ use crate::error::{MembershipError, OpenError, ProposeError, ReadError};
 use crate::forward::ForwardQueue;
 use crate::health::HealthMonitor;
 use crate::integrity::check_integrity;
+use crate::leader_lease::openraft_lease_ms;
 use crate::link::Links;
 use crate::log::LogStore;
 use crate::measurements::{Measurements, Recorder};
@@ -142,7 +143,8 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         cluster_name: "trireme".into(),
         heartbeat_interval: timing.heartbeat_ms,
         election_timeout_min: timing.election_min_ms,
-        election_timeout_max: timing.election_max_ms,
+        // Without its election timer, openraft uses this timeout only as the leader lease.
+        election_timeout_max: openraft_lease_ms(timing),
         enable_pre_vote: Some(true),
         // `Core::run_election_timer` starts elections instead of openraft's timer.
         enable_elect: false,

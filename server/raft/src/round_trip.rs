@@ -16,7 +16,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// An RTT estimate expires after this long without a sample, so that a past network problem does not keep timeouts long.
 const MAX_AGE: Duration = Duration::from_secs(10);
 /// The largest RTT that timeouts adapt to. It bounds the failover time after an outlier, such as a paused peer.
-const MAX_ADAPTED_ROUND_TRIP: Duration = Duration::from_millis(500);
+pub const MAX_ADAPTED_ROUND_TRIP: Duration = Duration::from_millis(500);
 
 /// A peer's RTT samples with their times. A sample is dropped when a smaller one arrives, so the first is the minimum.
 type Samples = VecDeque<(Instant, Duration)>;

@@ -22,7 +22,7 @@ use crate::dial::{PeerStream, buffered};
 use crate::election::LeaderStream;
 use crate::entry::Types;
 use crate::link::{ENCODING_VERSION_HEADER, MAX_MESSAGE_BYTES, REJECTED_CODE, SERVER_ID_HEADER};
-use crate::message::{ChangeMessage, ProposeMessage, VoteMessage, parse, payload};
+use crate::message::{ChangeMessage, ProposeMessage, parse, payload};
 use crate::replica::Core;
 use crate::round_trip::to_micros;
 use crate::snapshot::receive::truncated;
@@ -121,16 +121,7 @@ impl Raft for RaftService {
 
     async fn vote(&self, request: Request<Payload>) -> RpcResult {
         self.check_headers(&request)?;
-        let response = match parse(request.get_ref())? {
-            VoteMessage::Vote(vote) => self.core.raft.vote(vote).await,
-            VoteMessage::PreVote(vote) => {
-                let response = self.core.raft.pre_vote(vote).await;
-                if response.as_ref().is_ok_and(|it| it.vote_granted) {
-                    self.core.election.record_pre_vote_granted();
-                }
-                response
-            }
-        };
+        let response = self.core.handle_vote(parse(request.get_ref())?).await;
         Ok(Response::new(payload(&response.map_err(internal)?)))
     }
 

@@ -1,0 +1,80 @@
+//! The leader lease: how long followers reject votes after a message from their leader, and how long the leader accepts
+//! writes after a quorum has acknowledged it.
+//!
+//! openraft uses one fixed duration for both. Fast failover needs a short duration on the followers. The leader needs a
+//! longer one on a slow network, because the newest acknowledgement can be two round trips old. openraft is therefore
+//! configured for the slowest network, and this module applies the shorter limits. They affect only liveness: a
+//! linearizable read never relies on the lease.
+
+use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{TransferLeaderRequest, VoteResponse};
+
+use crate::entry::{Types, Vote};
+use crate::fault_point::FaultPoint;
+use crate::message::VoteMessage;
+use crate::replica::Core;
+use crate::round_trip::MAX_ADAPTED_ROUND_TRIP;
+use crate::timing::Timing;
+
+/// Returns the lease duration for openraft, which is the longest time for which a leader may accept writes.
+pub fn openraft_lease_ms(timing: &Timing) -> u64 {
+    if FaultPoint::FixedLease.fires() {
+        return timing.election_max_ms;
+    }
+    (timing.lease() + 2 * MAX_ADAPTED_ROUND_TRIP).as_millis() as u64
+}
+
+impl Core {
+    /// Returns true if this leader must reject writes because no quorum has acknowledged it recently. A rejected write
+    /// can be retried on the next leader, whereas an appended write would have an unknown outcome.
+    pub fn has_lease_expired(&self) -> bool {
+        let silence = self.quorum_silence().unwrap_or_default();
+        silence > self.timing.lease() + self.heartbeat_round()
+    }
+
+    /// Responds to a vote or pre-vote request.
+    pub async fn handle_vote(
+        &self,
+        message: VoteMessage,
+    ) -> Result<VoteResponse<Types>, RaftError<Types>> {
+        let (VoteMessage::Vote(request) | VoteMessage::PreVote(request)) = &message;
+        let own = self.current_vote().await?;
+        let silence = self.election.leader_silence(own.leader_id.term);
+        if !request.leadership_transfer && silence.is_some_and(|it| it <= self.timing.lease()) {
+            return Ok(VoteResponse::new(own, None, false));
+        }
+        self.release_openraft_lease(own).await?;
+        match message {
+            VoteMessage::Vote(request) => self.raft.vote(request).await,
+            VoteMessage::PreVote(request) => {
+                let response = self.raft.pre_vote(request).await?;
+                if response.vote_granted {
+                    self.election.record_pre_vote_granted();
+                }
+                Ok(response)
+            }
+        }
+    }
+
+    /// Starts an election. The election timer calls this method only after the lease has expired.
+    pub async fn campaign(&self, pre_vote: bool) -> Result<(), Fatal<Types>> {
+        self.release_openraft_lease(self.current_vote().await?)
+            .await?;
+        self.raft.trigger().elect(pre_vote).await
+    }
+
+    async fn current_vote(&self) -> Result<Vote, Fatal<Types>> {
+        self.raft.with_raft_state(|state| *state.vote_ref()).await
+    }
+
+    /// Stops openraft from enforcing the lease of the leader that `vote` names, for the rest of that leader's term.
+    async fn release_openraft_lease(&self, vote: Vote) -> Result<(), Fatal<Types>> {
+        let leader = vote.leader_id.voted_for;
+        if leader == self.id {
+            return Ok(());
+        }
+        // A leader transfer to another server has no other effect on this server.
+        let transfer = TransferLeaderRequest::new(vote, leader, None);
+        self.raft.handle_transfer_leader(transfer).await.map(drop)
+    }
+}
