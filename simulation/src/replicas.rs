@@ -2,7 +2,7 @@
 //!
 //! A run has these phases, and ends at its first violation:
 //!
-//! 1. Random [faults](fault) overlap, including damage that a server detects by itself.
+//! 1. The RTT doubles briefly. Then random [faults](fault) overlap, including damage that a server detects by itself.
 //! 2. A minority has lasting faults, and the rest must make progress ([`liveness`]).
 //! 3. One store is damaged in a way that only the leader's consistency check can find.
 //! 4. In some runs, a large snapshot crosses a bad link, and the store reaches its quota ([`capacity`]).
@@ -16,6 +16,7 @@ mod capacity;
 mod client;
 mod fault;
 mod liveness;
+mod membership;
 mod plan;
 mod server;
 mod world;
@@ -100,6 +101,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
 impl World {
     fn run_phases(&mut self) -> Checked {
         self.start()?;
+        self.double_round_trip()?;
         self.inject_random_faults()?;
         self.heal();
         self.wait_until_healthy()?;
@@ -138,6 +140,18 @@ impl World {
             true => Ok(()),
             false => Err(self.violation("the leader changed although there was no fault")),
         }
+    }
+
+    /// Doubles the RTT until the cluster has made progress. The highest RTT then exceeds the followers' lease.
+    fn double_round_trip(&mut self) -> Checked {
+        let rtt = self.cluster.plan.rtt;
+        self.cluster.record.fault("latency", "the RTT doubles");
+        self.sim.set_round_trip_time(2 * rtt);
+        // Operations that started at the old RTT must not count as progress.
+        self.run_for(4 * rtt.as_millis() as u64)?;
+        self.wait_for_progress("at twice the usual RTT")?;
+        self.sim.set_round_trip_time(rtt);
+        Ok(())
     }
 
     /// Damages one store so that it stays valid, while no other fault is active.

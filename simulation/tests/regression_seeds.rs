@@ -24,7 +24,7 @@ const PROXY_BUGS_WITHIN: &str = "20";
 const REPLICA_BUGS_WITHIN: &str = "40";
 /// The planted bugs of the replica simulation, each with a part of the violation that it must cause. A bug without such
 /// a text can break several properties.
-const REPLICA_BUGS: [(&str, &str); 17] = [
+const REPLICA_BUGS: [(&str, &str); 20] = [
     ("old-id-reused", ""),
     ("damage-ignored", ""),
     ("wiped-unconfirmed", "no intact copy exists"),
@@ -35,6 +35,9 @@ const REPLICA_BUGS: [(&str, &str); 17] = [
     ("removal-unchecked", "unsafe membership changes"),
     ("short-heartbeat-timeout", ""),
     ("fixed-timeouts", ""),
+    ("fixed-lease", "made no progress"),
+    ("only-voter-loses-quorum", "made no progress"),
+    ("removed-voter-retained", "stayed as a learner"),
     ("hung-leader-stays", "whose disk hangs was not replaced"),
     ("minority-leader-blocks-election", "made no progress"),
     ("dead-leader-unnoticed", "did not report a silent server"),

@@ -7,20 +7,19 @@
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::JoinHandle;
-use trireme_raft::ReplicaStatus;
 
+use super::membership::CHANGE_MS;
 use super::world::{Checked, Remedy, World};
 use crate::machine::name;
-use crate::server::member;
 
-/// Time within which a healthy cluster must add or remove a learner.
-const CHANGE_MS: u64 = 30_000;
 /// Time for a harmful membership change to take effect, if the leader accepts it.
 const HARM_MS: u64 = 1_500;
 /// Time within which a leader whose disk hangs must be replaced.
 const TRANSFER_MS: u64 = 10_000;
 /// Time within which the servers' health reports must reflect the lasting faults.
 const REPORT_MS: u64 = 20_000;
+/// Probability that the learner is added while another membership change is incomplete.
+const INTERRUPTED_REMOVAL_PROBABILITY: f64 = 0.25;
 const SLOW_LINK_BYTES_PER_S: u64 = 16_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,12 +62,19 @@ const LASTING_FAULTS: [LastingFault; 9] = [
     HungDisk,
 ];
 
+/// The faults with which a leader keeps sending heartbeats, so that no election timeout replaces it. A leader gets these
+/// faults more often than the others.
+const LEADER_FAULTS: [LastingFault; 3] = [CannotReceive, PartlyConnected, HungDisk];
+
 impl World {
     pub fn check_liveness(&mut self) -> Checked {
         let cluster = self.cluster.clone();
         let learner = cluster.plan.servers + 1;
         self.add_machine(learner);
-        self.set_learner(learner, true)?;
+        match self.random.random_bool(INTERRUPTED_REMOVAL_PROBABILITY) {
+            true => self.add_learner_during_removal(learner, learner + 1)?,
+            false => self.add_learner(learner)?,
+        }
         self.stop(learner, true);
 
         let mut quorum = self.servers();
@@ -81,7 +87,11 @@ impl World {
         let faulty = quorum.split_off(quorum.len() - cluster.plan.minority());
         let mut faults = Vec::new();
         for machine in faulty {
-            let fault = *LASTING_FAULTS.choose(&mut self.random).unwrap_or(&Crashed);
+            let candidates: &[_] = match Some(machine) == leader && self.random.random() {
+                true => &LEADER_FAULTS,
+                false => &LASTING_FAULTS,
+            };
+            let fault = *candidates.choose(&mut self.random).unwrap_or(&Crashed);
             faults.push((machine, fault));
             self.inject_lasting(fault, machine, quorum[0])?;
         }
@@ -112,7 +122,7 @@ impl World {
         }
         self.check_reports(&quorum, &faults)?;
         self.heal();
-        self.set_learner(learner, false)
+        self.remove_member(learner)
     }
 
     /// Checks that the servers' own reports tell the quorum from the faulty servers.
@@ -149,28 +159,6 @@ impl World {
                 servers.all(|server| unresponsive.contains(&server.id))
             },
         )
-    }
-
-    /// Adds or removes a learner, and retries until the leader has committed the change.
-    fn set_learner(&mut self, id: u64, is_member: bool) -> Checked {
-        let mut request: Option<JoinHandle<_>> = None;
-        let is_done = |status: ReplicaStatus| status.members.contains_key(&id) == is_member;
-        let failure = "a learner was not added or removed";
-        self.wait(CHANGE_MS, failure, |world| {
-            if request.as_ref().is_some_and(|it| !it.is_finished()) {
-                return false;
-            }
-            if world.leader_status().is_some_and(is_done) {
-                return true;
-            }
-            request = world.cluster.on_leader(|leader| async move {
-                match is_member {
-                    true => leader.add_learner(id, member(id)).await,
-                    false => leader.remove(id).await,
-                }
-            });
-            false
-        })
     }
 
     fn inject_lasting(&mut self, fault: LastingFault, machine: u64, neighbor: u64) -> Checked {

@@ -52,6 +52,12 @@ pub enum Bug {
     ShortHeartbeatTimeout,
     /// The timeouts do not adapt to the RTT.
     FixedTimeouts,
+    /// The leader's lease expires before a distant quorum can renew it.
+    FixedLease,
+    /// The only voter reports a lost quorum when its learner stops responding.
+    OnlyVoterLosesQuorum,
+    /// A voter whose removal was interrupted stays in the cluster as a learner.
+    RemovedVoterRetained,
     /// A leader whose disk hangs keeps the leadership.
     HungLeaderStays,
     /// A leader that reaches only a minority keeps that minority from voting for another leader.
@@ -68,7 +74,7 @@ pub enum Bug {
     SpaceNotFreed,
 }
 
-pub const BUGS: [(&str, Bug); 17] = [
+pub const BUGS: [(&str, Bug); 20] = [
     ("old-id-reused", Bug::OldIdReused),
     ("damage-ignored", Bug::DamageIgnored),
     ("wiped-unconfirmed", Bug::WipedUnconfirmed),
@@ -79,6 +85,9 @@ pub const BUGS: [(&str, Bug); 17] = [
     ("removal-unchecked", Bug::RemovalUnchecked),
     ("short-heartbeat-timeout", Bug::ShortHeartbeatTimeout),
     ("fixed-timeouts", Bug::FixedTimeouts),
+    ("fixed-lease", Bug::FixedLease),
+    ("only-voter-loses-quorum", Bug::OnlyVoterLosesQuorum),
+    ("removed-voter-retained", Bug::RemovedVoterRetained),
     ("hung-leader-stays", Bug::HungLeaderStays),
     (
         "minority-leader-blocks-election",
@@ -99,6 +108,9 @@ impl Bug {
             Bug::RemovalUnchecked => FaultPoint::RemoveUnchecked,
             Bug::ShortHeartbeatTimeout => FaultPoint::ShortRpcTimeout,
             Bug::FixedTimeouts => FaultPoint::IgnoreRoundTrip,
+            Bug::FixedLease => FaultPoint::FixedLease,
+            Bug::OnlyVoterLosesQuorum => FaultPoint::OnlyVoterNeedsAcks,
+            Bug::RemovedVoterRetained => FaultPoint::RetainRemovedVoters,
             Bug::HungLeaderStays => FaultPoint::SkipDiskTransfer,
             Bug::MinorityLeaderBlocksElection => FaultPoint::HeartbeatWithoutQuorum,
             Bug::DeadLeaderUnnoticed => FaultPoint::TrustSilentPeer,

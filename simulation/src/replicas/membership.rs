@@ -1,0 +1,92 @@
+//! Membership changes that an operator requests from a healthy cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use trireme_raft::{Replica, ReplicaStatus};
+
+use super::world::{Checked, World};
+use crate::server::member;
+
+/// Time within which a healthy cluster must complete a membership change.
+pub const CHANGE_MS: u64 = 30_000;
+/// Interval at which the operator checks for joint consensus, which can be as short as one fsync.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+impl World {
+    pub fn add_learner(&mut self, id: u64) -> Checked {
+        self.change(
+            "a learner was not added",
+            |leader| async move { leader.add_learner(id, member(id)).await },
+            |status| status.members.contains_key(&id),
+        )
+    }
+
+    pub fn remove_member(&mut self, id: u64) -> Checked {
+        self.change(
+            "a member was not removed",
+            |leader| async move { leader.remove(id).await },
+            |status| !status.members.contains_key(&id),
+        )
+    }
+
+    /// Adds a temporary voter, and cancels the request for its removal during joint consensus. Then adds a learner,
+    /// which must complete the removal.
+    pub fn add_learner_during_removal(&mut self, learner: u64, voter: u64) -> Checked {
+        self.add_machine(voter);
+        self.add_learner(voter)?;
+        self.change(
+            "a learner was not promoted",
+            |leader| async move { leader.promote(voter).await },
+            |status| status.voters.contains(&voter) && !status.in_joint_consensus,
+        )?;
+        self.cluster.record.note("operator", "cancels a removal");
+        self.change(
+            "a removal did not start",
+            |leader| async move {
+                let entered = async {
+                    while !leader.status().in_joint_consensus {
+                        tokio::time::sleep(POLL_INTERVAL).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = entered => {}
+                    _ = leader.remove(voter) => {}
+                }
+            },
+            |status| status.in_joint_consensus || !status.members.contains_key(&voter),
+        )?;
+        self.add_learner(learner)?;
+        self.wait(CHANGE_MS, "a removed voter stayed as a learner", |world| {
+            let status = world.leader_status();
+            status.is_some_and(|status| !status.members.contains_key(&voter))
+        })?;
+        self.stop(voter, true);
+        Ok(())
+    }
+
+    /// Repeats a request to the leader until the request has returned and the leader's status satisfies `is_done`.
+    fn change<F>(
+        &mut self,
+        failure: &str,
+        request: impl Fn(Arc<Replica>) -> F,
+        is_done: impl Fn(ReplicaStatus) -> bool,
+    ) -> Checked
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let mut pending: Option<JoinHandle<_>> = None;
+        self.wait(CHANGE_MS, failure, |world| {
+            if pending.as_ref().is_some_and(|it| !it.is_finished()) {
+                return false;
+            }
+            if world.leader_status().is_some_and(&is_done) {
+                return true;
+            }
+            pending = world.cluster.on_leader(&request);
+            false
+        })
+    }
+}
