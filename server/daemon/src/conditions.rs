@@ -13,9 +13,9 @@ use trireme_mesh::conditions::{CONTROLLER, plan, warnings};
 use trireme_model::kinds::Kinds;
 use trireme_xds_server::MeshSource;
 
-use crate::control_loop::resume_panic;
 use crate::event;
 use crate::execute::execute;
+use crate::mesh::read_off_runtime;
 
 /// Minimum interval between evaluations of the mesh objects' status. A burst of changes, such as `kubectl apply` of a
 /// directory, is then evaluated only once, after all the objects that refer to each other have been created.
@@ -84,14 +84,8 @@ pub async fn run(
         }
         changes.mark_unchanged();
         let now = jiff::Timestamp::now();
-        // The analysis covers the whole mesh, so it runs off the async runtime.
-        let (source, guard) = (source.clone(), source.lock_updates().await);
-        let analyze = move || {
-            let _guard = guard;
-            source.with(|mesh| (plan(mesh, now), warnings(mesh)))
-        };
-        let analysis = resume_panic(tokio::task::spawn_blocking(analyze).await);
-        let Some((plan, warnings)) = analysis.flatten() else {
+        let analysis = read_off_runtime(&source, move |mesh| (plan(mesh, now), warnings(mesh)));
+        let Some((plan, warnings)) = analysis.await else {
             continue;
         };
         record_new(&recorder, &mut recorded, warnings, now);

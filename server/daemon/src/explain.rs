@@ -11,17 +11,19 @@ use trireme_proto::v1::{ExplainRouteReply, ExplainRouteRequest};
 use trireme_proxy_core::head::RequestHead;
 use trireme_xds_server::MeshSource;
 
-pub fn explain(
+use crate::mesh::read_off_runtime;
+
+pub async fn explain(
     source: &MeshSource,
-    query: &ExplainRouteRequest,
+    query: ExplainRouteRequest,
 ) -> Result<ExplainRouteReply, Status> {
-    let request = request(query)?;
-    let result = source.with(|mesh| {
-        let workload = workload(mesh, query)?;
+    let request = request(&query)?;
+    let result = read_off_runtime(source, move |mesh| {
+        let workload = workload(mesh, &query)?;
         let explanation = route(mesh, &workload, &request);
-        Ok(reply(query, &workload, &explanation))
+        Ok(reply(&query, &workload, &explanation))
     });
-    result.unwrap_or_else(|| {
+    result.await.unwrap_or_else(|| {
         Err(Status::unavailable(
             "this server has not loaded the cluster's objects yet; try again",
         ))

@@ -19,6 +19,7 @@ use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds_server::mesh::{IdentifyFn, Principal};
 use trireme_xds_server::{Admit, MeshSource};
 
+use crate::control_loop::resume_panic;
 use crate::execute::TimeSlice;
 use crate::stored::{self, object};
 
@@ -57,6 +58,19 @@ pub async fn run_informer(
             () = shutdown.cancelled() => return,
         }
     }
+}
+
+/// Calls `read` on another thread, for work whose cost grows with the mesh. Returns `None` until the mesh is loaded.
+pub async fn read_off_runtime<T: Send + 'static>(
+    source: &MeshSource,
+    read: impl FnOnce(&trireme_mesh::Mesh) -> T + Send + 'static,
+) -> Option<T> {
+    let (source, guard) = (source.clone(), source.lock_updates().await);
+    let reading = tokio::task::spawn_blocking(move || {
+        let _guard = guard;
+        source.with(read)
+    });
+    resume_panic(reading.await).flatten()
 }
 
 /// Lists the mesh's objects, then watches them until the watch ends or an error occurs. Returns the reason for

@@ -72,7 +72,8 @@ impl Mesh for MeshService {
     ) -> Result<Response<ExplainRouteReply>, Status> {
         let namespace = &request.get_ref().from_namespace;
         Permission::ExplainRoute { namespace }.require(&request)?;
-        crate::explain::explain(&self.source, &request.into_inner()).map(Response::new)
+        let explained = crate::explain::explain(&self.source, request.into_inner()).await;
+        explained.map(Response::new)
     }
 }
 
