@@ -3,6 +3,7 @@
 //! Each chunk is rendered as a list of its own, by the same code as a small list. The encoders join the elements of
 //! these lists and add the enclosing object once.
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -63,17 +64,15 @@ impl Rendering {
     }
 
     /// Returns the chunk's elements as JSON, separated by commas.
-    fn elements(&self, chunk: &Listing) -> Result<Vec<u8>, Status> {
+    fn elements(&self, chunk: &Listing) -> Result<Bytes, Status> {
         if self.beta {
             let mut array = Vec::new();
             write(&mut array, &self.value(chunk)?[self.elements_field()]);
-            return Ok(array[1..array.len() - 1].to_vec());
+            return Ok(Bytes::copy_from_slice(&array[1..array.len() - 1]));
         }
         let head_bytes = self.json(&chunk.without_items())?.len() - LIST_END.len();
-        let mut json = self.json(chunk)?;
-        json.truncate(json.len() - LIST_END.len());
-        json.drain(..head_bytes);
-        Ok(json)
+        let json = Bytes::from(self.json(chunk)?);
+        Ok(json.slice(head_bytes..json.len() - LIST_END.len()))
     }
 }
 
@@ -125,7 +124,7 @@ impl ChunkEncoder for JsonEncoder {
             true if self.metadata_last => format!("],\"metadata\":{}}}", chunk.metadata()).into(),
             true => LIST_END.to_vec(),
         };
-        let json = [separator, self.rendering.elements(chunk)?, tail].concat();
+        let json = [&separator[..], &self.rendering.elements(chunk)?, &tail].concat();
         Ok(match &mut self.indenter {
             Some(indenter) => indenter.indent(&json),
             None => json,
