@@ -34,7 +34,7 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Starts a local test cluster. If `to_be_upgraded` is set and the binary of an earlier release is available, the
+    /// Starts a local test cluster. If `to_be_upgraded` is set and the binary of the latest release is available, the
     /// cluster starts with that binary, so that a rolling upgrade can be tested.
     pub fn start(servers: usize, nodes: usize, to_be_upgraded: bool) -> Result<Self> {
         let scratch = tempfile::Builder::new()
@@ -42,7 +42,8 @@ impl Machines {
             .tempdir_in("/var/tmp")?;
         let program = e2e::cluster::trireme()?;
         let older = match to_be_upgraded {
-            true => release::program(release::FIRST, scratch.path(), "a rolling upgrade")?,
+            // The first release cannot run every workload, because it has no StatefulSets.
+            true => release::program(release::LATEST, scratch.path(), "a rolling upgrade")?,
             false => None,
         };
         let names = |role: &str, count: usize| -> Vec<String> {

@@ -325,12 +325,12 @@ fn run_on_local_cluster(
                 }
             }
         }
-        if end.is_none() {
-            break;
-        }
         // Drop the `upgrade` fault after the first pass through the faults, because the cluster already runs the
         // current release.
         faults.retain(|fault| fault.name != "upgrade");
+        if end.is_none() || faults.is_empty() {
+            break;
+        }
         faults.shuffle(random);
     }
     machines.end()

@@ -232,7 +232,7 @@ fn nodes_fail_over_to_servers_that_joined_later() -> Result<()> {
     machines.end()
 }
 
-/// The first release serves as the planted bug: its node agents do not discover servers.
+/// The latest release serves as the planted bug: its node agents do not discover servers.
 #[test]
 #[ignore = "takes about a minute"]
 fn late_servers_finds_missing_server_discovery() -> Result<()> {
