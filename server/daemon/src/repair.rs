@@ -233,7 +233,7 @@ async fn confirm_quorum(
         ensure!(
             !identity.others.is_empty(),
             "{cause}: the store is damaged, and {MEMBERS_FILE} lists no servers. If the cluster has other servers, start \
-             this server with --join HOST:PORT to repair it. Otherwise, {NO_COPY_ADVICE}"
+             this server with --join HOST:PORT instead of --bootstrap to repair it. Otherwise, {NO_COPY_ADVICE}"
         );
         known = query_members(identity, &transport.api_tls).await?;
     }

@@ -30,10 +30,15 @@ fn corrupt_manifest(cluster: &Cluster, server: &str) -> Result<()> {
     Ok(file.write_all_at(&[byte ^ 1], OFFSET as u64)?)
 }
 
-fn server_id(cluster: &Cluster, server: &str) -> Result<u64> {
+fn identity(cluster: &Cluster, server: &str) -> Result<serde_json::Value> {
     let text = std::fs::read(cluster.data().join(server).join("server.json"))?;
-    let identity: serde_json::Value = serde_json::from_slice(&text)?;
-    identity["id"].as_u64().context("server.json has no ID")
+    Ok(serde_json::from_slice(&text)?)
+}
+
+fn server_id(cluster: &Cluster, server: &str) -> Result<u64> {
+    identity(cluster, server)?["id"]
+        .as_u64()
+        .context("server.json has no ID")
 }
 
 /// Waits until a server has a new ID, and the cluster again consists of exactly three healthy voters.
@@ -50,6 +55,41 @@ fn wait_until_repaired(cluster: &Cluster, server: &str, old_id: u64) -> Result<(
         Ok(())
     })?;
     Ok(())
+}
+
+/// Waits until the last line of a server's log contains all of `parts`.
+fn wait_for_exit_message(cluster: &Cluster, server: &str, parts: &[&str]) -> Result<()> {
+    let log = cluster.data().join(format!("logs/{server}.log"));
+    eventually("the server names the next step", TIMEOUT, || {
+        let log = std::fs::read_to_string(&log)?;
+        let last = log.lines().last().unwrap_or_default();
+        ensure!(parts.iter().all(|part| last.contains(part)), "{last}");
+        Ok(())
+    })?;
+    Ok(())
+}
+
+#[test]
+fn a_damaged_server_that_knows_no_peers_is_repaired_through_join() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "0"])?;
+    let old_id = server_id(&cluster, "server-1")?;
+    let mut args = cluster.stop_machine("server-1", Signal::SIGKILL)?;
+    corrupt_manifest(&cluster, "server-1")?;
+    std::fs::remove_file(cluster.data().join("server-1/members.json"))?;
+    cluster.start_machine("server-1", &trireme()?, &args)?;
+    wait_for_exit_message(
+        &cluster,
+        "server-1",
+        &["--join HOST:PORT instead of --bootstrap"],
+    )?;
+
+    let peer = identity(&cluster, "server-2")?;
+    let address = peer["api_address"].as_str().context("no API address")?;
+    args.retain(|arg| arg != "--bootstrap");
+    args.extend(["--join".into(), address.into()]);
+    cluster.start_machine("server-1", &trireme()?, &args)?;
+    wait_until_repaired(&cluster, "server-1", old_id)?;
+    cluster.down()
 }
 
 #[test]
@@ -94,17 +134,11 @@ fn damaged_servers_repair_themselves_until_no_intact_copy_is_left() -> Result<()
         cluster.start_machine(server, &trireme()?, args)?;
     }
     for (server, _, before) in &stopped {
-        let log = cluster.data().join(format!("logs/{server}.log"));
-        eventually("the server names the recovery command", TIMEOUT, || {
-            let log = std::fs::read_to_string(&log)?;
-            let last = log.lines().last().unwrap_or_default();
-            ensure!(
-                last.contains("no other server has an intact copy"),
-                "{last}"
-            );
-            ensure!(last.contains("trireme backup restore"), "{last}");
-            Ok(())
-        })?;
+        let advice = [
+            "no other server has an intact copy",
+            "trireme backup restore",
+        ];
+        wait_for_exit_message(&cluster, server, &advice)?;
         ensure!(
             files(&cluster, server, "")? == *before,
             "{server} changed its store"
