@@ -2,6 +2,8 @@
 //! the request or would not show the response, the input is sent as a raw HTTPS request instead. Each case must fail
 //! with the same status code, reason and field path as in Kubernetes, and must not change any object.
 
+#[path = "e2e_bad_input/blocked_runtime.rs"]
+mod blocked_runtime;
 #[path = "e2e_bad_input/limits.rs"]
 mod limits;
 #[path = "e2e_bad_input/load.rs"]
