@@ -11,10 +11,16 @@ use clap::Args;
 use tokio_util::sync::CancellationToken;
 use trireme_identity::CERTIFICATE_LIFETIME;
 use trireme_server::backup::Schedule;
-use trireme_server::{HEARTBEAT_MIN_MS, RestartToRepair, ServerOptions, Start, Timing};
+use trireme_server::{
+    HEARTBEAT_MIN_MS, RestartToRepair, ServerOptions, Start, Timing, is_disk_full,
+};
 
 use crate::audit::Audit;
 use crate::notify;
+
+/// Pause before a server restarts because its disk is full. Each restart reads the whole store, and logs an error if the
+/// disk is still full.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -104,7 +110,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         Some(name) => name,
         None => host_name()?,
     };
-    let has_joined = options.data.join("server.json").exists();
+    let identity_file = options.data.join("server.json");
+    let has_joined = identity_file.exists();
     let start = if options.bootstrap {
         Start::Bootstrap
     } else if !options.join.is_empty() {
@@ -166,13 +173,22 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         audit: options.audit.into_options(),
         version: crate::version::semver(),
     };
-    match trireme_server::run(options, notify::ready(), shutdown).await {
-        Err(error) if error.is::<RestartToRepair>() => {
-            tracing::error!(%error, "restarting");
-            Err(error.context(format!("failed to restart the server: {}", restart())))
+    let Err(error) = trireme_server::run(options, notify::ready(), shutdown.clone()).await else {
+        return Ok(());
+    };
+    if error.is::<RestartToRepair>() {
+        tracing::error!(%error, "restarting");
+    } else if is_disk_full(&error) && identity_file.exists() {
+        let cause = format!("{error:#}");
+        tracing::error!(cause, "disk full: restarting until space is available");
+        let pause = tokio::time::sleep(DISK_FULL_RETRY_INTERVAL);
+        if shutdown.run_until_cancelled(pause).await.is_none() {
+            return Err(error);
         }
-        result => result,
+    } else {
+        return Err(error);
     }
+    Err(error.context(format!("failed to restart the server: {}", restart())))
 }
 
 /// Replaces this process with a new run of the same command. The process ID stays the same, so the restart works with

@@ -11,9 +11,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const SERVERS: usize = 3;
-/// Mount option that sets the size of each server's tmpfs data disk. The size is enough for a small store plus the free
+/// Mount options that set the size of each server's tmpfs data disk. The size is enough for a small store plus the free
 /// space that a server keeps in reserve.
-const DISK: &str = "size=256m";
+const DISK: &str = "size=256m,nr_inodes=1000";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The file systems that the test has mounted. They are unmounted on drop, unless `trireme down` has already unmounted
@@ -28,13 +28,13 @@ impl Drop for Disks {
     }
 }
 
-#[test]
-fn full_disk_rejects_writes_and_recovers() -> Result<()> {
+/// Starts a cluster in which each server has its own small disk.
+fn up_on_small_disks(servers: usize) -> Result<(Disks, Cluster)> {
     let scratch = tempfile::Builder::new()
         .prefix("trireme-e2e-")
         .tempdir_in("/var/tmp")?;
     let mut disks = Disks(Vec::new());
-    for number in 1..=SERVERS {
+    for number in 1..=servers {
         let path = scratch
             .path()
             .join("cluster")
@@ -50,7 +50,16 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
         .with_context(|| format!("failed to mount {}", path.display()))?;
         disks.0.push(path);
     }
-    let cluster = Cluster::up_in(scratch, &["--servers", "3", "--nodes", "0"])?;
+    let cluster = Cluster::up_in(
+        scratch,
+        &["--servers", &servers.to_string(), "--nodes", "0"],
+    )?;
+    Ok((disks, cluster))
+}
+
+#[test]
+fn full_disk_rejects_writes_and_recovers() -> Result<()> {
+    let (disks, cluster) = up_on_small_disks(SERVERS)?;
     let kubectl = cluster.kubectl("1.37")?;
     kubectl.ok(&["create", "configmap", "before", "--from-literal=a=b"])?;
 
@@ -103,6 +112,56 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
         names.contains("configmap/before") && names.contains("configmap/after"),
         "a ConfigMap was lost: {names}"
     );
+    cluster.down()
+}
+
+/// Nothing supervises the servers of this cluster, so the server must restart itself.
+#[test]
+fn a_server_recovers_from_a_write_that_failed_for_lack_of_space() -> Result<()> {
+    let (disks, cluster) = up_on_small_disks(1)?;
+    let kubectl = cluster.kubectl("1.37")?;
+    kubectl.ok(&["create", "configmap", "before"])?;
+    let ensure_logged = |text: &str| {
+        let log = std::fs::read_to_string(cluster.data().join("logs/server-1.log"))?;
+        ensure!(log.contains(text), "{}", cluster.logs());
+        Ok(())
+    };
+
+    // Use up the inodes. The server measures only free bytes, so it keeps writing until it needs a new file.
+    let fillers = disks.0[0].join("fillers");
+    std::fs::create_dir(&fillers)?;
+    let create = |number: &u32| std::fs::File::create(fillers.join(number.to_string())).is_ok();
+    let value = cluster.scratch().join("value");
+    std::fs::write(&value, "x".repeat(1_000_000))?;
+    let (from_file, mut writes) = (format!("--from-file={}", value.display()), 0);
+    eventually("a write fails", TIMEOUT, || {
+        (0..).take_while(create).for_each(drop);
+        writes += 1;
+        let name = format!("large-{writes}");
+        kubectl.run(&[
+            "create",
+            "configmap",
+            &name,
+            &from_file,
+            "--request-timeout=5s",
+        ])?;
+        ensure_logged("the store has failed")
+    })?;
+
+    // Replace the lack of inodes with a lack of bytes.
+    let filler = disks.0[0].join("filler");
+    std::fs::rename(fillers.join("0"), &filler)?;
+    fill(&filler)?;
+    std::fs::remove_dir_all(&fillers)?;
+    eventually("the store does not open", TIMEOUT, || {
+        ensure_logged("opening the store requires")
+    })?;
+
+    std::fs::remove_file(&filler)?;
+    eventually("the server serves its data again", TIMEOUT, || {
+        kubectl.ok(&["get", "configmap", "before", "--request-timeout=5s"])
+    })?;
+    kubectl.ok(&["create", "configmap", "after"])?;
     cluster.down()
 }
 
