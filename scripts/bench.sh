@@ -25,11 +25,12 @@ case "${1:-all}" in
     $sudo "$CARGO_TARGET_DIR/release/bench" node "$@"
     ;;
   release)
-    # The released binary is not stored in the repository.
+    # The released binary is not stored in the repository. RELEASE selects its commit.
     shift; scripts/setup.sh bench
-    archive="${TRIREME_RELEASES:-../shared/releases}/12b4c14/trireme.zst"
+    release=${RELEASE:-5c8f601f}
+    archive="${TRIREME_RELEASES:-../shared/releases}/$release/trireme.zst"
     if [ ! -e "$archive" ]; then
-      echo "bench: $archive not found, skipping the comparison (set TRIREME_RELEASES to the directory that contains 12b4c14/)"
+      echo "bench: $archive not found, skipping the comparison (set TRIREME_RELEASES to the directory that contains $release/)"
       exit 0
     fi
     old=$(mktemp)
