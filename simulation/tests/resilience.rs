@@ -5,8 +5,8 @@ use std::process::{Command, Output};
 
 /// Number of outlier detection scenarios: one for each of the seven ejection reasons, and one for all of them together.
 const OUTLIER_SCENARIOS: usize = 8;
-/// Number of circuit breaker scenarios: six for HTTP at each of the two routing priorities, and two for TCP.
-const BREAKER_SCENARIOS: usize = 14;
+/// Number of circuit breaker scenarios: seven for HTTP at each of the two routing priorities, and two for TCP.
+const BREAKER_SCENARIOS: usize = 16;
 
 fn simulate(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_simulation"))

@@ -1,5 +1,5 @@
-//! Circuit breakers: per-priority limits on connections, pending requests, active requests and retries. Like Envoy's
-//! `ResourceLimit`, a limit admits new work while the current count is below the maximum.
+//! Circuit breakers: per-priority limits on connections, connection pools, pending requests, active requests and
+//! retries. Like Envoy's `ResourceLimit`, a limit admits new work while the current count is below the maximum.
 //!
 //! Admission returns a [`Permit`] that releases its slot when dropped, so a cancelled or failed request cannot leak a
 //! slot. The counters are atomic: all workers share one circuit breaker per cluster and together never exceed a limit.
@@ -21,6 +21,8 @@ pub enum Resource {
     Requests,
     /// Retries that are in backoff or in flight.
     Retries,
+    /// HTTP connection pools of all workers.
+    Pools,
 }
 
 #[derive(Debug, Default)]
@@ -29,10 +31,10 @@ struct Counters {
     pending: AtomicU32,
     requests: AtomicU32,
     retries: AtomicU32,
+    pools: AtomicU32,
 }
 
-/// The current numbers of connections, pending requests, active requests and retries that count against an upstream
-/// cluster's circuit breaker. They are kept across configuration updates.
+/// An upstream cluster's current usage of each [`Resource`]. It is kept across configuration updates.
 #[derive(Debug, Default)]
 pub struct Counts {
     default: Counters,
@@ -50,6 +52,7 @@ impl Counts {
             Resource::Pending => &counters.pending,
             Resource::Requests => &counters.requests,
             Resource::Retries => &counters.retries,
+            Resource::Pools => &counters.pools,
         }
     }
 }
@@ -107,6 +110,7 @@ impl CircuitBreaker {
             Resource::Connections => threshold.max_connections,
             Resource::Pending => threshold.max_pending_requests,
             Resource::Requests => threshold.max_requests,
+            Resource::Pools => threshold.max_connection_pools,
             Resource::Retries => match &threshold.retry_budget {
                 Some(budget) => self.budget(priority, budget),
                 None => threshold.max_retries,

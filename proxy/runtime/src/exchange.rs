@@ -34,6 +34,7 @@ use crate::http::HttpConnection;
 use crate::net::{self, Stream};
 use crate::replay::{BodyProgress, MAX_RECORDED_BYTES, Recorder};
 use crate::telemetry::istio::Peer;
+use crate::worker::CreatePoolError;
 use crate::{mirror, rate_limit};
 
 /// The header that carries the client workload's metadata to the proxy of the server workload. The header is valid for
@@ -274,7 +275,10 @@ impl InFlight {
                 self.attempt = Some(attempt);
                 self.progress = progress;
             }
-            Err(error) => {
+            Err(CreatePoolError::Overflow) => {
+                self.progress = Some(Progress::Failed(Failure::Overflow));
+            }
+            Err(CreatePoolError::Tls(error)) => {
                 let failure =
                     Failure::Reset(ResetReason::LocalConnectionFailure, error.to_string());
                 self.progress = Some(Progress::Failed(failure));

@@ -9,11 +9,11 @@
 //! Unlike Envoy's pool, this pool avoids stalled HTTP/2 connections, whose upstream has stopped replenishing the
 //! connection's flow-control window.
 
+mod dialer;
+
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future as _;
-use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -21,23 +21,19 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use thiserror::Error;
-use tokio::io::AsyncWriteExt as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use trireme_proxy_core::config::{Http2Options, Priority, TcpKeepalive};
-use trireme_proxy_core::planted::{self, Bug};
+use trireme_proxy_core::config::{Http2Options, Priority};
 use trireme_proxy_core::upstream::{
     self, Admission, ClusterState, ConnectionPermit, Host, Lease as Permit,
     PendingPermit as WaitingLimit, PoolView,
 };
 
+pub use self::dialer::Dialer;
 use crate::deadline::Deadline;
 use crate::h1;
 use crate::h2;
-use crate::net::{ConnectOptions, Net, Stream};
-use crate::peer_cert;
 use crate::telemetry::stats::{ClusterStat, ClusterStats};
-use crate::tls;
 
 /// Envoy's default idle timeout for upstream connections.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -57,87 +53,6 @@ pub enum PoolError {
     /// The connect timeout expired.
     #[error("connection timeout")]
     Timeout,
-}
-
-/// Settings for opening connections to one host.
-pub struct Dialer {
-    /// Network implementation.
-    pub net: Rc<dyn Net>,
-    /// Address of the upstream host.
-    pub address: SocketAddr,
-    /// Source address to bind.
-    pub source: Option<SocketAddr>,
-    /// The TLS connector and the SNI to send to the upstream, or `None` for plaintext connections.
-    pub tls: Option<(
-        tokio_rustls::TlsConnector,
-        rustls::pki_types::ServerName<'static>,
-    )>,
-    /// URI SAN that the server's certificate must contain. With `None`, only the TLS configuration's own checks apply.
-    pub identity: Option<Arc<str>>,
-    /// Connect timeout, including the TLS handshake.
-    pub timeout: Duration,
-    /// TCP keepalive settings.
-    pub keepalive: Option<TcpKeepalive>,
-    /// PROXY protocol header to send before any other data.
-    pub proxy_header: Option<Vec<u8>>,
-}
-
-impl Dialer {
-    /// Opens a connection. The second value is `Some(true)` if ALPN selected HTTP/2, `Some(false)` if ALPN selected
-    /// HTTP/1.1, and `None` if ALPN selected no HTTP version.
-    ///
-    /// # Errors
-    /// Fails if connecting or the TLS handshake fails or times out.
-    pub async fn dial(&self) -> Result<(Stream, Option<bool>), PoolError> {
-        let dialing = async {
-            let options = ConnectOptions {
-                source: self.source,
-                keepalive: self.keepalive,
-            };
-            let mut stream = self.net.connect(self.address, options).await?;
-            if let Some(proxy_header) = &self.proxy_header {
-                stream.write_all(proxy_header).await?;
-            }
-            match &self.tls {
-                None => Ok((stream, None)),
-                Some((connector, name)) => {
-                    let stream = connector.connect(name.clone(), stream).await?;
-                    let session = stream.get_ref().1;
-                    if let Some(identity) = &self.identity
-                        && !planted::is_enabled(Bug::AnyServerIdentity)
-                    {
-                        peer_cert::verify_identity(session.peer_certificates(), identity)?;
-                    }
-                    let negotiated = session.alpn_protocol();
-                    let negotiated = negotiated
-                        .filter(|protocol| *protocol != tls::MESH_PROTOCOL.as_bytes())
-                        .map(|protocol| protocol == b"h2");
-                    Ok((Box::new(stream) as Stream, negotiated))
-                }
-            }
-        };
-        match tokio::time::timeout(self.timeout, dialing).await {
-            Ok(Ok(connected)) => Ok(connected),
-            Ok(Err(error)) => Err(PoolError::Connect(failure_reason(
-                &error,
-                self.tls.is_some(),
-            ))),
-            Err(_) => Err(PoolError::Timeout),
-        }
-    }
-}
-
-/// Formats a connect error as Envoy's transport failure reason.
-fn failure_reason(error: &io::Error, tls: bool) -> String {
-    let reason = match error.kind() {
-        io::ErrorKind::ConnectionRefused => "Connection refused",
-        io::ErrorKind::ConnectionReset => "Connection reset by peer",
-        io::ErrorKind::HostUnreachable => "No route to host",
-        io::ErrorKind::NetworkUnreachable => "Network is unreachable",
-        _ if tls => return format!("TLS_error:|{error}"),
-        _ => return format!("delayed connect error: {error}"),
-    };
-    format!("delayed connect error: {reason}")
 }
 
 /// A connection that is leased to one request.
@@ -353,6 +268,15 @@ impl HostPool {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.open.get() == 0 && self.connecting.get() == 0 && self.pending.borrow().is_empty()
+    }
+
+    /// Returns true if no request is using or waiting for one of the pool's connections.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        let multiplexed = self.multiplexed.borrow();
+        let unused = multiplexed.iter().filter(|it| it.usage.streams.get() == 0);
+        let unused = unused.count() + self.idle.borrow().len();
+        unused == self.open.get() as usize && self.pending.borrow().is_empty()
     }
 
     /// Acquires a connection and a circuit breaker permit for one request.

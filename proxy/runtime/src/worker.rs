@@ -15,10 +15,11 @@ use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
 use trireme_proxy_core::Nanos;
+use trireme_proxy_core::circuit_breaker::{Permit, Resource};
 use trireme_proxy_core::config::{Cluster, DownstreamTls, Priority, UpstreamBind, UpstreamTls};
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::format::StreamInfo;
-use trireme_proxy_core::upstream::{ClusterState, Host, LiveConfig};
+use trireme_proxy_core::upstream::{self, ClusterState, Host, LiveConfig};
 use trireme_xds::metadata::IDENTITY;
 
 use crate::fast_hash::FastHashBuilder;
@@ -63,6 +64,18 @@ struct PoolEntry {
     /// The version counter of the TLS secrets at the time when this pool's TLS settings were built. A newer version
     /// means that the settings must be rebuilt.
     secrets: Cell<u64>,
+    _permit: Permit,
+}
+
+/// The reason why a connection pool cannot be created.
+#[derive(Debug, thiserror::Error)]
+pub enum CreatePoolError {
+    /// The cluster has reached `max_connection_pools`.
+    #[error("overflow")]
+    Overflow,
+    /// The TLS configuration cannot be built.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
 }
 
 /// Tracks the number of open downstream connections.
@@ -102,7 +115,7 @@ pub struct ClusterTelemetry {
     pub stats: Arc<ClusterStats>,
     /// The service that the cluster represents.
     pub service: Option<Arc<Service>>,
-    key: Arc<trireme_proxy_core::upstream::ClusterStats>,
+    key: Arc<upstream::ClusterStats>,
 }
 
 /// State of one worker thread.
@@ -369,7 +382,7 @@ impl Worker {
     /// Returns the connection pool for a host and request type, creating it if needed.
     ///
     /// # Errors
-    /// Fails if the TLS configuration cannot be built.
+    /// Fails if the TLS configuration cannot be built, or if the circuit breaker allows no further pool.
     pub fn pool(
         &self,
         cluster: &Arc<ClusterState>,
@@ -378,7 +391,7 @@ impl Worker {
         http2: Option<bool>,
         client: Option<ConnectionAddresses>,
         authority: Option<&str>,
-    ) -> Result<Rc<HostPool>, TlsError> {
+    ) -> Result<Rc<HostPool>, CreatePoolError> {
         let config = &cluster.config;
         let source = client.and_then(|client| match config.connection.bind {
             // With the PROXY protocol, each client connection needs its own upstream connections, because the PROXY
@@ -418,6 +431,7 @@ impl Worker {
             return Ok(entry.pool.clone());
         }
         let dialer = dialer()?;
+        let permit = self.acquire_pool_permit(cluster, priority)?;
         let stats = self.cluster_telemetry(cluster).stats;
         let pool = HostPool::new(
             cluster.clone(),
@@ -433,9 +447,40 @@ impl Worker {
                 pool: pool.clone(),
                 config: config.clone(),
                 secrets: Cell::new(secrets),
+                _permit: permit,
             },
         );
         Ok(pool)
+    }
+
+    /// Counts a new pool against `max_connection_pools`. At the limit, closes idle pools of this worker to make room.
+    fn acquire_pool_permit(
+        &self,
+        cluster: &ClusterState,
+        priority: Priority,
+    ) -> Result<Permit, CreatePoolError> {
+        let is_replaceable = |key: &PoolKey, entry: &PoolEntry| {
+            key.high == (priority == Priority::High)
+                && entry.config.name == cluster.config.name
+                && entry.pool.is_idle()
+        };
+        loop {
+            if let Some(permit) = cluster.breaker.try_acquire(priority, Resource::Pools) {
+                return Ok(permit);
+            }
+            // Choose by address, because the order of the map differs between runs.
+            let mut pools = self.pools.borrow_mut();
+            let idle = pools
+                .iter()
+                .filter(|(key, entry)| is_replaceable(key, entry));
+            let first = idle.min_by_key(|(_, entry)| entry.pool.dialer().address);
+            let key = first.map(|(key, _)| key.clone());
+            let Some(entry) = key.and_then(|key| pools.remove(&key)) else {
+                upstream::ClusterStats::inc(&cluster.stats.upstream_cx_pool_overflow);
+                return Err(CreatePoolError::Overflow);
+            };
+            entry.pool.retire();
+        }
     }
 
     /// Builds the connection settings for a host.

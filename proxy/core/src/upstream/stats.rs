@@ -44,6 +44,7 @@ counters! {
     retry_or_shadow_abandoned "Requests too large to buffer for retries or mirrors.";
     upstream_cx_total "Upstream connections opened.";
     upstream_cx_overflow "Connection attempts that reached the connection circuit breaker.";
+    upstream_cx_pool_overflow "Requests rejected by the `max_connection_pools` circuit breaker.";
     upstream_cx_none_healthy "Requests for which no host was available.";
     upstream_cx_connect_fail "Connection attempts that failed.";
     upstream_cx_connect_timeout "Connection attempts that timed out.";

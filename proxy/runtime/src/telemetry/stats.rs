@@ -326,6 +326,7 @@ pub fn write(shared: &Shared, out: &mut String) {
             let breaker = &cluster.breaker;
             for (resource, gauge) in [
                 (Resource::Connections, "cx_open"),
+                (Resource::Pools, "cx_pool_open"),
                 (Resource::Pending, "rq_pending_open"),
                 (Resource::Requests, "rq_open"),
                 (Resource::Retries, "rq_retry_open"),

@@ -37,9 +37,10 @@ enum Breaker {
     Requests,
     Retries,
     RetryBudget,
+    ConnectionPools,
 }
 
-const BREAKERS: [(Breaker, &str); 8] = [
+const BREAKERS: [(Breaker, &str); 9] = [
     (Breaker::Connections, "max_connections"),
     (Breaker::HostConnections, "per_host_max_connections"),
     (Breaker::TcpConnections, "tcp_max_connections"),
@@ -48,6 +49,7 @@ const BREAKERS: [(Breaker, &str); 8] = [
     (Breaker::Requests, "max_requests"),
     (Breaker::Retries, "max_retries"),
     (Breaker::RetryBudget, "retry_budget"),
+    (Breaker::ConnectionPools, "max_connection_pools"),
 ];
 
 impl Breaker {
@@ -113,6 +115,7 @@ fn thresholds(case: Case, limit: Limit, bug: Option<Bug>) -> Thresholds {
             threshold.max_pending_requests = max;
         }
         Breaker::Requests => threshold.max_requests = max,
+        Breaker::ConnectionPools => threshold.max_connection_pools = max,
         Breaker::Retries => threshold.max_retries = max,
         Breaker::RetryBudget => {
             threshold.retry_budget = Some(RetryBudget {
@@ -196,7 +199,10 @@ impl Driver {
             (Breaker::PendingRequests, None) => true,
             // At a connection limit, the proxy opens no connection for an HTTP request, and the request stays pending.
             (Breaker::Connections | Breaker::HostConnections, None) => false,
-            (Breaker::PendingRequests | Breaker::Requests, Some(Response::Overloaded)) => false,
+            (
+                Breaker::PendingRequests | Breaker::Requests | Breaker::ConnectionPools,
+                Some(Response::Overloaded),
+            ) => false,
             // If a retry is rejected, the client receives the response to the first attempt.
             (breaker, Some(Response::Status(503))) if breaker.limits_retries() => false,
             (breaker, Some(Response::Closed)) if breaker.is_tcp() => false,
@@ -269,6 +275,11 @@ pub async fn run(mut scenario: Scenario, case: Case) -> anyhow::Result<Counts> {
     let (hosts, workers, http2) = match breaker {
         Breaker::Connections | Breaker::HostConnections | Breaker::PendingRequests => (1, 1, false),
         Breaker::TcpHostConnections => (1, 2, false),
+        // Round robin sends every request to a new host, so that each active request has its own pool.
+        Breaker::ConnectionPools => {
+            let max_requests = 2 * MAX_FILL_REQUESTS + RANDOM_ACTIONS;
+            (max_requests as usize, 1, random.random())
+        }
         Breaker::TcpConnections => (3, 2, false),
         Breaker::Requests | Breaker::Retries | Breaker::RetryBudget => (3, 2, random.random()),
     };
