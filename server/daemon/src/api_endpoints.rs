@@ -26,8 +26,6 @@ fn ready_addresses(status: &ReplicaStatus) -> Vec<SocketAddr> {
             **id == status.id || !(status.unresponsive.contains(id) || needs_snapshot(*id))
         })
         .filter_map(|id| status.members.get(id)?.api_address.parse().ok())
-        // Loopback addresses are never published, and the missing Endpoints must not be mistaken for deleted ones.
-        .filter(|address: &SocketAddr| !address.ip().is_loopback())
         .collect()
 }
 
@@ -46,7 +44,7 @@ pub async fn publish(replica: Arc<Replica>, api: Arc<Api>, shutdown: Cancellatio
             () = tokio::time::sleep(delay) => delay = POLL_INTERVAL,
             () = shutdown.cancelled() => return,
         }
-        if !published.is_empty() && api.is_api_service_missing() {
+        if !published.is_empty() && api.is_api_service_missing(&published) {
             tracing::info!("recreating the deleted kubernetes Service");
             published.clear();
             if let Err(error) = api.ensure_bootstrap().await {
@@ -62,23 +60,5 @@ pub async fn publish(replica: Arc<Replica>, api: Arc<Api>, shutdown: Cancellatio
                 }
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::secrets::tests::replica;
-
-    #[tokio::test]
-    async fn a_loopback_address_is_not_an_endpoint() {
-        let folder = tempfile::tempdir().unwrap();
-        let replica = replica(folder.path()).await;
-        let mut status = replica.status();
-        for (address, count) in [("192.0.2.1:6443", 1), ("127.0.0.1:6443", 0)] {
-            status.members.get_mut(&status.id).unwrap().api_address = address.into();
-            assert_eq!(ready_addresses(&status).len(), count, "{address}");
-        }
-        replica.shutdown().await;
     }
 }

@@ -136,12 +136,19 @@ pub(crate) async fn ensure(
 }
 
 /// Returns true if the `kubernetes` Service, its Endpoints or its EndpointSlice has been deleted.
-pub(crate) fn is_api_service_missing(store: &Store) -> bool {
-    let all = [kinds::SERVICE, kinds::ENDPOINTS, kinds::ENDPOINT_SLICE];
-    all.into_iter().any(|kind| {
+pub(crate) fn is_api_service_missing(store: &Store, published: &[SocketAddr]) -> bool {
+    let is_missing = |kind| {
         let target = Target::object(kind, API_NAMESPACE, API_SERVICE);
         matches!(store.read(&target.key()), Ok(None))
-    })
+    };
+    let has_endpoints = published.iter().any(is_endpoint);
+    is_missing(kinds::SERVICE)
+        || has_endpoints && (is_missing(kinds::ENDPOINTS) || is_missing(kinds::ENDPOINT_SLICE))
+}
+
+/// Returns true if pods can reach a server at this address.
+fn is_endpoint(address: &SocketAddr) -> bool {
+    !address.ip().is_loopback()
 }
 
 /// Writes the Endpoints and EndpointSlice of the `kubernetes` Service, which has no selector or pods.
@@ -150,12 +157,7 @@ pub(crate) async fn publish_servers(
     service_network: ServiceNetwork,
     addresses: &[SocketAddr],
 ) -> Result<(), Status> {
-    // Loopback addresses are not usable as endpoints.
-    let mut addresses: Vec<SocketAddr> = addresses
-        .iter()
-        .copied()
-        .filter(|address| !address.ip().is_loopback())
-        .collect();
+    let mut addresses: Vec<SocketAddr> = addresses.iter().copied().filter(is_endpoint).collect();
     if addresses.is_empty() {
         return Ok(());
     }

@@ -200,9 +200,9 @@ impl Api {
     }
 
     /// Returns true if the `kubernetes` Service or its endpoints have been deleted. Pods use that Service to reach the
-    /// API servers.
-    pub fn is_api_service_missing(&self) -> bool {
-        bootstrap::is_api_service_missing(&self.registry().store)
+    /// API servers. `published` is the last argument of [`Api::publish_servers`].
+    pub fn is_api_service_missing(&self, published: &[SocketAddr]) -> bool {
+        bootstrap::is_api_service_missing(&self.registry().store, published)
     }
 
     /// Runs the APIService controller until `cancel` is cancelled. The leader calls this method. The controller

@@ -493,6 +493,24 @@ async fn bootstrap_is_idempotent() {
         .await
         .ok();
     assert_eq!(slice["endpoints"].as_array().unwrap().len(), 2);
+
+    // A server on a loopback address has no endpoints, so only its Service can be missing.
+    let is_missing = |address: &str| {
+        cluster
+            .api
+            .is_api_service_missing(&[address.parse().unwrap()])
+    };
+    assert!(!is_missing("192.0.2.1:6443"));
+    cluster
+        .delete("/api/v1/namespaces/default/endpoints/kubernetes")
+        .await
+        .ok();
+    assert!(is_missing("192.0.2.1:6443") && !is_missing("127.0.0.1:6443"));
+    cluster
+        .delete("/api/v1/namespaces/default/services/kubernetes")
+        .await
+        .ok();
+    assert!(is_missing("127.0.0.1:6443"));
     for role in trireme_api::bootstrap_objects() {
         assert!(!role["metadata"]["name"].as_str().unwrap().is_empty());
     }
