@@ -59,7 +59,7 @@ pub(crate) async fn run(
         .await
         .is_some()
     {
-        let snapshot = fetcher.source.with(|mesh| {
+        let snapshot = crate::mesh::read_off_runtime(&fetcher.source, |mesh| {
             let needed = jwks::urls_to_fetch(mesh.view());
             let cached = mesh.view().jwks.iter();
             let unused: Vec<String> = cached
@@ -68,7 +68,7 @@ pub(crate) async fn run(
                 .collect();
             (needed, unused)
         });
-        let Some((needed, unused)) = snapshot else {
+        let Some((needed, unused)) = snapshot.await else {
             continue;
         };
         tasks.retain(|(url, timeout), _| needed.get(url) == Some(timeout));
