@@ -18,8 +18,7 @@ use trireme_server::{
 use crate::audit::Audit;
 use crate::notify;
 
-/// Pause before a server restarts because its disk is full. Each restart reads the whole store, and logs an error if the
-/// disk is still full.
+/// Pause before a server restarts because its disk is full. It limits the rate of restarts and of their log messages.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]

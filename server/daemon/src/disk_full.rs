@@ -6,15 +6,22 @@
 use std::io::ErrorKind;
 
 use trireme_raft::OpenError;
+use trireme_raft::fault_point::FaultPoint;
 
-/// Returns true if an error of [`run`](crate::run) ends as soon as the disk has free space.
+/// The messages of `ENOSPC` and `EDQUOT`. RocksDB and openraft pass on only the text of an error.
+const MESSAGES: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
+
+/// Returns true if [`run`](crate::run) failed for lack of disk space.
 pub fn is_disk_full(error: &anyhow::Error) -> bool {
+    if FaultPoint::ExitOnFullDisk.fires() {
+        return false;
+    }
     error.chain().any(|cause| {
-        let is_unopened = matches!(
+        let lacks_space_to_open = matches!(
             cause.downcast_ref(),
             Some(OpenError::Storage(error)) if error.kind() == ErrorKind::StorageFull
         );
-        // RocksDB and openraft pass on only the text of `ENOSPC`.
-        is_unopened || cause.to_string().contains("No space left on device")
+        let text = cause.to_string();
+        lacks_space_to_open || MESSAGES.iter().any(|message| text.contains(message))
     })
 }

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_client::{Client, ClientConfig};
 use trireme_proto::v1::Server;
 use trireme_raft::damage::is_io_error;
+use trireme_raft::fault_point::FaultPoint;
 use trireme_raft::repair::{Unrepairable, new_server_id, wait_for_intact_quorum};
 use trireme_raft::{Member, Replica};
 
@@ -254,7 +255,7 @@ pub async fn replace_store(
     transport: &PeerTransport,
     shutdown: &CancellationToken,
 ) -> Result<()> {
-    let may_be_intact = is_io_error(cause) && identity.member;
+    let may_be_intact = is_io_error(cause) && identity.member && !FaultPoint::NeverReopen.fires();
     let rejecting = transport.reject_peers().await?;
     let confirmed = {
         let mut confirming = pin!(confirm_quorum(directory, identity, cause, transport));

@@ -15,6 +15,7 @@ use trireme_dashboard::Dashboard;
 use trireme_identity::{OptionalClientAuth, ReloadableCertificate};
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::mesh_server::MeshServer;
+use trireme_raft::fault_point::FaultPoint;
 use trireme_raft::{Failure, Replica, Timing};
 use trireme_state::RangeRequest;
 use trireme_xds_server::{MeshSource, Registry};
@@ -172,7 +173,7 @@ pub async fn run(
         let mut leadership = replica.leadership();
         let failure = tokio::select! {
             // The request to become a member is forwarded to the leader's API port, so a leader must open that port.
-            Ok(_) = leadership.wait_for(|now| now.is_leader) => None,
+            Ok(_) = leadership.wait_for(|now| now.is_leader), if !FaultPoint::RepairedLeaderWaits.fires() => None,
             joined = become_member(&directory, &mut identity, &replica, &client_tls, &shutdown) => joined.map(|()| None)?,
             failure = replica.failed() => Some(failure),
         };
@@ -373,7 +374,9 @@ async fn load_or_create_identity(
         }
         // Add the addresses from `--join` to the stored list of other servers, because all servers in that list may
         // have been replaced while this server was down.
-        if let Start::Join { servers, .. } | Start::Resume { servers } = &options.start {
+        if let Start::Join { servers, .. } | Start::Resume { servers } = &options.start
+            && !FaultPoint::IgnoreJoin.fires()
+        {
             identity.others.retain(|known| !servers.contains(known));
             identity.others.extend(servers.iter().cloned());
         }

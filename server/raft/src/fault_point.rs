@@ -1,11 +1,12 @@
 //! Fault points, like FoundationDB's `BUGGIFY`: places where the simulator makes a replica take a rare but legal path.
 //!
-//! Some points instead plant a known bug, which the simulator must find.
+//! Some points instead plant a known bug, which the simulator must find. Bugs that need real files or processes are
+//! planted through the environment variable `TRIREME_PLANTED_BUG`, and `scripts/planted-bugs.sh` names their tests.
 //!
-//! Only the simulator installs a hook. Without one, a fault point costs one load and one branch. The points are not
-//! behind a Cargo feature, so that the simulator tests the build that ships.
+//! Only the simulator installs a hook. Without one, a fault point costs a few loads and branches. The points are not
+//! behind a Cargo feature, so that the tests run the build that ships.
 
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 /// Upper bound of an injected delay. It is longer than an election, so the leader can change during the delay.
@@ -51,7 +52,37 @@ pub enum FaultPoint {
     RejectDeletes,
     /// A planted bug: the history of a full store is not compacted, so deletes free no space.
     KeepHistory,
+    /// A planted bug: a clean shutdown records the store's files while a scrub is deleting some of them.
+    CloseDuringScrub,
+    /// A planted bug: corruption of the `Meta` column family is not reported as damage.
+    MisreportMetaDamage,
+    /// A planted bug: a damaged server keeps waiting for damaged peers that have exited.
+    ForgetDamagedPeer,
+    /// A planted bug: a repaired server that is the leader waits for its own API port, which is still closed.
+    RepairedLeaderWaits,
+    /// A planted bug: a restarted server ignores `--join`.
+    IgnoreJoin,
+    /// A planted bug: a server never opens its store again after an I/O error.
+    NeverReopen,
+    /// A planted bug: a server exits when a write fails for lack of space.
+    ExitOnFullDisk,
 }
+
+/// The bug that `TRIREME_PLANTED_BUG` names. Bugs that weaken a quorum cannot be planted in a real process.
+static PLANTED_BY_ENVIRONMENT: LazyLock<Option<FaultPoint>> = LazyLock::new(|| {
+    let name = std::env::var("TRIREME_PLANTED_BUG").ok()?;
+    tracing::error!(name, "TRIREME_PLANTED_BUG is set; use it only in tests");
+    Some(match name.as_str() {
+        "close-during-scrub" => FaultPoint::CloseDuringScrub,
+        "meta-damage-misreported" => FaultPoint::MisreportMetaDamage,
+        "damaged-peer-forgotten" => FaultPoint::ForgetDamagedPeer,
+        "repaired-leader-waits" => FaultPoint::RepairedLeaderWaits,
+        "join-ignored" => FaultPoint::IgnoreJoin,
+        "never-reopened" => FaultPoint::NeverReopen,
+        "exit-on-full-disk" => FaultPoint::ExitOnFullDisk,
+        _ => return None,
+    })
+});
 
 type Hook = Box<dyn Fn(FaultPoint) -> bool + Send + Sync>;
 
@@ -64,8 +95,11 @@ pub fn install(hook: impl Fn(FaultPoint) -> bool + Send + Sync + 'static) {
 }
 
 impl FaultPoint {
-    pub(crate) fn fires(self) -> bool {
-        HOOK.get().is_some_and(|hook| hook(self))
+    pub fn fires(self) -> bool {
+        match HOOK.get() {
+            Some(hook) => hook(self),
+            None => *PLANTED_BY_ENVIRONMENT == Some(self),
+        }
     }
 
     /// Sleeps for a random time if the fault point fires.

@@ -5,6 +5,8 @@
 //! longer one on a slow network, because the newest acknowledgement can be two round trips old. openraft is therefore
 //! configured for the slowest network, and this module applies the shorter limits. They affect only liveness: a
 //! linearizable read never relies on the lease.
+//!
+//! Two cases keep openraft's longer duration: the leader's own rejection of votes, and membership changes.
 
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteResponse};

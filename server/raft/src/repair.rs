@@ -20,11 +20,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use trireme_proto::raft::Payload;
 
 use crate::dial::Dial;
+use crate::fault_point::FaultPoint;
 use crate::link::{Links, Purpose};
 use crate::member::Member;
 use crate::message::parse;
@@ -34,9 +36,11 @@ use crate::timing::Timing;
 const DAMAGED_CODE: Code = Code::DataLoss;
 /// Interval between queries to the other servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of consecutive polls that must find all other servers damaged. The repeated polls keep this server running
-/// for longer than the maximum dial backoff, so that the other servers can reach the same conclusion.
-const DAMAGED_POLLS: u32 = 6;
+/// How long a server keeps running after it has found all other servers damaged. It is several times the maximum dial
+/// backoff, so that the other servers learn of this server's damage and reach the same conclusion.
+const EXIT_DELAY: Duration = Duration::from_secs(5);
+/// How long a peer's report of its damage stays valid. A peer that has found no intact copy exits and stops responding.
+const DAMAGE_REPORT_TTL: Duration = Duration::from_secs(30);
 
 /// The reason why a damaged server cannot be repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -74,8 +78,9 @@ pub fn wait_for_intact_quorum(
         if peers.is_empty() {
             return Err(Unrepairable::NoIntactCopy);
         }
-        let mut damaged_polls = 0;
-        while damaged_polls < DAMAGED_POLLS {
+        let mut damage_reports: Vec<Option<Instant>> = vec![None; peers.len()];
+        let mut all_damaged_since: Option<Instant> = None;
+        while all_damaged_since.is_none_or(|since| since.elapsed() < EXIT_DELAY) {
             let queries = peers.iter().map(|link| async move {
                 let mut client = link.client();
                 match tokio::time::timeout(timeout, client.members(Payload::default())).await {
@@ -90,13 +95,17 @@ pub fn wait_for_intact_quorum(
                     false => Err(Unrepairable::Removed),
                 };
             }
-            let mut errors = responses.iter().filter_map(|it| it.as_ref().err());
-            let are_all_damaged = errors.all(|status| status.code() == DAMAGED_CODE);
-            damaged_polls = if are_all_damaged {
-                damaged_polls + 1
-            } else {
-                0
-            };
+            for (report, response) in damage_reports.iter_mut().zip(responses) {
+                if response.is_err_and(|status| status.code() == DAMAGED_CODE) {
+                    *report = Some(Instant::now());
+                } else if FaultPoint::ForgetDamagedPeer.fires() {
+                    *report = None;
+                }
+                report.take_if(|at| at.elapsed() > DAMAGE_REPORT_TTL);
+            }
+            let are_all_damaged = damage_reports.iter().all(Option::is_some);
+            all_damaged_since =
+                are_all_damaged.then(|| all_damaged_since.unwrap_or_else(Instant::now));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(Unrepairable::NoIntactCopy)

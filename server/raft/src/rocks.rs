@@ -30,6 +30,7 @@ use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, View};
 
 use crate::damage::{damaged, is_io_error};
 use crate::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
+use crate::fault_point::FaultPoint;
 use lock::Lock;
 use options::{disable_perf_counters, family_options, version_marker_options};
 use snapshot_install::RocksCheckpoint;
@@ -280,7 +281,11 @@ impl Inner {
         let stored = self
             .database
             .get_cf(&self.family_by_name(META)?, COUNTER_KEY);
-        let Some(bytes) = stored.map_err(open_error)? else {
+        let classify = match FaultPoint::MisreportMetaDamage.fires() {
+            true => to_io_error,
+            false => open_error,
+        };
+        let Some(bytes) = stored.map_err(classify)? else {
             return Ok(0);
         };
         let counter = bytes.try_into().map(u64::from_be_bytes);
@@ -318,7 +323,8 @@ impl Inner {
     }
 
     fn close(&self) -> io::Result<()> {
-        let _no_scrub_checkpoint = locked(&self.scrub_checkpoint);
+        let _no_scrub_checkpoint =
+            (!FaultPoint::CloseDuringScrub.fires()).then(|| locked(&self.scrub_checkpoint));
         let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
         if let Some(reason) = closed.replace("the store is closed".to_owned()) {
             return Err(io::Error::other(reason));

@@ -312,3 +312,23 @@ async fn repair_is_rejected_after_removal_and_without_an_intact_copy() {
     let verdict = intact_quorum(&fleet, 3).await;
     assert_eq!(verdict, Err(Unrepairable::NoIntactCopy));
 }
+
+#[tokio::test]
+async fn a_damaged_peer_that_has_exited_still_counts_as_damaged() {
+    let mut fleet = fleet_with_a_key().await;
+    fleet.kill_all().await;
+    let stop = CancellationToken::new();
+    for id in [1, 2] {
+        fleet.reject_peers(id, stop.clone()).await;
+    }
+    let mut waiting = Box::pin(intact_quorum(&fleet, 3));
+    // The server stays up for long enough that its peers can learn of its own damage.
+    let early = tokio::time::timeout(Duration::from_secs(3), &mut waiting).await;
+    assert!(early.is_err(), "{early:?}");
+    stop.cancel();
+    let verdict = tokio::time::timeout(TIMEOUT, waiting).await;
+    assert_eq!(
+        verdict.expect("still waiting"),
+        Err(Unrepairable::NoIntactCopy)
+    );
+}

@@ -118,6 +118,11 @@ impl Cluster {
         self.scratch.path().join("cluster")
     }
 
+    /// Returns the path of the named server's or node's log file.
+    pub fn log_file(&self, machine: &str) -> PathBuf {
+        self.data().join(format!("logs/{machine}.log"))
+    }
+
     pub fn scratch(&self) -> &Path {
         self.scratch.path()
     }

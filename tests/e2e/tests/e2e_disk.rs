@@ -122,7 +122,7 @@ fn a_server_recovers_from_a_write_that_failed_for_lack_of_space() -> Result<()> 
     let kubectl = cluster.kubectl("1.37")?;
     kubectl.ok(&["create", "configmap", "before"])?;
     let ensure_logged = |text: &str| {
-        let log = std::fs::read_to_string(cluster.data().join("logs/server-1.log"))?;
+        let log = std::fs::read_to_string(cluster.log_file("server-1"))?;
         ensure!(log.contains(text), "{}", cluster.logs());
         Ok(())
     };

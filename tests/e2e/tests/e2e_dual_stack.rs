@@ -131,7 +131,7 @@ fn wait_for_pod_cidrs(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
             let cidrs = texts(&found["spec"]["podCIDRs"]);
             let both = cidrs.len() == 2 && cidrs[1].starts_with("fd42:");
             ensure!(both, "{node}: {cidrs:?}");
-            let log = cluster.data().join(format!("logs/{node}.log"));
+            let log = cluster.log_file(node);
             let log = std::fs::read_to_string(log)?;
             ensure!(
                 log.contains("IPv6 is enabled for new pods"),

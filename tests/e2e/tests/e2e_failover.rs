@@ -123,7 +123,7 @@ impl<'a> Fixture<'a> {
     }
 
     fn spawn(&self, name: &str, command: &mut Command, machine: Option<&str>) -> Result<Process> {
-        let log = self.cluster.data().join(format!("logs/{name}.log"));
+        let log = self.cluster.log_file(name);
         let log = File::options().create(true).append(true).open(log)?;
         let state = self.cluster.scratch().join("state");
         command.env("STATE_DIRECTORY", state).stdin(Stdio::null());

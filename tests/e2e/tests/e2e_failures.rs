@@ -143,7 +143,7 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let servers = ["server-1", "server-2", "server-3"];
     let dead = servers.into_iter().find(|server| *server != leader);
     let dead = dead.context("there is no follower")?;
-    let path = cluster.data().join(format!("logs/{leader}.log"));
+    let path = cluster.log_file(&leader);
     let before = std::fs::read_to_string(&path)?.len();
     kill(Pid::from_raw(cluster.pid_of(dead)?), Signal::SIGKILL)?;
     let logged = || -> Result<usize> {
@@ -196,7 +196,7 @@ fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         ensure!(kill(pid, None).is_err(), "the server is still running");
         Ok(())
     })?;
-    let log = cluster.data().join(format!("logs/{removed}.log"));
+    let log = cluster.log_file(&removed);
     let log = std::fs::read_to_string(log)?;
     ensure!(log.contains("was removed from the cluster"), "{log}");
     Ok(())

@@ -88,7 +88,7 @@ fn histories_are_consistent_under_server_faults() -> Result<()> {
         ensure_valid(&machines, &round)?;
     }
     for server in &machines.servers {
-        let log = machines.cluster.data().join(format!("logs/{server}.log"));
+        let log = machines.cluster.log_file(server);
         let bytes = std::fs::metadata(&log)?.len();
         ensure!(
             bytes <= MAX_LOG_BYTES,

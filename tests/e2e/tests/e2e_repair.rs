@@ -58,8 +58,8 @@ fn wait_until_repaired(cluster: &Cluster, server: &str, old_id: u64) -> Result<(
 }
 
 /// Waits until the last line of a server's log contains all of `parts`.
-fn wait_for_exit_message(cluster: &Cluster, server: &str, parts: &[&str]) -> Result<()> {
-    let log = cluster.data().join(format!("logs/{server}.log"));
+fn wait_for_last_message(cluster: &Cluster, server: &str, parts: &[&str]) -> Result<()> {
+    let log = cluster.log_file(server);
     eventually("the server names the next step", TIMEOUT, || {
         let log = std::fs::read_to_string(&log)?;
         let last = log.lines().last().unwrap_or_default();
@@ -77,7 +77,7 @@ fn a_damaged_server_that_knows_no_peers_is_repaired_through_join() -> Result<()>
     corrupt_manifest(&cluster, "server-1")?;
     std::fs::remove_file(cluster.data().join("server-1/members.json"))?;
     cluster.start_machine("server-1", &trireme()?, &args)?;
-    wait_for_exit_message(
+    wait_for_last_message(
         &cluster,
         "server-1",
         &["--join HOST:PORT instead of --bootstrap"],
@@ -89,6 +89,67 @@ fn a_damaged_server_that_knows_no_peers_is_repaired_through_join() -> Result<()>
     args.extend(["--join".into(), address.into()]);
     cluster.start_machine("server-1", &trireme()?, &args)?;
     wait_until_repaired(&cluster, "server-1", old_id)?;
+    cluster.down()
+}
+
+#[test]
+fn a_repaired_server_that_is_elected_before_it_records_its_promotion_serves() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "0"])?;
+    let kubectl = cluster.kubectl("1.37")?;
+    let old_id = server_id(&cluster, "server-1")?;
+    let args = cluster.stop_machine("server-1", Signal::SIGKILL)?;
+    corrupt_manifest(&cluster, "server-1")?;
+    cluster.start_machine("server-1", &trireme()?, &args)?;
+    wait_until_repaired(&cluster, "server-1", old_id)?;
+
+    // server-2 misses a write, so that only server-1 can win an election between the two.
+    let lagging = cluster.stop_machine("server-2", Signal::SIGTERM)?;
+    kubectl.ok(&["create", "configmap", "before"])?;
+    cluster.stop_machine("server-1", Signal::SIGKILL)?;
+    cluster.stop_machine("server-3", Signal::SIGKILL)?;
+    // Restore the identity that a crash right after the promotion leaves.
+    let mut unpromoted = identity(&cluster, "server-1")?;
+    unpromoted["member"] = false.into();
+    let path = cluster.data().join("server-1/server.json");
+    std::fs::write(path, unpromoted.to_string())?;
+
+    cluster.start_machine("server-1", &trireme()?, &args)?;
+    cluster.start_machine("server-2", &trireme()?, &lagging)?;
+    eventually("the repair completes", TIMEOUT, || {
+        ensure!(identity(&cluster, "server-1")?["member"] == true);
+        kubectl.ok(&["get", "configmap", "before", "--request-timeout=5s"])
+    })?;
+    cluster.down()
+}
+
+#[test]
+fn servers_without_a_quorum_keep_their_stores_after_a_temporary_io_error() -> Result<()> {
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "0"])?;
+    let kubectl = cluster.kubectl("1.37")?;
+    kubectl.ok(&["create", "configmap", "before"])?;
+    let mut stopped = Vec::new();
+    for server in ["server-1", "server-2"] {
+        let args = cluster.stop_machine(server, Signal::SIGKILL)?;
+        stopped.push((server, args, server_id(&cluster, server)?));
+    }
+    let file = |server: &str| cluster.data().join(server).join("store/store.json");
+    for (server, args, _) in &stopped {
+        std::fs::rename(file(server), cluster.scratch().join(server))?;
+        // Address zero is never mapped, so a read of this file fails with `EIO`.
+        std::os::unix::fs::symlink("/proc/self/mem", file(server))?;
+        cluster.start_machine(server, &trireme()?, args)?;
+        wait_for_last_message(&cluster, server, &["Input/output error"])?;
+    }
+    for (server, ..) in &stopped {
+        std::fs::rename(cluster.scratch().join(server), file(server))?;
+    }
+    eventually("the quorum returns", TIMEOUT, || {
+        kubectl.ok(&["get", "configmap", "before", "--request-timeout=5s"])
+    })?;
+    // The first server to open its store restores the quorum, from which the other one may then be refilled.
+    let has_old_id =
+        |(server, _, id): &(&str, _, u64)| server_id(&cluster, server).ok() == Some(*id);
+    ensure!(stopped.iter().any(has_old_id), "no store was kept");
     cluster.down()
 }
 
@@ -138,7 +199,7 @@ fn damaged_servers_repair_themselves_until_no_intact_copy_is_left() -> Result<()
             "no other server has an intact copy",
             "trireme backup restore",
         ];
-        wait_for_exit_message(&cluster, server, &advice)?;
+        wait_for_last_message(&cluster, server, &advice)?;
         ensure!(
             files(&cluster, server, "")? == *before,
             "{server} changed its store"

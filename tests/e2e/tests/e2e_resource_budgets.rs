@@ -17,9 +17,8 @@ const UP_LIMIT: Duration = Duration::from_secs(15);
 const MEMORY_LIMIT_BYTES: u64 = 100_000_000;
 /// Limit for the median pod startup time. The target is 300 ms.
 const POD_LIMIT: Duration = Duration::from_secs(1);
-/// Limit for a server's idle CPU usage, in percent of a core. The performance target is 2 %, but on a slow host the
-/// Raft leader uses up to 2.5 %. That excess is not a regression: in a side-by-side run of `scripts/bench.sh release`,
-/// the leader of the first release (12b4c14) uses about 14 % more CPU than the current version.
+/// Limit for a server's idle CPU usage, in percent of a core. The performance target is 2 %; the limit leaves room for
+/// slow hosts. `make bench release` compares the idle CPU usage with that of the latest release.
 const CPU_LIMIT_PERCENT: f64 = 3.0;
 /// Length of one measurement of idle CPU usage. It is much longer than the 10 ms resolution of the CPU times in
 /// `/proc`.

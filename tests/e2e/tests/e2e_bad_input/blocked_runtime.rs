@@ -29,7 +29,7 @@ fn a_blocked_api_runtime_causes_no_election() -> Result<()> {
 fn blocking_finds_a_shared_runtime() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
     // If the release is unavailable, the skip has already been reported.
-    if let Some(program) = release::program(release::LATEST, scratch.path(), "shared runtime")? {
+    if let Some(program) = release::program("5c8f601f", scratch.path(), "shared runtime")? {
         ensure!(blocking_causes_election(&program)?, "the bug was not found");
     }
     Ok(())
