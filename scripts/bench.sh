@@ -16,6 +16,10 @@ case "${1:-all}" in
     $sudo "$CARGO_TARGET_DIR/release/bench" mesh "$@"
     ;;
   api) shift; "$CARGO_TARGET_DIR/release/bench" api "$@" ;;
+  scale)
+    shift; scripts/setup.sh test; scripts/peers.sh kubernetes
+    "$CARGO_TARGET_DIR/release/bench" scale --kubernetes "${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/kubernetes" "$@"
+    ;;
   scheduler) shift; "$CARGO_TARGET_DIR/release/bench" scheduler "$@" ;;
   node)
     # Containers need root.
@@ -46,6 +50,7 @@ case "${1:-all}" in
     "$CARGO_TARGET_DIR/release/bench" proxy
     "$0" mesh
     "$0" api
+    "$0" scale
     "$0" scheduler
     "$0" node
     "$0" release

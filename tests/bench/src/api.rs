@@ -81,7 +81,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 
 async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     // Raise the open file limit before starting the servers, so that they inherit it.
-    watchers::allow_connections(options.watchers)?;
+    crate::process::allow_connections(options.watchers.into())?;
     let data = tempfile::Builder::new()
         .prefix("bench-api-")
         .tempdir_in(&options.directory)?;

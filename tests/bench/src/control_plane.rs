@@ -41,7 +41,7 @@ pub struct ControlPlane {
     pub ca_pem: String,
     /// TLS configuration with administrator credentials.
     pub tls: rustls::ClientConfig,
-    servers: Vec<Process>,
+    pub servers: Vec<Process>,
 }
 
 impl ControlPlane {
@@ -51,6 +51,17 @@ impl ControlPlane {
         directory: &Path,
         address: Ipv4Addr,
         ports: &[Ports],
+    ) -> anyhow::Result<ControlPlane> {
+        Self::start_with(binary, directory, address, ports, &[]).await
+    }
+
+    /// Like [`start`](Self::start), with additional flags for the first server.
+    pub async fn start_with(
+        binary: &Path,
+        directory: &Path,
+        address: Ipv4Addr,
+        ports: &[Ports],
+        flags: &[&str],
     ) -> anyhow::Result<ControlPlane> {
         let data = |number: usize| directory.join(format!("server-{number}"));
         let mut servers = Vec::new();
@@ -66,7 +77,7 @@ impl ControlPlane {
                 .arg("--data")
                 .arg(data(number));
             if number == 0 {
-                command.arg("--bootstrap");
+                command.arg("--bootstrap").args(flags);
             } else {
                 command
                     .args(["--join", &addresses[0]])

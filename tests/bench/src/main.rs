@@ -10,6 +10,7 @@ mod node;
 mod process;
 mod proxy;
 mod release;
+mod scale;
 mod scheduler;
 mod store;
 
@@ -41,6 +42,8 @@ enum Benchmark {
     ProxyBare(proxy::bare::Options),
     /// Compare the current binary with a released one: writes, lists, memory and idle CPU.
     Release(release::Options),
+    /// Compare the whole control plane with Kubernetes and etcd, under the load of many hollow nodes and pods.
+    Scale(scale::Options),
     /// Benchmark scheduling in a large cluster, including the time to persist each pod's binding to its node.
     Scheduler(scheduler::Options),
     /// Compare replicated, fsynced writes on three members with a three-member etcd cluster.
@@ -58,9 +61,11 @@ fn main() -> anyhow::Result<()> {
         mesh::isolate()?;
     }
     let threads = match &arguments.what {
-        Benchmark::Mesh(_) | Benchmark::Node(_) | Benchmark::Proxy(_) | Benchmark::ProxyBare(_) => {
-            1
-        }
+        Benchmark::Mesh(_)
+        | Benchmark::Node(_)
+        | Benchmark::Proxy(_)
+        | Benchmark::ProxyBare(_)
+        | Benchmark::Scale(_) => 1,
         Benchmark::Api(_)
         | Benchmark::Release(_)
         | Benchmark::Scheduler(_)
@@ -79,6 +84,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Proxy(options) => runtime.block_on(proxy::run(options)),
         Benchmark::ProxyBare(options) => proxy::bare::run(&options),
         Benchmark::Release(options) => runtime.block_on(release::run(options)),
+        Benchmark::Scale(options) => runtime.block_on(scale::run(options)),
         Benchmark::Scheduler(options) => runtime.block_on(scheduler::run(options)),
         Benchmark::Store(options) => runtime.block_on(store::run(options)),
         Benchmark::StoreMember(options) => runtime.block_on(store::member::run(options)),

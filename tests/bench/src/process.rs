@@ -2,7 +2,23 @@
 
 use std::process::{Child, Command, Stdio};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
+/// Number of file descriptors that this process and the servers need in addition to the client connections.
+const OTHER_FILES: u64 = 1024;
+
+/// Raises the open file limit of this process and its children to allow this many connections.
+pub fn allow_connections(connections: usize) -> anyhow::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let required = connections as u64 + OTHER_FILES;
+    ensure!(
+        required <= hard,
+        "{connections} connections need {required} open files, but the hard limit is {hard}; raise it with `ulimit -Hn`"
+    );
+    setrlimit(Resource::RLIMIT_NOFILE, soft.max(required), hard)?;
+    Ok(())
+}
 
 /// A child process that is killed when dropped.
 pub struct Process {

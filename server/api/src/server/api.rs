@@ -201,7 +201,7 @@ impl Api {
 
     /// Returns true if the `kubernetes` Service or its endpoints have been deleted. Pods use that Service to reach the
     /// API servers. `published` is the last argument of [`Api::publish_servers`].
-    pub fn is_api_service_missing(&self, published: &[SocketAddr]) -> bool {
+    pub fn is_api_service_missing(&self, published: &[std::net::SocketAddr]) -> bool {
         bootstrap::is_api_service_missing(&self.registry().store, published)
     }
 

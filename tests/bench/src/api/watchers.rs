@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::body::Incoming;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
@@ -24,20 +23,6 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of connections that are opened at a time. The watches on one batch of connections start before the next batch
 /// is opened, because the servers close a connection if its client waits too long before sending a request.
 const CONNECT_BATCH_SIZE: usize = 50;
-/// Number of file descriptors that this process and the servers need in addition to the watch connections.
-const OTHER_FILES: u64 = 1024;
-
-/// Raises the open file limit of this process and its children to allow one connection per watcher.
-pub fn allow_connections(watchers: u16) -> anyhow::Result<()> {
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let required = u64::from(watchers) + OTHER_FILES;
-    ensure!(
-        required <= hard,
-        "{watchers} watchers need {required} open files, but the hard limit is {hard}; raise it with `ulimit -Hn`"
-    );
-    setrlimit(Resource::RLIMIT_NOFILE, soft.max(required), hard)?;
-    Ok(())
-}
 
 /// Returns the median and p99 of the time from sending a write until a watcher receives its event.
 pub async fn measure(

@@ -1,0 +1,203 @@
+//! A Kubernetes client with one HTTP/2 connection. It retries temporary failures, on another server if necessary.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::bail;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{SendRequest, handshake};
+use hyper::{Method, Request, Response, StatusCode, header};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+use tokio_rustls::TlsConnector;
+
+use crate::release::client::JSON;
+
+/// Delay before a retry. It equals the `Retry-After` of an overloaded API server.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+type Sender = SendRequest<Full<Bytes>>;
+
+pub struct Client {
+    tls: TlsConnector,
+    addresses: Vec<String>,
+    /// The number of the next server to dial, and the current connection.
+    connection: Mutex<(usize, Option<Sender>)>,
+}
+
+/// A watch event, with the few fields that the benchmark reads.
+#[derive(Deserialize)]
+pub struct Event {
+    pub r#type: String,
+    pub object: Object,
+}
+
+#[derive(Deserialize)]
+pub struct Object {
+    pub metadata: Metadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Metadata {
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    pub resource_version: String,
+    pub deletion_timestamp: Option<String>,
+}
+
+impl Client {
+    pub fn new(
+        mut tls: rustls::ClientConfig,
+        addresses: Vec<String>,
+        first_server: usize,
+    ) -> Client {
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        Client {
+            tls: Arc::new(tls).into(),
+            addresses,
+            connection: Mutex::new((first_server, None)),
+        }
+    }
+
+    async fn sender(&self) -> anyhow::Result<Sender> {
+        let (next, current) = &mut *self.connection.lock().await;
+        if let Some(sender) = current.as_ref().filter(|it| !it.is_closed()) {
+            return Ok(sender.clone());
+        }
+        let address = &self.addresses[*next % self.addresses.len()];
+        *next += 1;
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let stream = self
+            .tls
+            .connect(stream.peer_addr()?.ip().into(), stream)
+            .await?;
+        let (sender, connection) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+        tokio::spawn(connection);
+        Ok(current.insert(sender).clone())
+    }
+
+    /// Sends a request once, and returns the response with its body unread.
+    pub async fn send(
+        &self,
+        method: &Method,
+        path: &str,
+        content_type: &str,
+        body: Bytes,
+    ) -> anyhow::Result<Response<Incoming>> {
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("https://127.0.0.1{path}"))
+            .header(header::CONTENT_TYPE, content_type)
+            .header(header::USER_AGENT, "bench")
+            .body(Full::new(body))?;
+        Ok(self.sender().await?.send_request(request).await?)
+    }
+
+    /// Returns the body of a response that is successful or has the status `tolerated`.
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+        tolerated: StatusCode,
+    ) -> anyhow::Result<Bytes> {
+        let content_type = match method {
+            Method::PATCH => "application/strategic-merge-patch+json",
+            _ => JSON,
+        };
+        loop {
+            if let Ok(response) = self.send(&method, path, content_type, body.clone()).await
+                && let status = response.status()
+                && !(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS)
+                && let Ok(body) = response.into_body().collect().await
+            {
+                let body = body.to_bytes();
+                if status.is_success() || status == tolerated {
+                    return Ok(body);
+                }
+                bail!(
+                    "{method} {path}: {status}: {}",
+                    String::from_utf8_lossy(&body)
+                );
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    pub async fn get(&self, path: &str) -> anyhow::Result<Bytes> {
+        self.request(Method::GET, path, Bytes::new(), StatusCode::OK)
+            .await
+    }
+
+    pub async fn list(&self, path: &str) -> anyhow::Result<Vec<Value>> {
+        let mut list: Value = serde_json::from_slice(&self.get(path).await?)?;
+        Ok(serde_json::from_value(list["items"].take())?)
+    }
+
+    /// Creates an object, unless an earlier attempt has created it.
+    pub async fn create(&self, path: &str, object: &Value) -> anyhow::Result<()> {
+        let body = object.to_string().into();
+        self.request(Method::POST, path, body, StatusCode::CONFLICT)
+            .await
+            .map(drop)
+    }
+
+    /// Patches an object, unless it has been deleted.
+    pub async fn patch(&self, path: &str, patch: &Value) -> anyhow::Result<()> {
+        let body = patch.to_string().into();
+        self.request(Method::PATCH, path, body, StatusCode::NOT_FOUND)
+            .await
+            .map(drop)
+    }
+
+    pub async fn delete(&self, path: &str) -> anyhow::Result<()> {
+        self.request(Method::DELETE, path, Bytes::new(), StatusCode::NOT_FOUND)
+            .await
+            .map(drop)
+    }
+
+    /// Calls `handle` with each event and its JSON, starting with the existing objects. `path` must end with `?` or `&`.
+    /// Returns only if the watch cannot be resumed.
+    pub async fn watch(
+        &self,
+        path: &str,
+        mut handle: impl FnMut(Event, &str),
+    ) -> anyhow::Result<()> {
+        let mut version = "0".to_owned();
+        loop {
+            let path =
+                format!("{path}watch=true&allowWatchBookmarks=true&resourceVersion={version}");
+            if let Ok(mut response) = self.send(&Method::GET, &path, JSON, Bytes::new()).await
+                && response.status().is_success()
+            {
+                let mut buffer = Vec::new();
+                while let Some(Ok(frame)) = response.frame().await {
+                    buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
+                    let complete = buffer
+                        .iter()
+                        .rposition(|it| *it == b'\n')
+                        .map_or(0, |at| at + 1);
+                    for line in std::str::from_utf8(&buffer[..complete])?.lines() {
+                        let event: Event = serde_json::from_str(line)?;
+                        version.clone_from(&event.object.metadata.resource_version);
+                        match event.r#type.as_str() {
+                            "ERROR" => bail!("GET {path}: {line}"),
+                            "BOOKMARK" => {}
+                            _ => handle(event, line),
+                        }
+                    }
+                    buffer.drain(..complete);
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}

@@ -1,0 +1,413 @@
+//! The phases of the scale benchmark: rollout, idle, rolling update and namespace deletion.
+//!
+//! Each Deployment has 10 replicas and a Service, and each namespace has 50 Deployments. Throughout, a bystander patches
+//! a ConfigMap ten times per second.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::Options;
+use super::client::Client;
+use super::hollow_node::{self, HollowNode, NAMESPACE_PREFIX, PodCounts};
+use super::system::System;
+use crate::process::Process;
+
+pub const REPLICAS: u32 = 10;
+const DEPLOYMENTS_PER_NAMESPACE: u32 = 50;
+/// Number of concurrent requests that create, update or delete the workload.
+const CONCURRENCY: usize = 8;
+const BYSTANDER_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+#[derive(Debug)]
+pub struct Phase {
+    pub name: &'static str,
+    pub wall: Duration,
+    /// CPU time of each process.
+    pub cpu_nanos: Vec<u64>,
+    /// RSS of each process at the end of the phase.
+    pub resident_bytes: Vec<u64>,
+    pub bystander_p99: Duration,
+}
+
+pub struct Report {
+    pub phases: Vec<Phase>,
+    pub elections: Option<u64>,
+    /// Number of nodes that were ever tainted as unreachable.
+    pub lost_nodes: usize,
+    /// Number of pods that reached a node beyond those that the rollout and the update need.
+    pub extra_pods: u32,
+    /// The longest time without a new pod on any node, from the leader's death to the end of the rollout.
+    pub scheduling_gap: Option<Duration>,
+}
+
+struct Workload<'a> {
+    system: System,
+    options: &'a Options,
+    admin: Client,
+    bystander: Arc<Client>,
+    counts: Arc<PodCounts>,
+}
+
+pub async fn run(system: System, options: &Options) -> anyhow::Result<Report> {
+    let workload = Workload {
+        admin: system.admin(0)?,
+        bystander: Arc::new(system.admin(1)?),
+        counts: Arc::default(),
+        system,
+        options,
+    };
+    let mut nodes = workload
+        .within_timeout("registration", workload.start_nodes())
+        .await?;
+    let mut lost = BTreeSet::new();
+    let watching = workload.admin.watch("/api/v1/nodes?", |event, json| {
+        if json.contains("node.kubernetes.io/unreachable") {
+            lost.insert(event.object.metadata.name);
+        }
+    });
+    let report = tokio::select! {
+        report = workload.run_phases() => report?,
+        Err(error) = watching => return Err(error),
+        Some(ended) = nodes.join_next() => return Err(anyhow!("a hollow node stopped: {ended:?}")),
+    };
+    Ok(Report {
+        lost_nodes: lost.len(),
+        ..report
+    })
+}
+
+fn namespace_of(deployment: u32) -> String {
+    format!(
+        "{NAMESPACE_PREFIX}{}",
+        deployment / DEPLOYMENTS_PER_NAMESPACE
+    )
+}
+
+fn deployments_path(deployment: u32) -> String {
+    format!(
+        "/apis/apps/v1/namespaces/{}/deployments",
+        namespace_of(deployment)
+    )
+}
+
+fn container(version: u32) -> Value {
+    json!({
+        "name": "app",
+        "image": format!("example.com/app:{version}"),
+        "ports": [{"containerPort": 8080}],
+        "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}},
+    })
+}
+
+async fn for_each(
+    numbers: impl Iterator<Item = u32>,
+    action: impl AsyncFn(u32) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let actions = stream::iter(numbers).map(|number| action(number));
+    actions.buffer_unordered(CONCURRENCY).try_collect().await
+}
+
+async fn wait_for_count(counter: &AtomicU32, count: u32) {
+    while counter.load(Ordering::Relaxed) < count {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl Workload<'_> {
+    fn deployments(&self) -> std::ops::Range<u32> {
+        0..self.options.pods / REPLICAS
+    }
+
+    /// Returns the first Deployment of each namespace.
+    fn namespaces(&self) -> impl Iterator<Item = u32> {
+        self.deployments()
+            .step_by(DEPLOYMENTS_PER_NAMESPACE as usize)
+    }
+
+    async fn start_nodes(&self) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
+        let register = async |number| {
+            let user = format!("system:node:{}", hollow_node::name(number));
+            let node = HollowNode {
+                number,
+                client: self.system.client(&user, "system:nodes", number as usize)?,
+                counts: self.counts.clone(),
+                is_kubelet: self.options.kubelet_leases || self.system.raft.is_none(),
+            };
+            node.register().await.map(|()| node)
+        };
+        self.wait_for_list("/api/v1/namespaces", |all| {
+            all.iter()
+                .any(|it| it["metadata"]["name"] == "kube-node-lease")
+        })
+        .await?;
+        let mut registered = stream::iter(0..self.options.nodes)
+            .map(register)
+            .buffer_unordered(CONCURRENCY);
+        let mut running = JoinSet::new();
+        while let Some(node) = registered.try_next().await? {
+            running.spawn(node.run());
+        }
+        let is_ready =
+            |node: &Value| node["spec"]["taints"].is_null() && node["spec"]["podCIDR"].is_string();
+        self.wait_for_list("/api/v1/nodes", |all| all.iter().all(is_ready))
+            .await?;
+        Ok(running)
+    }
+
+    async fn run_phases(&self) -> anyhow::Result<Report> {
+        let config_map =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "bystander"}});
+        self.bystander.create(CONFIG_MAPS, &config_map).await?;
+        let first_leader = self.system.leader().await?;
+        let (rollout, scheduling_gap) =
+            tokio::try_join!(self.measure("rollout", self.roll_out()), self.kill_leader())?;
+        let idle = async {
+            sleep(Duration::from_secs(self.options.idle_seconds)).await;
+            Ok(())
+        };
+        let idle = self.measure("idle", idle).await?;
+        let update = self.measure("rolling update", self.update()).await?;
+        let extra_pods = self.counts.bound.load(Ordering::Relaxed) - 2 * self.options.pods;
+        let deletion = self.measure("deletion", self.delete()).await?;
+        let leaders = first_leader.zip(self.system.leader().await?);
+        Ok(Report {
+            phases: vec![rollout, idle, update, deletion],
+            elections: leaders.map(|((_, first_term), (_, last_term))| last_term - first_term),
+            lost_nodes: 0,
+            extra_pods,
+            scheduling_gap,
+        })
+    }
+
+    async fn roll_out(&self) -> anyhow::Result<()> {
+        for_each(self.namespaces(), async |first| {
+            let metadata = json!({"name": namespace_of(first), "labels": {"bench": "scale"}});
+            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+            self.admin.create("/api/v1/namespaces", &namespace).await
+        })
+        .await?;
+        for_each(self.deployments(), async |number| {
+            let name = format!("app-{number}");
+            let labels = json!({"app": name});
+            let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": {
+                "replicas": REPLICAS,
+                "selector": {"matchLabels": labels},
+                "template": {"metadata": {"labels": labels}, "spec": {"containers": [container(1)]}},
+            }});
+            self.admin.create(&deployments_path(number), &deployment).await?;
+            let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {
+                "selector": labels,
+                "ports": [{"name": "http", "port": 80, "targetPort": 8080}],
+            }});
+            let path = format!("/api/v1/namespaces/{}/services", namespace_of(number));
+            self.admin.create(&path, &service).await
+        })
+        .await?;
+        self.wait_for_generation(1).await
+    }
+
+    async fn update(&self) -> anyhow::Result<()> {
+        let patch = json!({"spec": {"template": {"spec": {"containers": [container(2)]}}}});
+        for_each(self.deployments(), async |number| {
+            self.admin
+                .patch(
+                    &format!("{}/app-{number}", deployments_path(number)),
+                    &patch,
+                )
+                .await
+        })
+        .await?;
+        wait_for_count(&self.counts.deleted, self.options.pods).await;
+        self.wait_for_generation(2).await
+    }
+
+    async fn delete(&self) -> anyhow::Result<()> {
+        for_each(self.namespaces(), async |first| {
+            self.admin
+                .delete(&format!("/api/v1/namespaces/{}", namespace_of(first)))
+                .await
+        })
+        .await?;
+        wait_for_count(&self.counts.deleted, 2 * self.options.pods).await;
+        self.wait_for_list(
+            "/api/v1/namespaces?labelSelector=bench",
+            <[Value]>::is_empty,
+        )
+        .await
+    }
+
+    /// Waits until every Deployment has rolled out this generation, and every Service has its ready endpoints.
+    async fn wait_for_generation(&self, generation: u32) -> anyhow::Result<()> {
+        wait_for_count(&self.counts.started, generation * self.options.pods).await;
+        let is_complete = |deployment: &Value| {
+            let status = &deployment["status"];
+            let counts = ["replicas", "updatedReplicas", "availableReplicas"];
+            status["observedGeneration"] == deployment["metadata"]["generation"]
+                && counts.iter().all(|count| status[count] == REPLICAS)
+        };
+        for first in self.namespaces() {
+            self.wait_for_list(&deployments_path(first), |all| all.iter().all(is_complete))
+                .await?;
+            let pods = (self.deployments().end - first).min(DEPLOYMENTS_PER_NAMESPACE) * REPLICAS;
+            let path = format!(
+                "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices",
+                namespace_of(first)
+            );
+            self.wait_for_list(&path, |slices| {
+                let endpoints = slices
+                    .iter()
+                    .filter_map(|it| it["endpoints"].as_array())
+                    .flatten();
+                endpoints
+                    .filter(|it| it["conditions"]["ready"] == true)
+                    .count()
+                    == pods as usize
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn wait_for_list(
+        &self,
+        path: &str,
+        condition: impl Fn(&[Value]) -> bool,
+    ) -> anyhow::Result<()> {
+        while !condition(&self.admin.list(path).await?) {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Kills the leader in the middle of the rollout, if requested. Returns [`Report::scheduling_gap`].
+    async fn kill_leader(&self) -> anyhow::Result<Option<Duration>> {
+        if !self.options.kill_leader {
+            return Ok(None);
+        }
+        wait_for_count(&self.counts.started, self.options.pods / 2).await;
+        let Some((leader, _)) = self.system.leader().await? else {
+            return Ok(None);
+        };
+        kill(
+            Pid::from_raw(self.system.processes[leader].id().try_into()?),
+            Signal::SIGKILL,
+        )?;
+        let mut gap = Duration::ZERO;
+        while let bound = self.counts.bound.load(Ordering::Relaxed)
+            && bound < self.options.pods
+        {
+            let start = Instant::now();
+            wait_for_count(&self.counts.bound, bound + 1).await;
+            gap = gap.max(start.elapsed());
+        }
+        eprintln!(
+            "{}: scheduling paused for {gap:.1?} after the leader was killed",
+            self.system.name
+        );
+        Ok(Some(gap))
+    }
+
+    /// Runs `work`, and prints its progress.
+    async fn within_timeout<T>(
+        &self,
+        name: &str,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let timeout = Duration::from_secs(self.options.timeout_seconds);
+        let mut work = std::pin::pin!(tokio::time::timeout(timeout, work));
+        loop {
+            let [started, deleted] =
+                [&self.counts.started, &self.counts.deleted].map(|it| it.load(Ordering::Relaxed));
+            eprintln!(
+                "{}: {name}: {started} pods started, {deleted} deleted",
+                self.system.name
+            );
+            if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+                return result
+                    .with_context(|| format!("{name} did not finish within {timeout:?}"))?;
+            }
+        }
+    }
+
+    async fn measure(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<Phase> {
+        let processes = || self.system.processes.iter();
+        let cpu = || {
+            processes()
+                .map(Process::cpu_nanos)
+                .collect::<anyhow::Result<Vec<u64>>>()
+        };
+        let (start, cpu_before) = (Instant::now(), cpu()?);
+        let mut writes = JoinSet::new();
+        tokio::select! {
+            result = self.within_timeout(name, work) => result?,
+            () = self.run_bystander(name, &mut writes) => {}
+        }
+        let wall = start.elapsed();
+        let cpu_nanos = cpu()?
+            .iter()
+            .zip(cpu_before)
+            .map(|(after, before)| after - before)
+            .collect();
+        let mut latencies = writes
+            .join_all()
+            .await
+            .into_iter()
+            .collect::<anyhow::Result<Vec<_>>>()?;
+        latencies.sort();
+        let phase = Phase {
+            name,
+            wall,
+            cpu_nanos,
+            // A killed leader has no memory.
+            resident_bytes: processes()
+                .map(|it| it.resident_bytes().unwrap_or(0))
+                .collect(),
+            bystander_p99: latencies
+                .get(latencies.len() * 99 / 100)
+                .copied()
+                .unwrap_or_default(),
+        };
+        eprintln!(
+            "{}: {}",
+            self.system.name,
+            super::table::summary(&phase, self.options.pods)
+        );
+        Ok(phase)
+    }
+
+    /// Starts writes at a fixed rate, whether or not earlier ones have finished. Each task returns its latency.
+    async fn run_bystander(&self, phase: &str, writes: &mut JoinSet<anyhow::Result<Duration>>) {
+        let mut ticks = tokio::time::interval(BYSTANDER_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let (client, patch) = (
+                self.bystander.clone(),
+                json!({"data": {"value": format!("{phase} {}", writes.len())}}),
+            );
+            writes.spawn(async move {
+                let start = Instant::now();
+                client
+                    .patch(&format!("{CONFIG_MAPS}/bystander"), &patch)
+                    .await?;
+                Ok(start.elapsed())
+            });
+        }
+    }
+}
