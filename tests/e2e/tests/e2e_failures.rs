@@ -196,7 +196,7 @@ fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         ensure!(kill(pid, None).is_err(), "the server is still running");
         Ok(())
     })?;
-    let log = cluster.log_file(&removed);
+    let log = cluster.log_file(removed);
     let log = std::fs::read_to_string(log)?;
     ensure!(log.contains("was removed from the cluster"), "{log}");
     Ok(())

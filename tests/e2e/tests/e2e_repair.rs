@@ -133,15 +133,17 @@ fn servers_without_a_quorum_keep_their_stores_after_a_temporary_io_error() -> Re
         stopped.push((server, args, server_id(&cluster, server)?));
     }
     let file = |server: &str| cluster.data().join(server).join("store/store.json");
+    // The data directory is a mount of its own, which a rename cannot leave.
+    let moved = |server: &str| cluster.data().join(server).join("moved-store.json");
     for (server, args, _) in &stopped {
-        std::fs::rename(file(server), cluster.scratch().join(server))?;
+        std::fs::rename(file(server), moved(server))?;
         // Address zero is never mapped, so a read of this file fails with `EIO`.
         std::os::unix::fs::symlink("/proc/self/mem", file(server))?;
         cluster.start_machine(server, &trireme()?, args)?;
         wait_for_last_message(&cluster, server, &["Input/output error"])?;
     }
     for (server, ..) in &stopped {
-        std::fs::rename(cluster.scratch().join(server), file(server))?;
+        std::fs::rename(moved(server), file(server))?;
     }
     eventually("the quorum returns", TIMEOUT, || {
         kubectl.ok(&["get", "configmap", "before", "--request-timeout=5s"])

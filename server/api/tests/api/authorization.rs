@@ -502,12 +502,20 @@ async fn bootstrap_is_idempotent() {
     };
     assert!(!is_missing("192.0.2.1:6443"));
     cluster
-        .delete("/api/v1/namespaces/default/endpoints/kubernetes")
+        .call(
+            "DELETE",
+            "/api/v1/namespaces/default/endpoints/kubernetes",
+            json!(null),
+        )
         .await
         .ok();
     assert!(is_missing("192.0.2.1:6443") && !is_missing("127.0.0.1:6443"));
     cluster
-        .delete("/api/v1/namespaces/default/services/kubernetes")
+        .call(
+            "DELETE",
+            "/api/v1/namespaces/default/services/kubernetes",
+            json!(null),
+        )
         .await
         .ok();
     assert!(is_missing("127.0.0.1:6443"));
