@@ -1,5 +1,7 @@
 //! Server process faults: kill, power loss, pause, upgrade and replace.
 
+use std::time::Duration;
+
 use anyhow::{Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -11,6 +13,8 @@ use crate::cluster::Machines;
 /// Maximum number of elections to make a given server the leader. With five servers, each election has a chance of one
 /// in four, so all of them fail in about one of 100,000 runs.
 const MAX_ELECTIONS: usize = 40;
+/// How long a leader is paused to cause an election. It exceeds the leader lease plus the longest election timeout.
+const ELECTION_PAUSE: Duration = Duration::from_millis(1500);
 
 pub fn kill_servers(machines: &Machines, names: Vec<String>) -> Result<ActiveFault> {
     let mut args = Vec::new();
@@ -64,7 +68,8 @@ pub fn leader_power_loss(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Opti
     cut_power(machines, &[leader(machines)?])
 }
 
-/// Kills and restarts the current leader until the server called `name` wins the election.
+/// Pauses the current leader until the server called `name` wins the election. Killing the leader would not work: its
+/// followers then campaign in the order of their IDs, so the last one never wins.
 pub fn make_leader(machines: &Machines, name: &str) -> Result<()> {
     let (cluster, members) = (&machines.cluster, &machines.members);
     members.wait_until_serving(cluster.pid_of(name)?)?;
@@ -73,8 +78,13 @@ pub fn make_leader(machines: &Machines, name: &str) -> Result<()> {
         if current == name {
             return Ok(());
         }
-        let args = cluster.stop_machine(&current, Signal::SIGKILL)?;
-        members.wait_until_serving(cluster.start_machine(&current, &machines.program, &args)?)?;
+        let pid = cluster.pid_of(&current)?;
+        kill(Pid::from_raw(pid), Signal::SIGSTOP)?;
+        std::thread::sleep(ELECTION_PAUSE);
+        kill(Pid::from_raw(pid), Signal::SIGCONT)?;
+        members.wait_until_serving(pid)?;
+        // Let writes succeed, so that consecutive elections do not add up to an outage.
+        std::thread::sleep(ELECTION_PAUSE);
     }
     bail!("{name} did not win any of {MAX_ELECTIONS} elections")
 }
