@@ -1,7 +1,7 @@
 //! Tracks how far a Raft replica's state machine has applied the log, and buffers the most recent key-value events for
 //! watchers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -11,6 +11,7 @@ use trireme_state::{ClusterVersion, Event, Meta, Revision, in_range};
 
 use crate::history_size::HistorySize;
 use crate::read_cache::ReadCache;
+use crate::watcher_index::{Watcher, WatcherIndex};
 
 /// Size limit of the in-memory event buffer. A watcher that is further behind reads from the store.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
@@ -61,15 +62,6 @@ impl RevisionEvents {
     }
 }
 
-/// A registered watcher: its key range, and the `Notify` that wakes it.
-pub struct Watcher {
-    pub start: Bytes,
-    pub end: Bytes,
-    pub wake: Notify,
-    /// First revision with a matching event since the watcher last polled, or `u64::MAX` if there is none.
-    pub first_match: AtomicU64,
-}
-
 /// Apply progress and recent events. Only the state machine writes them; any task may read them.
 pub struct Applied {
     progress: tokio::sync::watch::Sender<Progress>,
@@ -86,8 +78,7 @@ struct EventBuffer {
     /// store.
     since: Revision,
     newest: Revision,
-    watchers: BTreeMap<u64, Arc<Watcher>>,
-    next_watcher: u64,
+    watchers: WatcherIndex,
     closed: bool,
 }
 
@@ -99,8 +90,10 @@ pub enum BufferPoll {
         revisions: Vec<Arc<RevisionEvents>>,
         through: Revision,
     },
-    /// The events that the watcher needs have been evicted from the buffer.
-    Behind,
+    /// The events that the watcher needs have been evicted from the buffer. It needs none up to revision `after`.
+    Behind {
+        after: Revision,
+    },
     Closed,
 }
 
@@ -140,12 +133,8 @@ impl Applied {
         {
             let mut recent = self.recent();
             for revision_events in revision_events {
-                for watcher in recent.watchers.values() {
-                    let matches = revision_events
-                        .events
-                        .iter()
-                        .any(|event| in_range(&event.kv.key, &watcher.start, &watcher.end));
-                    if matches {
+                for event in &revision_events.events {
+                    for watcher in recent.watchers.matching(&event.kv.key) {
                         watcher
                             .first_match
                             .fetch_min(revision_events.revision, Ordering::AcqRel);
@@ -178,7 +167,7 @@ impl Applied {
             recent.bytes = 0;
             recent.since = meta.revision;
             recent.newest = meta.revision;
-            for watcher in recent.watchers.values() {
+            for watcher in recent.watchers.all() {
                 watcher.first_match.store(0, Ordering::Release);
                 watcher.wake.notify_one();
             }
@@ -187,9 +176,6 @@ impl Applied {
     }
 
     pub fn register(&self, start: Bytes, end: Bytes) -> (u64, Arc<Watcher>) {
-        let mut recent = self.recent();
-        let id = recent.next_watcher;
-        recent.next_watcher += 1;
         let watcher = Arc::new(Watcher {
             start,
             end,
@@ -198,25 +184,32 @@ impl Applied {
             // watcher.
             first_match: AtomicU64::new(0),
         });
-        recent.watchers.insert(id, watcher.clone());
+        let id = self.recent().watchers.insert(watcher.clone());
         (id, watcher)
     }
 
-    pub fn unregister(&self, id: u64) {
-        self.recent().watchers.remove(&id);
+    pub fn unregister(&self, id: u64, watcher: &Watcher) {
+        self.recent().watchers.remove(id, watcher);
     }
 
     pub fn watchers(&self) -> usize {
-        self.recent().watchers.len()
+        self.recent().watchers.all().count()
     }
 
     /// Marks the buffer as closed and wakes all watchers so that they terminate.
     pub fn close(&self) {
         let mut recent = self.recent();
         recent.closed = true;
-        for watcher in recent.watchers.values() {
+        for watcher in recent.watchers.all() {
             watcher.wake.notify_one();
         }
+    }
+
+    /// Returns the events of a revision if they are still buffered.
+    pub fn buffered(&self, revision: Revision) -> Option<Arc<RevisionEvents>> {
+        let revisions = &self.recent().revisions;
+        let position = revisions.binary_search_by_key(&revision, |it| it.revision);
+        revisions.get(position.ok()?).cloned()
     }
 
     /// Returns up to `limit` revisions after `after` that have events in the watcher's key range.
@@ -234,11 +227,11 @@ impl Applied {
                 through: after.max(newest),
             };
         }
-        if after < recent.since {
-            watcher.first_match.fetch_min(first_match, Ordering::AcqRel);
-            return BufferPoll::Behind;
-        }
         let from = after.max(first_match.saturating_sub(1));
+        if from < recent.since {
+            watcher.first_match.fetch_min(first_match, Ordering::AcqRel);
+            return BufferPoll::Behind { after: from };
+        }
         let skip = recent
             .revisions
             .partition_point(|revision_events| revision_events.revision <= from);

@@ -123,10 +123,19 @@ pub trait Engine: Send + Sync + 'static {
         done(Ok(None));
     }
 
-    /// Sets whether background work must use little temporary disk space, at the cost of more disk writes.
-    fn conserve_space(&self, _is_enabled: bool, done: Done) {
+    fn tune(&self, _tuning: Tuning, done: Done) {
         done(Ok(()));
     }
+}
+
+/// How an engine's background work trades disk space and memory against disk writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tuning {
+    /// Little temporary disk space, at the cost of more disk writes.
+    ConserveSpace,
+    Normal,
+    /// Fewer disk writes, at the cost of more memory.
+    LargeStore,
 }
 
 /// The result of an operation on a checkpoint's files. Waiting for it does not block the calling thread.

@@ -87,6 +87,7 @@ mod sync_latency;
 mod timer;
 mod timing;
 mod watch;
+mod watcher_index;
 
 pub use alarm::Alarm;
 #[doc(hidden)]

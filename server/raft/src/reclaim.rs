@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::disk_space::{CRITICAL_BYTES, MIN_RECLAIM_BYTES, RECOVERY_PERIOD, RESERVE_BYTES};
-use crate::engine::Column;
+use crate::engine::{Column, Tuning};
 use crate::member::ReplicaStatus;
 use crate::replica::Core;
 use crate::snapshot::retention::Retention;
@@ -41,6 +41,8 @@ const STEP_BYTES: u64 = 64 << 20;
 const SMALL_STEP_BYTES: u64 = 8 << 20;
 /// With less free space than this, the storage engine keeps its compactions small, until twice as much is free again.
 const CONSERVE_BYTES: u64 = 4 * RESERVE_BYTES;
+/// From this size on, the storage engine uses larger write buffers, until the store has shrunk by half.
+const LARGE_STORE_BYTES: u64 = 24 << 20;
 /// When little space is free, a pass replaces the checkpoint at least this often, which releases the compacted files.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a pass waits for Raft to take a snapshot or to purge the log, and how often it checks.
@@ -88,7 +90,7 @@ impl Core {
         let (mut busy_at, mut appended_at_window_start) = (Instant::now(), 0);
         let mut window_start = Instant::now();
         let mut short_at: Option<Instant> = None;
-        let mut is_conserving = false;
+        let mut tuning = Tuning::Normal;
         loop {
             let was_short = short_at.is_some_and(|at| at.elapsed() < RECOVERY_PERIOD);
             tokio::select! {
@@ -108,12 +110,20 @@ impl Core {
             if free < MIN_RECLAIM_BYTES {
                 continue;
             }
+            let is_conserving = tuning == Tuning::ConserveSpace;
             let conserve = free < CONSERVE_BYTES * if is_conserving { 2 } else { 1 };
+            let large_bytes = LARGE_STORE_BYTES / if tuning == Tuning::LargeStore { 2 } else { 1 };
+            let wanted = match conserve {
+                true => Tuning::ConserveSpace,
+                // Write buffers count against the quota.
+                false if !is_short && self.store_bytes() >= large_bytes => Tuning::LargeStore,
+                false => Tuning::Normal,
+            };
             // Repeat the setting when space becomes short, because installing a snapshot resets it.
-            let is_outdated = conserve != is_conserving || (conserve && is_short && !was_short);
+            let is_outdated = wanted != tuning || (conserve && is_short && !was_short);
             if is_outdated && self.has_room_to_work().await {
-                is_conserving = conserve;
-                let setting = await_callback(|done| self.engine.conserve_space(conserve, done));
+                tuning = wanted;
+                let setting = await_callback(|done| self.engine.tune(tuning, done));
                 if let Err(error) = setting.await {
                     tracing::warn!(%error, "failed to change the size of the store's compactions");
                 }

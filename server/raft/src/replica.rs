@@ -15,8 +15,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trireme_proto::raft::raft_server::RaftServer;
+use trireme_state::layout::{Record, live_key};
 use trireme_state::{
-    ClusterVersion, Command, RangeError, RangeReply, RangeRequest, Reply, Revision,
+    ClusterVersion, Command, KeyValue, RangeError, RangeReply, RangeRequest, Reply, Revision,
 };
 
 use crate::admission::Throttle;
@@ -27,7 +28,7 @@ use crate::dial::{Dial, NoDial};
 use crate::disk_space::{DiskMonitor, FreeSpace};
 use crate::election::ElectionTimer;
 use crate::encryption_at_rest::{Encryption, decrypt_all, decrypt_reply};
-use crate::engine::Engine;
+use crate::engine::{Column, Engine};
 use crate::entry::Types;
 use crate::error::{MembershipError, OpenError, ProposeError, ReadError};
 use crate::forward::ForwardQueue;
@@ -350,6 +351,20 @@ impl Replica {
         reply.map(|reply| self.decrypted(reply))
     }
 
+    /// Returns the current version of one key. Unlike [`range`](Self::range), it needs no snapshot of the store.
+    pub fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, RangeError> {
+        let live = live_key(key);
+        let found = self.core.engine.get(Column::State, &live);
+        let Some(value) = found.map_err(|error| RangeError::Storage(error.to_string()))? else {
+            return Ok(None);
+        };
+        let mut kv = Record::decode(&live, &value)?.into_key_value(Bytes::copy_from_slice(key));
+        if let Some(encryption) = self.encryption() {
+            decrypt_all(encryption, std::iter::once(&mut kv));
+        }
+        Ok(Some(kv))
+    }
+
     fn decrypted(&self, mut reply: RangeReply) -> RangeReply {
         if let Some(encryption) = self.encryption() {
             decrypt_all(encryption, reply.kvs.iter_mut());
@@ -395,6 +410,23 @@ impl Replica {
             end,
             after,
             progress,
+        )
+    }
+
+    /// Returns the watch events of one applied revision for the keys from `start` to `end`.
+    pub fn events_at(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        revision: Revision,
+    ) -> Result<Vec<Arc<trireme_state::Event>>, crate::WatchError> {
+        let (core, encryption) = (&self.core, self.encryption.get().map(Arc::as_ref));
+        crate::watch::events_at(
+            &core.applied,
+            &*core.engine,
+            encryption,
+            (start, end),
+            revision,
         )
     }
 

@@ -29,7 +29,7 @@ use rocksdb::{ColumnFamilyDescriptor, DBWithThreadMode, MultiThreaded, ReadOptio
 use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, View};
 
 use crate::damage::{damaged, is_io_error};
-use crate::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
+use crate::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Tuning, Write};
 use crate::fault_point::FaultPoint;
 use lock::Lock;
 use options::{disable_perf_counters, family_options, version_marker_options};
@@ -561,9 +561,9 @@ impl Engine for RocksEngine {
         self.worker.run(Box::new(job));
     }
 
-    fn conserve_space(&self, is_enabled: bool, done: Done) {
+    fn tune(&self, tuning: Tuning, done: Done) {
         let inner = self.inner.clone();
-        let job = move || done(inner.conserve_space(is_enabled));
+        let job = move || done(inner.tune(tuning));
         self.worker.run(Box::new(job));
     }
 }

@@ -11,10 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use trireme_state::{Event, EventPage, RangeError, Revision, in_range};
 
-use crate::applied::{Applied, BufferPoll, Watcher};
+use crate::applied::{Applied, BufferPoll};
 use crate::encryption_at_rest::{Encryption, decrypt_event};
 use crate::engine::Engine;
 use crate::error::WatchError;
+use crate::watcher_index::Watcher;
 
 /// Maximum number of revisions whose events a watch fetches at a time from the in-memory buffer or the store. This
 /// bounds the memory that each watch uses.
@@ -195,8 +196,9 @@ impl Watch {
                     false => Fetched::FromMemory,
                 })
             }
-            BufferPoll::Behind => {
-                let page = self.read_from_store()?;
+            BufferPoll::Behind { after } => {
+                let (start, end) = (&self.watcher.start, &self.watcher.end);
+                let page = read_from_store(&*self.engine, start, end, after, PAGE_REVISIONS)?;
                 self.after = self.after.max(page.through);
                 let encryption = self.encryption.as_deref();
                 let events = |events: Vec<Event>| -> Vec<Arc<Event>> {
@@ -215,26 +217,51 @@ impl Watch {
             }
         }
     }
+}
 
-    fn read_from_store(&self) -> Result<EventPage, WatchError> {
-        let mut found = None;
-        self.engine.with_state(&mut |view| {
-            let (start, end) = (&self.watcher.start, &self.watcher.end);
-            found = Some(trireme_state::events(
-                view,
-                start,
-                end,
-                self.after,
-                PAGE_REVISIONS,
-            ));
-        });
-        match found {
-            Some(page) => Ok(page?),
-            None => Err(WatchError::Storage(
-                "failed to read the Raft state machine: the storage engine returned no view of it"
-                    .into(),
-            )),
-        }
+/// Returns the events of one revision within a key range.
+pub(crate) fn events_at(
+    applied: &Applied,
+    engine: &dyn Engine,
+    encryption: Option<&dyn Encryption>,
+    (start, end): (&[u8], &[u8]),
+    revision: Revision,
+) -> Result<Vec<Arc<Event>>, WatchError> {
+    if let Some(buffered) = applied.buffered(revision) {
+        let events = buffered
+            .events
+            .iter()
+            .filter(|it| in_range(&it.kv.key, start, end));
+        return Ok(events.map(|event| decrypted(encryption, event)).collect());
+    }
+    let page = read_from_store(engine, start, end, revision.saturating_sub(1), 1)?;
+    let events = page
+        .revisions
+        .into_iter()
+        .filter(|it| it.revision == revision)
+        .flat_map(|it| it.events);
+    Ok(events
+        .map(|event| decrypted(encryption, &Arc::new(event)))
+        .collect())
+}
+
+fn read_from_store(
+    engine: &dyn Engine,
+    start: &[u8],
+    end: &[u8],
+    after: Revision,
+    limit: usize,
+) -> Result<EventPage, WatchError> {
+    let mut found = None;
+    engine.with_state(&mut |view| {
+        found = Some(trireme_state::events(view, start, end, after, limit))
+    });
+    match found {
+        Some(page) => Ok(page?),
+        None => Err(WatchError::Storage(
+            "failed to read the Raft state machine: the storage engine returned no view of it"
+                .into(),
+        )),
     }
 }
 
@@ -247,6 +274,6 @@ fn decrypted(encryption: Option<&dyn Encryption>, event: &Arc<Event>) -> Arc<Eve
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.applied.unregister(self.id);
+        self.applied.unregister(self.id, &self.watcher);
     }
 }

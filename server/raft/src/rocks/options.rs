@@ -2,16 +2,19 @@
 
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, LogLevel, Options};
 
-use crate::engine::Column;
+use crate::engine::{Column, Tuning};
 
 /// Bounds of the write buffer (memtable) size. Smaller buffers would be flushed and compacted constantly under load.
 const MIN_WRITE_BUFFER_BYTES: usize = 3 << 20;
 const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
+/// In a large store, a compaction rewrites much more than was flushed. Its state therefore gets write buffers this many
+/// times as large. They still fit in `CRITICAL_BYTES`.
+const LARGE_STORE_BUFFER_FACTOR: u64 = 3;
 /// Number of write buffers per column family. When all buffers are full, writes stall and block the calling task. Such
 /// a stall should happen only if the disk cannot keep up with the writes for a long time.
 const WRITE_BUFFERS: i32 = 4;
 /// Total size of the write buffers of all column families. Exceeding it triggers a flush.
-const TOTAL_WRITE_BUFFER_BYTES: usize = 16 << 20;
+const TOTAL_WRITE_BUFFER_BYTES: usize = 22 << 20;
 /// Number of memtable flushes after which the state column family is compacted. Compactions are expensive: each flushed
 /// file is small but spans the whole key space, so a compaction rewrites the entire next level, up to 64 MiB. A higher
 /// value means fewer compactions, but makes every read check more files.
@@ -109,7 +112,16 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
 /// A compaction deletes its input only after it has written all of its output. Small compactions write less than
 /// `CRITICAL_BYTES`, so they fit on a disk that is almost full. Normal ones use the values of `family_options` and
 /// RocksDB's defaults.
-pub(super) fn compaction_options(column: Column, is_small: bool) -> [(&'static str, u64); 4] {
+pub(super) fn compaction_options(
+    column: Column,
+    tuning: Tuning,
+    write_buffer_bytes: usize,
+) -> [(&'static str, u64); 5] {
+    let is_small = tuning == Tuning::ConserveSpace;
+    let buffer_factor = match (tuning, column) {
+        (Tuning::LargeStore, Column::State) => LARGE_STORE_BUFFER_FACTOR,
+        _ => 1,
+    };
     let (file_bytes, base_level_bytes, input_bytes, flushes) = match (is_small, column) {
         (true, _) => (4 << 20, 8 << 20, 12 << 20, 2),
         (false, Column::State) => (
@@ -121,6 +133,10 @@ pub(super) fn compaction_options(column: Column, is_small: bool) -> [(&'static s
         (false, _) => (FILE_BYTES, BASE_LEVEL_BYTES, 25 * FILE_BYTES, 4),
     };
     [
+        (
+            "write_buffer_size",
+            buffer_factor * write_buffer_bytes as u64,
+        ),
         ("target_file_size_base", file_bytes),
         ("max_bytes_for_level_base", base_level_bytes),
         ("max_compaction_bytes", input_bytes),

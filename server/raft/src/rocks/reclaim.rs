@@ -11,7 +11,7 @@ use rocksdb::CompactOptions;
 use super::options::compaction_options;
 use super::{Inner, LOG, META, free_bytes, to_io_error};
 use crate::disk_space::RESERVE_BYTES;
-use crate::engine::Column;
+use crate::engine::{Column, Tuning};
 
 impl Inner {
     /// Deletes the SST files that contain only log entries before the key `end`. The purge of those entries must
@@ -77,11 +77,11 @@ impl Inner {
         Ok(end.map(|end| [&end[..], &[0]].concat().into()))
     }
 
-    /// Switches the log and state column families between small and normal compactions.
-    pub(super) fn conserve_space(&self, is_enabled: bool) -> io::Result<()> {
+    /// Sets the size of the write buffers and compactions of the log and state column families.
+    pub(super) fn tune(&self, tuning: Tuning) -> io::Result<()> {
         self.check_open()?;
         for column in [Column::Log, Column::State] {
-            let options = compaction_options(column, is_enabled)
+            let options = compaction_options(column, tuning, self.write_buffer_bytes)
                 .map(|(name, value)| (name, value.to_string()));
             let options = options
                 .each_ref()
