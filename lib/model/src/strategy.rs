@@ -95,46 +95,31 @@ pub fn prepare_update(kind: &Kind, new: &mut Value, old: &Value) {
 
 /// Prepares an update of the `status` subresource. Everything but the status keeps its stored value.
 pub fn prepare_status_update(kind: &Kind, new: &mut Value, old: &Value) {
-    let status = new.get("status").cloned();
-    let managed_fields = new
-        .get("metadata")
-        .and_then(|metadata| metadata.get("managedFields"))
-        .cloned();
-    let resource_version = meta::resource_version(new).to_owned();
-    let writable: Vec<(&str, Option<Value>)> = STATUS_WRITABLE_METADATA
-        .into_iter()
-        .map(|field| {
-            (
-                field,
-                new.get("metadata")
-                    .and_then(|metadata| metadata.get(field))
-                    .cloned(),
-            )
-        })
-        .collect();
+    let has_version = !meta::resource_version(new).is_empty();
     let allows_metadata = kind.rules().status_can_update_metadata();
-    *new = old.clone();
-    match status {
-        Some(status) => map_mut(new).insert("status".to_owned(), status),
-        None => map_mut(new).remove("status"),
-    };
-    let metadata = metadata_mut(new);
-    match managed_fields {
-        Some(fields) => metadata.insert("managedFields".to_owned(), fields),
-        None => metadata.remove("managedFields"),
-    };
-    if allows_metadata {
-        for (field, value) in writable {
-            match value {
-                Some(value) => metadata.insert(field.to_owned(), value),
-                None => metadata.remove(field),
-            };
+    restore_all_but(map_mut(new), old, |field| {
+        field == "status" || field == "metadata"
+    });
+    restore_all_but(metadata_mut(new), &old["metadata"], |field| match field {
+        "managedFields" => true,
+        "resourceVersion" => has_version,
+        field => allows_metadata && STATUS_WRITABLE_METADATA.contains(&field),
+    });
+    kind.rules().prepare_status(new, old);
+}
+
+/// Makes the fields of `new` that are not writable equal to those of `old`. Copies only the fields that differ.
+fn restore_all_but(
+    new: &mut serde_json::Map<String, Value>,
+    old: &Value,
+    is_writable: impl Fn(&str) -> bool,
+) {
+    new.retain(|field, _| is_writable(field) || old.get(field).is_some());
+    for (field, value) in old.as_object().into_iter().flatten() {
+        if !is_writable(field) && new.get(field) != Some(value) {
+            new.insert(field.clone(), value.clone());
         }
     }
-    if !resource_version.is_empty() {
-        meta::set_resource_version(new, &resource_version);
-    }
-    kind.rules().prepare_status(new, old);
 }
 
 /// Prepares an update of a CSR's `approval` subresource. Within the status, only the conditions change.

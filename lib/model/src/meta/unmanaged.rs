@@ -6,12 +6,18 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Error, Map, Value};
 
-/// A serde visitor that deserializes a JSON object but skips one nested field. The slice holds the path segments of
-/// that field.
+/// The fields of a JSON object to skip while decoding. Each entry names a field and the nested fields to skip in it.
 #[derive(Clone, Copy)]
-struct SkipField<'a>(&'a [&'a str]);
+pub struct Skip<'a>(pub &'a [(&'a str, Skip<'a>)]);
 
-impl<'de> DeserializeSeed<'de> for SkipField<'_> {
+impl Skip<'static> {
+    /// Skips a field as a whole.
+    pub const FIELD: Self = Skip(&[]);
+    pub const MANAGED_FIELDS: (&'static str, Self) =
+        ("metadata", Skip(&[("managedFields", Skip::FIELD)]));
+}
+
+impl<'de> DeserializeSeed<'de> for Skip<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
@@ -19,7 +25,7 @@ impl<'de> DeserializeSeed<'de> for SkipField<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for SkipField<'_> {
+impl<'de> Visitor<'de> for Skip<'_> {
     type Value = Value;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -29,13 +35,13 @@ impl<'de> Visitor<'de> for SkipField<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         while let Some(name) = fields.next_key::<String>()? {
-            let value = match self.0 {
-                [last] if *last == name => {
+            let value = match self.0.iter().find(|(field, _)| *field == name) {
+                Some((_, Skip([]))) => {
                     fields.next_value::<IgnoredAny>()?;
                     continue;
                 }
-                [first, rest @ ..] if *first == name => fields.next_value_seed(SkipField(rest))?,
-                _ => fields.next_value()?,
+                Some((_, nested)) => fields.next_value_seed(*nested)?,
+                None => fields.next_value()?,
             };
             map.insert(name, value);
         }
@@ -45,8 +51,22 @@ impl<'de> Visitor<'de> for SkipField<'_> {
 
 /// Decodes an object from JSON, skipping `metadata.managedFields`.
 pub fn read_unmanaged(json: &[u8]) -> Result<Value, Error> {
-    let mut input = serde_json::Deserializer::from_slice(json);
-    SkipField(&["metadata", "managedFields"]).deserialize(&mut input)
+    read_without(json, Skip(&[Skip::MANAGED_FIELDS]))
+}
+
+/// Decodes an object from JSON, skipping some of its fields.
+pub fn read_without(json: &[u8], skip: Skip<'_>) -> Result<Value, Error> {
+    skip.deserialize(&mut serde_json::Deserializer::from_str(as_text(json)?))
+}
+
+/// Decodes a whole object from JSON.
+pub fn read_whole(json: &[u8]) -> Result<Value, Error> {
+    serde_json::from_str(as_text(json)?)
+}
+
+/// Validates the UTF-8 of a document at once, which is faster than the parser's validation of each string.
+fn as_text(json: &[u8]) -> Result<&str, Error> {
+    std::str::from_utf8(json).map_err(serde::de::Error::custom)
 }
 
 #[cfg(test)]
