@@ -2,19 +2,30 @@
 //!
 //! A repeated event increments the count of the existing Event object. For each object, a burst of events is allowed,
 //! and after that one event every five minutes. Events are best-effort: recording never blocks, and events are dropped
-//! if the queue is full.
+//! if the queue is full. A writer also limits its total rate, so that a mass rollout cannot fill the store with events.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use trireme_model::{kinds, meta};
 
 use crate::{Client, PatchType};
 
 /// Capacity of the event queue. It bounds memory use while the API is unavailable.
 const QUEUE_CAPACITY: usize = 1024;
+/// Capacity of the queue that only warnings may use, so that a flood of normal events does not hide them.
+const RESERVED_FOR_WARNINGS: usize = QUEUE_CAPACITY / 8;
+/// A writer sustains one event per interval, which is twice the request rate of kube-scheduler.
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
+/// Number of events that a writer that was idle writes without delay.
+const WRITE_BURST: u32 = 200;
+/// Number of events that a throttled writer creates concurrently, so that they share one fsync.
+const BATCH_SIZE: u32 = 16;
 /// Maximum number of entries in each of the event writer's two caches: the written events, and the rate limit state per
 /// object. client-go uses the same limit.
 const MAX_CACHE_ENTRIES: usize = 4096;
@@ -95,12 +106,13 @@ impl EventRecorder {
 
     /// Queues an event with the given timestamp.
     pub fn record_at(&self, event: Event, at: Timestamp) {
-        if let Err(mpsc::error::TrySendError::Full((dropped, _))) = self.queue.try_send((event, at))
-        {
-            tracing::debug!(
-                reason = dropped.reason,
+        let has_room = event.warning || self.queue.capacity() > RESERVED_FOR_WARNINGS;
+        match self.queue.try_reserve() {
+            Ok(slot) if has_room => slot.send((event, at)),
+            _ => tracing::debug!(
+                reason = event.reason,
                 "dropped an event because the queue is full"
-            );
+            ),
         }
     }
 }
@@ -108,36 +120,59 @@ impl EventRecorder {
 impl EventWriter {
     /// Writes events until all recorders are dropped.
     pub async fn run(mut self) {
-        while let Some((event, at)) = self.queue.recv().await {
-            self.write(event, at).await;
+        // The time at which the events so far would have been written at the sustained rate.
+        let mut due = Instant::now();
+        while let Some(first) = self.queue.recv().await {
+            let mut batch = vec![first];
+            let ahead = due.saturating_duration_since(Instant::now());
+            if ahead > WRITE_INTERVAL * WRITE_BURST {
+                tokio::time::sleep(ahead - WRITE_INTERVAL * (WRITE_BURST - BATCH_SIZE / 2)).await;
+                batch.extend((1..BATCH_SIZE).map_while(|_| self.queue.try_recv().ok()));
+            }
+            due = due.max(Instant::now()) + WRITE_INTERVAL * batch.len() as u32;
+            self.write(batch).await;
         }
     }
 
-    async fn write(&mut self, event: Event, at: Timestamp) {
-        let identity = identity(&event);
-        let time = meta::timestamp(at);
-        if self.increment_count(&identity, &time).await {
-            return;
-        }
-        let object = event.regarding["uid"].as_str().unwrap_or_default();
-        if !self.allow(object, at) {
-            return;
-        }
-        let (namespace, object) = self.object(&event, &time);
-        match self.client.create(kinds::EVENT, &namespace, &object).await {
-            Ok(created) => {
-                let name = meta::name(&created).to_owned();
-                let written = WrittenEvent {
-                    namespace,
-                    name,
-                    count: 1,
-                };
-                self.written.insert(identity, written);
+    async fn write(&mut self, batch: Vec<(Event, Timestamp)>) {
+        let mut new = BTreeMap::new();
+        for (event, at) in batch {
+            let (identity, time) = (identity(&event), meta::timestamp(at));
+            if new.contains_key(&identity) {
+                self.create(std::mem::take(&mut new)).await;
             }
-            // Log at debug level only: creating an event is expected to fail in a terminating namespace, which accepts
-            // no new events.
-            Err(error) => {
-                tracing::debug!(%error, reason = event.reason, "failed to create an event")
+            let uid = event.regarding["uid"].as_str().unwrap_or_default();
+            if !self.increment_count(&identity, &time).await && self.allow(uid, at) {
+                new.insert(identity, self.object(&event, &time));
+            }
+        }
+        self.create(new).await;
+    }
+
+    /// Creates Events concurrently. `new` maps the identity of each to its namespace and object.
+    async fn create(&mut self, new: BTreeMap<String, (String, Value)>) {
+        let creations: Vec<_> = new
+            .values()
+            .map(|(namespace, object)| self.client.create(kinds::EVENT, namespace, object))
+            .collect();
+        let results = join_all(creations).await;
+        for ((identity, (namespace, object)), result) in new.into_iter().zip(results) {
+            match result {
+                Ok(created) => {
+                    let name = meta::name(&created).to_owned();
+                    self.written.insert(
+                        identity,
+                        WrittenEvent {
+                            namespace,
+                            name,
+                            count: 1,
+                        },
+                    );
+                }
+                // Log at debug level only: creating an event is expected to fail in a terminating namespace.
+                Err(error) => {
+                    tracing::debug!(%error, reason = %object["reason"], "failed to create an event")
+                }
             }
         }
     }
