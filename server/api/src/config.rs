@@ -15,8 +15,8 @@ pub enum ConfigError {
 /// Per-server limits on client connections and requests.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum number of concurrent connections. Each connection uses a task and about 50 KB of TLS buffers, so 4,096
-    /// connections need about 200 MB.
+    /// Maximum number of concurrent connections. It allows three for each of 5,000 nodes. Each connection uses a
+    /// task and about 50 KB of TLS buffers.
     pub max_connections: usize,
     /// Maximum size of a request's headers over HTTP/1.1 and HTTP/2. Go's default is 1 MiB, but the largest header that
     /// API clients send is a bearer token of a few KB.
@@ -41,7 +41,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
-            max_connections: 4096,
+            max_connections: 16_384,
             max_header_bytes: 64 * 1024,
             max_object_bytes: 3 * 512 * 1024,
             header_timeout: Duration::from_secs(10),

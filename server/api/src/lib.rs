@@ -50,7 +50,7 @@ pub use admission::{DecisionScope, ExternalPlugin, ExternalPlugins, Operation, R
 pub use auth::authenticate::MeshToken;
 pub use config::ConfigError;
 pub use config::Limits;
-pub use endpoints::grpc::GrpcServices;
+pub use endpoints::grpc::{GrpcServices, LocalClient, LocalVerb, LocalWrite};
 pub use filters::audit::{Audit, AuditLog};
 pub use request::identity::{Identity, MASTERS, NODES};
 pub use request::offload::{BlockingPool, Executor};

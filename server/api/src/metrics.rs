@@ -3,7 +3,7 @@
 mod replica;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -58,6 +58,8 @@ pub(crate) struct Metrics {
     rows: Mutex<Series>,
     connections: Arc<AtomicI64>,
     watchers: Arc<AtomicI64>,
+    watch_events: AtomicU64,
+    listed_objects: AtomicU64,
 }
 
 /// A guard that increments a gauge when it is created and decrements the gauge when it is dropped.
@@ -81,6 +83,15 @@ impl Metrics {
 
     pub fn watcher(&self) -> GaugeGuard {
         gauge(&self.watchers)
+    }
+
+    pub fn count_watch_events(&self, count: usize) {
+        self.watch_events.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    pub fn count_listed_objects(&self, count: usize) {
+        self.listed_objects
+            .fetch_add(count as u64, Ordering::Relaxed);
     }
 
     pub fn record(&self, verb: &'static str, resource: &str, code: u16, elapsed: Duration) {
@@ -127,6 +138,18 @@ impl Metrics {
             write_extra(encoder);
         }
         for (name, help, kind, value) in [
+            (
+                "trireme_watch_evaluated_events_total",
+                "Events that watches have tested against their selectors.",
+                MetricType::Counter,
+                self.watch_events.load(Ordering::Relaxed),
+            ),
+            (
+                "trireme_list_evaluated_objects_total",
+                "Objects that lists have tested against their selectors.",
+                MetricType::Counter,
+                self.listed_objects.load(Ordering::Relaxed),
+            ),
             (
                 "trireme_raft_term",
                 "Current Raft term of this server.",

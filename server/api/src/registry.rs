@@ -20,6 +20,7 @@ use crate::egress::Egress;
 use crate::filters::flowcontrol::WorkEstimator;
 use crate::metrics::Metrics;
 use crate::storage::crd::CrdCache;
+use crate::storage::pod_index::PodIndex;
 use crate::storage::store::Store;
 use resource_metrics::ResourceMetrics;
 use verb::watch::FrameCache;
@@ -39,6 +40,7 @@ pub(crate) struct Registry {
     pub egress: Egress,
     /// The work estimator of API Priority and Fairness. List requests report the size of their collection to it.
     pub work_estimator: Arc<WorkEstimator>,
+    pub pod_index: PodIndex,
     pub frames: FrameCache,
     pub resource_metrics: ResourceMetrics,
     pub metrics: Arc<Metrics>,

@@ -2,4 +2,5 @@
 
 pub(crate) mod crd;
 pub(crate) mod document;
+pub(crate) mod pod_index;
 pub(crate) mod store;

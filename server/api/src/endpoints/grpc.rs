@@ -15,6 +15,7 @@ use trireme_proto::v1::resources_server::ResourcesServer;
 use super::Handler;
 use crate::registry::Registry;
 use crate::request::respond::{MAX_WARNING_BYTES, MAX_WARNINGS};
+pub use resources::local::{LocalClient, LocalVerb, LocalWrite};
 pub use services::GrpcServices;
 
 /// Metadata key that carries an error's Kubernetes Status as JSON.

@@ -10,6 +10,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_flowcontrol::{Classification, Configuration, Dispatcher, Request, Target, Ticket};
@@ -28,12 +29,17 @@ const PREFIX: &str = "/registry/flowcontrol.apiserver.k8s.io/";
 /// A request is queued for at most the request timeout divided by this value, as in Kubernetes. The rest of the timeout
 /// is left for executing the request.
 const QUEUE_TIMEOUT_DIVISOR: u32 = 4;
+/// Number of node requests for pods and Events that start in one round of the async runtime, for each of its workers.
+/// A rollout makes hundreds of nodes write at once. Seats do not help then, because the runtime would process all admitted
+/// requests before it reads the next one from another client.
+const NODE_REQUESTS_PER_ROUND: usize = 2;
 const SCHEMA_HEADER: &str = "x-kubernetes-pf-flowschema-uid";
 const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
 
 pub(crate) struct FlowControl {
     queues: Arc<WaitQueues>,
     pub work_estimator: Arc<WorkEstimator>,
+    node_pacing: Arc<Semaphore>,
     queue_timeout: Duration,
     _watcher: AbortOnDropHandle<()>,
 }
@@ -170,6 +176,7 @@ pub(crate) struct Arrival {
     pub classification: Arc<Classification>,
     permit: Result<Permit, u32>,
     is_queued: bool,
+    pacing: Option<Arc<Semaphore>>,
     queue_timeout: Duration,
 }
 
@@ -187,6 +194,10 @@ impl Arrival {
             }
             permit => permit,
         };
+        if let (Ok(_), Some(pacing)) = (&permit, self.pacing) {
+            let _turn = pacing.acquire().await;
+            tokio::task::yield_now().await;
+        }
         // If flow control rejected the request, return 429 with the same message as kube-apiserver.
         permit.map_err(|seconds| {
             Status::too_many_requests("Too many requests, please try again later.", seconds)
@@ -198,7 +209,9 @@ impl FlowControl {
     /// Starts watching the flow control configuration on the local replica.
     pub fn start(store: Store, limits: &Limits) -> FlowControl {
         let queues = Arc::new(WaitQueues::new(limits.max_requests));
+        let workers = tokio::runtime::Handle::current().metrics().num_workers();
         FlowControl {
+            node_pacing: Arc::new(Semaphore::new(NODE_REQUESTS_PER_ROUND * workers)),
             _watcher: spawn_watch_cache(store, PREFIX.to_owned(), queues.clone()),
             queues,
             work_estimator: Arc::default(),
@@ -214,6 +227,14 @@ impl FlowControl {
         target: Target<'_>,
         seats: u64,
     ) -> Arrival {
+        let is_paced = identity.node().is_some()
+            && matches!(
+                target,
+                Target::Resource {
+                    resource: "pods" | "events",
+                    ..
+                }
+            );
         let request = Request {
             user: &identity.user,
             groups: &identity.groups,
@@ -241,6 +262,7 @@ impl FlowControl {
             classification: arrived.classification,
             permit,
             is_queued,
+            pacing: is_paced.then(|| self.node_pacing.clone()),
             queue_timeout: self.queue_timeout,
         }
     }

@@ -15,7 +15,7 @@ pub(crate) mod watch;
 use std::sync::Arc;
 
 use trireme_model::istio::host_ownership::CLAIMING_KINDS;
-use trireme_model::kinds::{Kind, NAMESPACE, RESOURCE_QUOTA, SERVICE};
+use trireme_model::kinds::{Kind, NAMESPACE, POD, RESOURCE_QUOTA, SERVICE};
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, meta};
@@ -172,6 +172,23 @@ impl Selection {
 
     pub fn is_everything(&self) -> bool {
         self.labels.is_everything() && self.fields.is_everything()
+    }
+
+    /// Returns the storage key of the only object that can match, if the selectors and the target name one.
+    pub fn single_key(&self, target: &Target) -> Option<String> {
+        let name = self
+            .fields
+            .exact("metadata.name")
+            .filter(|name| !name.is_empty())?;
+        let is_unique = target.namespace.is_some() || !target.kind.is_namespaced();
+        is_unique.then(|| target.kind.key(target.namespace(), name))
+    }
+
+    /// Returns the name of the node if only the pods of one node can match.
+    pub fn single_node(&self, kind: &Kind) -> Option<&str> {
+        self.fields
+            .exact("spec.nodeName")
+            .filter(|node| kind == POD && !node.is_empty())
     }
 
     pub fn matches(&self, kind: &Kind, object: &Value) -> bool {

@@ -26,9 +26,13 @@ pub(crate) const MIN_BYTES: usize = 32 * 1024;
 /// This is more than [`MIN_BYTES`], because a read runs neither validation nor admission.
 pub(crate) const MIN_READ_BYTES: usize = 256 * 1024;
 
-/// Maximum number of offloaded requests that executor threads poll at the same time, which bounds their CPU and memory
-/// use. The limit is two rather than one so that a single slow request does not block all others.
-const MAX_PARALLEL_POLLS: usize = 2;
+/// Returns the maximum number of offloaded requests that executor threads poll at the same time, which bounds their CPU
+/// and memory use. The limit is at least two so that a single slow request does not block all others.
+fn max_parallel_polls() -> usize {
+    std::thread::available_parallelism()
+        .map_or(0, |cores| cores.get() / 2)
+        .max(2)
+}
 
 /// Runs CPU-bound work on another thread, within the context of the caller's tokio runtime.
 pub trait Executor: Send + Sync {
@@ -171,7 +175,7 @@ impl Offload {
     pub fn new(executor: Arc<dyn Executor>) -> Offload {
         Offload {
             executor,
-            permits: Arc::new(Semaphore::new(MAX_PARALLEL_POLLS)),
+            permits: Arc::new(Semaphore::new(max_parallel_polls())),
         }
     }
 
@@ -200,7 +204,7 @@ impl Offload {
         }
     }
 
-    /// Runs `work` on the executor as soon as fewer than [`MAX_PARALLEL_POLLS`] other calls of this method are running.
+    /// Runs `work` on the executor as soon as fewer than [`max_parallel_polls`] other calls of this method are running.
     async fn execute_limited<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -273,10 +277,10 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_requests_hold_no_thread() {
-        const REQUESTS: usize = 4 * MAX_PARALLEL_POLLS;
+        let count = 4 * max_parallel_polls();
         let offload = Offload::new(Arc::new(BlockingPool));
-        let barrier = Arc::new(tokio::sync::Barrier::new(REQUESTS));
-        let requests = (0..REQUESTS).map(|_| {
+        let barrier = Arc::new(tokio::sync::Barrier::new(count));
+        let requests = (0..count).map(|_| {
             let barrier = barrier.clone();
             offload.run(Box::pin(async move {
                 leave_runtime().await;

@@ -23,7 +23,7 @@ use crate::config::ConfigError;
 use crate::controllers::availability;
 use crate::controllers::bootstrap::{self, BootstrapConfig};
 use crate::egress::Egress;
-use crate::endpoints::grpc::GrpcServices;
+use crate::endpoints::grpc::{GrpcServices, LocalClient};
 use crate::endpoints::{Handler, rest};
 use crate::filters::audit::{Audit, Auditor};
 use crate::filters::flowcontrol::FlowControl;
@@ -35,6 +35,7 @@ use crate::request::identity::Identity;
 use crate::request::offload::Executor;
 use crate::request::respond::Body;
 use crate::storage::crd::CrdCache;
+use crate::storage::pod_index::PodIndex;
 use crate::storage::store::Store;
 
 /// The API server on one replica, serving REST and gRPC. Shared by all connections.
@@ -95,6 +96,7 @@ impl Api {
             aggregation,
             egress: egress.clone(),
             work_estimator: flow_control.work_estimator.clone(),
+            pod_index: PodIndex::start(store.clone()),
             frames: FrameCache::default(),
             resource_metrics: ResourceMetrics::new(store.clone(), egress.clone()),
             metrics: metrics.clone(),
@@ -189,6 +191,11 @@ impl Api {
         request: http::Request<Bytes>,
     ) -> BoxFuture<'_, http::Response<Body>> {
         Box::pin(rest::handle(&self.handler, identity, request))
+    }
+
+    /// Returns a client that writes in-process as this user.
+    pub fn local_client(&self, identity: Identity) -> LocalClient {
+        LocalClient::new(self.handler.clone(), identity)
     }
 
     /// Creates the missing bootstrap objects: namespaces, roles, bindings, the default StorageClass and the

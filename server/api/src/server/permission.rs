@@ -33,6 +33,8 @@ pub enum Permission<'a> {
     EncryptionStatus,
     RotateEncryptionKey,
     RotateCa,
+    /// Permission to report heartbeats on behalf of any node. Followers pass them on to the leader.
+    RelayHeartbeats,
     MeshStatus,
     /// Permission to ask how the mesh routes requests that are sent by the workloads in one namespace.
     ExplainRoute {
@@ -51,6 +53,7 @@ impl<'a> Permission<'a> {
             Permission::EncryptionStatus => ("get", "encryptionkeys"),
             Permission::RotateEncryptionKey => ("rotate", "encryptionkeys"),
             Permission::RotateCa => ("rotate", "certificateauthorities"),
+            Permission::RelayHeartbeats => ("create", "heartbeats"),
             Permission::MeshStatus => ("get", "proxies"),
             Permission::ExplainRoute { .. } => ("get", "routes"),
         };

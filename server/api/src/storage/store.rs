@@ -18,6 +18,7 @@ use trireme_state::{
 
 use crate::request::errors;
 use crate::request::offload::Offloader;
+pub(crate) use partial_decode::node_name;
 pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
 /// How long a read waits for this server to reach the revision that the client requested, as in kube-apiserver.
@@ -63,7 +64,7 @@ impl Stored {
 
     /// Decodes the object and sets its resourceVersion.
     pub fn value(&self) -> Result<Value, Status> {
-        let mut value: Value = serde_json::from_slice(&self.raw).map_err(|error| {
+        let mut value = meta::read_whole(&self.raw).map_err(|error| {
             Status::internal(format!("failed to parse a stored object as JSON: {error}"))
         })?;
         meta::set_resource_version(&mut value, &self.mod_revision.to_string());
@@ -289,13 +290,8 @@ impl Store {
 
     /// Reads one object from the local replica.
     pub fn read(&self, key: &str) -> Result<Option<Stored>, Status> {
-        let request = RangeRequest {
-            start: Bytes::copy_from_slice(key.as_bytes()),
-            limit: 1,
-            ..RangeRequest::default()
-        };
-        let reply = self.replica.range(&request).map_err(range_error)?;
-        Ok(reply.kvs.first().map(Stored::new))
+        let found = self.replica.get(key.as_bytes()).map_err(range_error)?;
+        Ok(found.as_ref().map(Stored::new))
     }
 
     /// Reads one object through the read cache. For objects that are read far more often than they change.
@@ -305,6 +301,13 @@ impl Store {
             .cached_range(key.as_bytes())
             .map_err(range_error)?;
         Ok(reply.kvs.first().map(Stored::new))
+    }
+
+    /// Like [`Store::read_cached`], but decodes the object with [`Stored::decode_partial`].
+    pub fn read_cached_partial(&self, key: &str) -> Result<Option<Value>, Status> {
+        self.read_cached(key)?
+            .map(|stored| stored.decode_partial())
+            .transpose()
     }
 
     pub fn read_value(&self, key: &str) -> Result<Option<Value>, Status> {

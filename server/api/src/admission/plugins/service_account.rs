@@ -44,7 +44,7 @@ fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
         .or_else(|| spec_field("serviceAccount"))
         .unwrap_or_else(|| "default".to_owned());
     let namespace = meta::namespace(pod).to_owned();
-    let account = store.read_value(&SERVICE_ACCOUNT.key(&namespace, &name))?;
+    let account = store.read_cached_partial(&SERVICE_ACCOUNT.key(&namespace, &name))?;
     if account.is_none() && name != "default" {
         let message = format!(
             "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"

@@ -70,8 +70,22 @@ impl Lookup<'_> {
         let Ok(typed) = Typed::read(service.clone()) else {
             return Ok(found);
         };
-        let (Some(selector), Some(sources)) = (service_targets::selector(&typed), self.sources()?)
-        else {
+        let Some(selector) = service_targets::selector(&typed) else {
+            return Ok(found);
+        };
+        // Usually a workload matches. To find it, decode only the objects that mention the selector's labels.
+        let labels: Vec<String> = selector
+            .iter()
+            .map(|(key, value)| format!("\"{key}\":\"{value}\""))
+            .collect();
+        let is_correct = |sources: &[Source]| service_targets::problems(&typed, sources).is_empty();
+        if self
+            .sources(&labels, is_correct)?
+            .is_none_or(|sources| is_correct(&sources))
+        {
+            return Ok(found);
+        }
+        let Some(sources) = self.sources(&[], |_| false)? else {
             return Ok(found);
         };
         for problem in service_targets::problems(&typed, &sources) {
@@ -99,8 +113,13 @@ impl Lookup<'_> {
         Ok(found)
     }
 
-    /// Returns all pods and pod templates in the namespace, or `None` if there are too many.
-    fn sources(&self) -> Result<Option<Vec<Source>>, Status> {
+    /// Returns the pods and pod templates in the namespace whose JSON contains all of `texts`, or `None` if the namespace
+    /// has too many. Reads no further kinds once the result `is_enough`.
+    fn sources(
+        &self,
+        texts: &[String],
+        is_enough: impl Fn(&[Source]) -> bool,
+    ) -> Result<Option<Vec<Source>>, Status> {
         let kinds = [
             (DEPLOYMENT, "/spec/template"),
             (STATEFUL_SET, "/spec/template"),
@@ -113,13 +132,20 @@ impl Lookup<'_> {
         ];
         let (mut sources, mut scanned) = (Vec::new(), 0);
         for (kind, pointer) in kinds {
+            if is_enough(&sources) {
+                break;
+            }
             let (all, _) = self.store.read_prefix(&kind.prefix(Some(self.namespace)))?;
             scanned += all.len();
             if scanned > MAX_SCANNED_OBJECTS {
                 return Ok(None);
             }
             for kv in &all {
-                let object = Stored::new(kv).value()?;
+                let json = std::str::from_utf8(&kv.value).unwrap_or_default();
+                if !texts.iter().all(|text| json.contains(text)) {
+                    continue;
+                }
+                let object = Stored::new(kv).decode_partial()?;
                 let is_finished = matches!(
                     object["status"]["phase"].as_str(),
                     Some("Succeeded" | "Failed")
@@ -147,7 +173,7 @@ impl Lookup<'_> {
             .read_prefix(&SERVICE.prefix(Some(self.namespace)))?;
         let mut selectors = Vec::new();
         for kv in &all {
-            let mut service = Stored::new(kv).value()?;
+            let mut service = Stored::new(kv).decode_partial()?;
             if meta::name(&service) != own_name {
                 let selector = service["spec"]["selector"].take();
                 selectors.extend(serde_json::from_value(selector).ok());

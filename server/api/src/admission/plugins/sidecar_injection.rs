@@ -75,7 +75,7 @@ fn inject(context: &AdmissionContext, pod: &mut Value) -> Result<(), Status> {
     let namespace = meta::namespace(pod).to_owned();
     let labels = context
         .store
-        .read_value(&NAMESPACE.key("", &namespace))?
+        .read_cached_partial(&NAMESPACE.key("", &namespace))?
         .map(|namespace| meta::labels(&namespace))
         .unwrap_or_default();
     if !should_inject(&namespace, &labels, pod) {

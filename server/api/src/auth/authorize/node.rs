@@ -6,10 +6,10 @@ mod graph;
 
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::volumes::NODE_LABEL;
-use trireme_model::{Value, ambient, kinds, meta};
+use trireme_model::{ambient, kinds, meta};
 
 use crate::request::attributes::Attributes;
-use crate::storage::store::{Store, Stored};
+use crate::storage::store::{Store, Stored, node_name};
 pub(crate) use graph::Graph;
 use graph::ReferenceKind;
 
@@ -153,8 +153,8 @@ fn is_own_pod(store: &Store, node: &str, request: &Attributes<'_>) -> bool {
     let Some(namespace) = request.namespace else {
         return false;
     };
-    match store.read_value(&kinds::POD.key(namespace, request.name)) {
-        Ok(Some(pod)) => node_of(&pod) == node,
+    match store.read(&kinds::POD.key(namespace, request.name)) {
+        Ok(Some(pod)) => node_name(&pod.raw).as_deref() == Some(node),
         // The pod does not exist. Allow the request, so that the node gets NotFound instead of Forbidden.
         Ok(None) => true,
         Err(_) => false,
@@ -168,13 +168,6 @@ fn any_policy_selects_peers(store: &Store) -> bool {
         .iter()
         .filter_map(|kv| Stored::new(kv).value().ok());
     policies.any(|policy| kinds::policy_references_pods(&policy))
-}
-
-fn node_of(pod: &Value) -> &str {
-    pod.get("spec")
-        .and_then(|spec| spec.get("nodeName"))
-        .and_then(Value::as_str)
-        .unwrap_or("")
 }
 
 /// Returns true if the PersistentVolume is a local-path volume on this node.

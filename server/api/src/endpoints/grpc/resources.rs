@@ -2,6 +2,7 @@
 
 mod binding;
 mod collections;
+pub(super) mod local;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -293,11 +294,15 @@ impl Call {
         Some(CompletionGuard::new(entry, 200))
     }
 
-    fn into_response<T>(self, result: Result<T, Status>) -> Result<Response<T>, GrpcStatus> {
+    fn record_metrics<T>(&self, result: &Result<T, Status>) {
         let code = result.as_ref().map_or_else(|status| status.code, |_| 200);
         self.handler
             .metrics
             .record(self.verb, &self.resource, code, self.started.elapsed());
+    }
+
+    fn into_response<T>(self, result: Result<T, Status>) -> Result<Response<T>, GrpcStatus> {
+        self.record_metrics(&result);
         let mut response = result.map(Response::new).map_err(|error| status(&error))?;
         add_warnings(response.metadata_mut(), &self.warnings);
         Ok(response)

@@ -1,5 +1,7 @@
 //! The patch verb: JSON Patch, merge patch, strategic merge patch and server-side apply.
 
+use std::borrow::Cow;
+
 use trireme_model::status::Status;
 use trireme_model::{Value, apply, complexity, defaults, meta, patch, schema, strategy};
 
@@ -81,8 +83,10 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
     }
     let (changed, feedback) =
         guaranteed_update(caller.registry, &edit.write, |decisions, current| {
-            let mut served = current.clone();
-            kind.to_served(&mut served);
+            let mut served = Cow::Borrowed(current);
+            if !kind.serves_stored_form() {
+                kind.to_served(served.to_mut());
+            }
             let mut new = patched(kind, patch_type, &served, &patch)?;
             check_type(kind, &new)?;
             let warnings = schema::check_patched(

@@ -1,9 +1,11 @@
 //! The watch verb: streams a collection's changes from a revision, without gaps or duplicates.
 
 mod frame;
+mod source;
 
 use frame::convert;
 pub(crate) use frame::{EventType, FrameCache, SharedEvent, frame, line, partial_frame};
+use source::Source;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +14,8 @@ use rand::Rng;
 use tokio::time::Instant;
 use trireme_model::kinds::Kind;
 use trireme_model::status::{FieldError, Status};
-use trireme_raft::{Watch, WatchError};
-use trireme_state::{EventKind, Revision};
+use trireme_raft::WatchError;
+use trireme_state::{EventKind, KeyValue, Revision};
 
 use super::list::{Cursor, ListRequest, MAX_BUFFERED_BYTES, VersionMatch};
 use super::{Caller, Selection, parse_version};
@@ -22,7 +24,7 @@ use crate::registry::Registry;
 use crate::request::offload;
 use crate::request::route::Target;
 use crate::storage::document::Document;
-use crate::storage::store::{Freshness, event_bytes, prefix_range, range_error};
+use crate::storage::store::{Freshness, event_bytes, node_name, range_error};
 
 /// A watch without a timeout ends after a random time between `MIN_TIMEOUT` and `MAX_TIMEOUT`, as in kube-apiserver.
 /// The clients then reconnect, which spreads them over all servers again after a server was down.
@@ -75,7 +77,7 @@ pub(crate) struct Watcher {
     /// True if the watch must send an `initial-events-end` bookmark after it has sent the objects that existed at its
     /// start.
     mark_initial_end: bool,
-    source: Option<Watch>,
+    source: Option<Source>,
     failure: Option<Status>,
     bookmarks: bool,
     revision: Revision,
@@ -126,8 +128,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
             _ => store.revision(),
         }
     };
-    let (start, end) = prefix_range(&kind.prefix(request.target.namespace.as_deref()));
-    let source = match store.replica().watch(start, end, after) {
+    let source = match Source::open(caller.registry, &request, after) {
         Ok(source) => Some(source),
         // As in kube-apiserver, an error that occurs after the request has been validated is sent as an `ERROR` watch
         // event instead of an HTTP error.
@@ -229,6 +230,7 @@ impl Watcher {
                 }
                 Ok(None) => return None,
                 Err(_) => {
+                    self.revision = self.revision.max(source.revision());
                     let now = Instant::now();
                     if now >= self.deadline {
                         self.source = None;
@@ -252,6 +254,7 @@ impl Watcher {
                 }
             };
             self.revision = self.revision.max(batch.revision);
+            self.registry.metrics.count_watch_events(batch.events.len());
             let bytes = event_bytes(&batch.events);
             offload::if_large_read(bytes).await;
             let mut items = Vec::new();
@@ -319,11 +322,27 @@ impl Watcher {
                 (false, false) => EventType::Added,
             }));
         }
-        let matches = |object: Option<&trireme_model::Value>| {
-            object.is_some_and(|object| self.selection.matches(&self.kind, object))
+        let (selection, event) = (&self.selection, shared.event());
+        let has_one_requirement =
+            selection.labels.is_everything() && selection.fields.requirements().len() == 1;
+        let (before, after) = match selection.single_node(&self.kind) {
+            // The watch of a node agent needs no decoded pods.
+            Some(node) if has_one_requirement => {
+                let matches = |kv: &KeyValue| node_name(&kv.value).as_deref() == Some(node);
+                (
+                    event.previous.as_ref().is_some_and(matches),
+                    !deleted && matches(&event.kv),
+                )
+            }
+            _ => {
+                let matches =
+                    |object: Option<&_>| object.is_some_and(|it| selection.matches(&self.kind, it));
+                (
+                    existed && matches(shared.previous()?),
+                    !deleted && matches(shared.current()?),
+                )
+            }
         };
-        let before = existed && matches(shared.previous()?);
-        let after = !deleted && matches(shared.current()?);
         Ok(match (before, after) {
             (true, true) => Some(EventType::Modified),
             (false, true) => Some(EventType::Added),

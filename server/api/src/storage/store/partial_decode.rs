@@ -26,6 +26,26 @@ pub(super) fn is_terminating(json: &[u8]) -> Result<bool, Error> {
     Ok(object.metadata.deletion_timestamp.is_some())
 }
 
+#[derive(Deserialize)]
+struct PlacementProbe {
+    spec: Placement,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Placement {
+    node_name: Option<String>,
+}
+
+/// Returns a stored pod's `spec.nodeName`, or `None` if the pod is not bound.
+pub(crate) fn node_name(json: &[u8]) -> Option<String> {
+    let text = std::str::from_utf8(json)
+        .ok()
+        .filter(|text| text.contains("nodeName"))?;
+    let pod: PlacementProbe = serde_json::from_str(text).ok()?;
+    pod.spec.node_name.filter(|name| !name.is_empty())
+}
+
 /// Returns the offset just past the closing brace of a JSON object whose opening brace has already been consumed.
 pub(super) fn end_of_map(json: &[u8]) -> Option<usize> {
     let mut depth = 1;

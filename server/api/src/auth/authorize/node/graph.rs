@@ -148,7 +148,7 @@ impl Index {
         }
         self.remove(key);
         // An unparsable object has no references.
-        let object: Value = serde_json::from_slice(value).unwrap_or_default();
+        let object = meta::read_unmanaged(value).unwrap_or_default();
         if !is_pod {
             self.volumes
                 .extend(volume(&object).map(|it| (key.clone(), it)));

@@ -1,4 +1,4 @@
-//! The `Bind` RPC, with which the scheduler binds a batch of pods to their nodes.
+//! The `Bind` RPC, with which a scheduler binds a batch of pods to their nodes.
 
 use futures_util::StreamExt;
 use serde_json::json;

@@ -28,6 +28,8 @@ pub(crate) struct Cursor {
     first_key: String,
     /// The storage key at which the next chunk starts.
     next_key: Bytes,
+    /// The sorted keys that can match the selectors, if they are known without scanning the collection.
+    candidates: Option<Vec<Bytes>>,
     /// The revision of the list. Unless the request specifies it, the first read determines it.
     revision: Option<Revision>,
     /// The number of objects from `first_key` to the end of the collection, if known.
@@ -62,13 +64,25 @@ impl Cursor {
         let prefix = target.kind.prefix(target.namespace.as_deref());
         let plan = plan(&request, &prefix)?;
         registry.store.ensure_fresh(plan.freshness).await?;
+        let selection = &request.selection;
+        let (candidates, revision) = match (
+            selection.single_key(target),
+            selection.single_node(&target.kind),
+        ) {
+            (Some(key), _) => (Some(vec![key.into()]), plan.exact),
+            (None, Some(node)) if plan.exact.is_none() => {
+                registry.pod_index.keys(node).await.unzip()
+            }
+            _ => (None, plan.exact),
+        };
         Ok(Cursor {
+            candidates,
             registry: registry.clone(),
             request,
             prefix,
             next_key: Bytes::from(plan.start.clone()),
             first_key: plan.start,
-            revision: plan.exact,
+            revision,
             total: plan.left,
             scanned: Amount::default(),
             matched: Amount::default(),
@@ -172,7 +186,8 @@ impl Cursor {
             self.next_key = next_key(&last.key);
         }
         self.has_more = reply.more || read < reply.kvs.len();
-        if self.has_read_all() {
+        self.registry.metrics.count_listed_objects(read);
+        if self.has_read_all() && self.candidates.is_none() {
             self.record_size();
         }
         Ok(())
@@ -195,6 +210,9 @@ impl Cursor {
         if !is_first {
             // Yield between chunks, so that other requests get their turn and the request timeout can fire.
             tokio::task::yield_now().await;
+        }
+        if self.candidates.is_some() {
+            return self.read_candidates();
         }
         // The revision is set for every chunk of a continued or `Exact` list, and otherwise from the second chunk on. A
         // read at a past revision scans superseded versions, which the chunk's size limit does not bound.
@@ -236,6 +254,29 @@ impl Cursor {
         };
         self.revision.get_or_insert(reply.revision);
         Ok(reply)
+    }
+
+    fn read_candidates(&mut self) -> Result<RangeReply, Status> {
+        let (mut chunk, mut bytes) = (RangeReply::default(), 0);
+        for key in self.candidates.iter().flatten() {
+            if *key < self.next_key || !key.starts_with(self.prefix.as_bytes()) {
+                continue;
+            }
+            if bytes >= FIRST_CHUNK_BYTES {
+                chunk.more = true;
+                break;
+            }
+            let reply = self.range(&RangeRequest {
+                start: key.clone(),
+                revision: self.revision,
+                ..RangeRequest::default()
+            })?;
+            self.revision.get_or_insert(reply.revision);
+            bytes += reply.kvs.iter().map(|kv| kv.value.len()).sum::<usize>();
+            chunk.kvs.extend(reply.kvs);
+        }
+        self.revision.get_or_insert(self.registry.store.revision());
+        Ok(chunk)
     }
 
     fn range(&self, range: &RangeRequest) -> Result<RangeReply, Status> {

@@ -1,0 +1,57 @@
+//! Chooses the narrowest stream of store events that contains all events of a watch.
+
+use bytes::Bytes;
+use trireme_raft::{Watch, WatchBatch, WatchError};
+use trireme_state::{RangeError, Revision};
+
+use super::WatchRequest;
+use crate::registry::Registry;
+use crate::storage::pod_index::NodeWatch;
+use crate::storage::store::prefix_range;
+
+pub(super) enum Source {
+    Keys(Watch),
+    Node(NodeWatch),
+}
+
+impl Source {
+    pub fn open(
+        registry: &Registry,
+        request: &WatchRequest,
+        after: Revision,
+    ) -> Result<Source, RangeError> {
+        let WatchRequest {
+            target, selection, ..
+        } = request;
+        let (start, end) = prefix_range(&target.kind.prefix(target.namespace.as_deref()));
+        let replica = registry.store.replica();
+        match (
+            selection.single_key(target),
+            selection.single_node(&target.kind),
+        ) {
+            (Some(key), _) => replica
+                .watch(key.into(), Bytes::new(), after)
+                .map(Source::Keys),
+            (None, Some(node)) => registry
+                .pod_index
+                .watch(node, (start, end), after)
+                .map(Source::Node),
+            (None, None) => replica.watch(start, end, after).map(Source::Keys),
+        }
+    }
+
+    pub async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
+        match self {
+            Source::Keys(watch) => watch.next().await,
+            Source::Node(watch) => watch.next().await,
+        }
+    }
+
+    /// Returns the revision up to which all events have been delivered.
+    pub fn revision(&mut self) -> Revision {
+        match self {
+            Source::Keys(watch) => watch.revision(),
+            Source::Node(watch) => watch.revision(),
+        }
+    }
+}
