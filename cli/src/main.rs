@@ -150,16 +150,16 @@ const TRIM_THRESHOLD_BYTES: i32 = 1 << 20;
 /// mapped.
 const SERVER_MMAP_THRESHOLD_BYTES: i32 = 2 << 20;
 const SERVER_TRIM_THRESHOLD_BYTES: i32 = 16 << 20;
-/// Maximum number of Tokio worker threads. With more workers, cross-thread wakeups cost more than the extra workers
-/// gain.
+/// Maximum number of Tokio worker threads of every command but the server. A node leaves its cores to the pods.
 const MAX_WORKERS: usize = 4;
 
-/// Returns the number of Tokio worker threads: half of the CPU cores, up to `MAX_WORKERS`. The other cores are left to
-/// the threads of the server's datastore. With more workers, waking one for every message costs more than the
-/// parallelism gains.
-fn workers() -> usize {
+/// Returns the number of Tokio worker threads. A server leaves one core to Raft and the store.
+fn workers(command: &Command) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    (cores / 2).clamp(1, MAX_WORKERS)
+    match command {
+        Command::Server(_) => (cores - 1).max(1),
+        _ => (cores / 2).clamp(1, MAX_WORKERS),
+    }
 }
 
 fn run(command: Command) -> Result<()> {
@@ -184,11 +184,14 @@ fn run(command: Command) -> Result<()> {
     // With a single worker, use Tokio's current-thread runtime. It needs no shared queue and runs tasks in the order in
     // which they were woken. A task that writes to a connection therefore runs after all tasks that were woken before
     // it, and can send their output in one batch.
-    let mut builder = match workers() {
+    let mut builder = match workers(&command) {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    let runtime = builder.worker_threads(workers()).enable_all().build()?;
+    let runtime = builder
+        .worker_threads(workers(&command))
+        .enable_all()
+        .build()?;
     let result = runtime.block_on(async {
         let shutdown = CancellationToken::new();
         // Only the commands listed here shut down gracefully on a signal. All other commands keep the default signal

@@ -8,11 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use trireme_identity::CERTIFICATE_LIFETIME;
+use trireme_model::cidr::IpRange;
+use trireme_model::heartbeat::GRACE_PERIOD;
 use trireme_server::backup::Schedule;
 use trireme_server::{
-    HEARTBEAT_MIN_MS, RestartToRepair, ServerOptions, Start, Timing, is_disk_full,
+    HEARTBEAT_MIN_MS, NodeOptions, RestartToRepair, ServerOptions, Start, Timing, is_disk_full,
 };
 
 use crate::audit::Audit;
@@ -52,10 +55,20 @@ pub struct Options {
     #[arg(long)]
     peer_port: Option<u16>,
     /// Pod CIDR (first server only). Specify an IPv4 CIDR, an IPv6 CIDR (/16 to /64) or, for dual-stack, both,
-    /// comma-separated with the primary family first. Each node gets a /24 of the IPv4 CIDR and a /64 of the IPv6 CIDR.
+    /// comma-separated with the primary family first. Each node gets a subnet of each CIDR; for IPv6, a /64.
     /// To convert an IPv4 cluster to dual-stack, append an IPv6 CIDR on every server [default: 10.42.0.0/16]
     #[arg(long, env = "TRIREME_CLUSTER_CIDR")]
     cluster_cidr: Option<String>,
+    /// IPv4 pod CIDRs for new nodes once --cluster-cidr is exhausted, comma-separated. Can be extended on a running
+    /// cluster. Use the same value on all servers
+    #[arg(long, value_name = "CIDRS", env = "TRIREME_ADDITIONAL_CLUSTER_CIDRS", value_delimiter = ',', value_parser = |text: &str| text.trim().parse::<IpRange>())]
+    additional_cluster_cidrs: Vec<IpRange>,
+    /// Prefix length of the IPv4 pod CIDR of each new node. Use the same value on all servers
+    #[arg(long, value_name = "BITS", env = "TRIREME_NODE_CIDR_MASK_SIZE", default_value_t = 24, value_parser = clap::value_parser!(u8).range(16..=28))]
+    node_cidr_mask_size: u8,
+    /// Time without a heartbeat after which a node is unreachable. Use the same value on all servers
+    #[arg(long, value_name = "SECONDS", env = "TRIREME_NODE_MONITOR_GRACE_SECONDS", default_value_t = GRACE_PERIOD.as_secs(), value_parser = clap::value_parser!(u64).range(GRACE_PERIOD.as_secs()..=86_400))]
+    node_monitor_grace_seconds: u64,
     /// Service CIDR (first server only), in the same IP families as --cluster-cidr; an IPv6 CIDR must be /16 to /124
     /// [default: 10.43.0.0/16]
     #[arg(long, env = "TRIREME_SERVICE_CIDR")]
@@ -151,6 +164,11 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         cluster_cidr: options.cluster_cidr,
         service_cidr: options.service_cidr,
         cluster_domain: options.cluster_domain,
+        nodes: NodeOptions {
+            grace_period: Duration::from_secs(options.node_monitor_grace_seconds),
+            cidr_mask_size: options.node_cidr_mask_size,
+            additional_cidrs: options.additional_cluster_cidrs,
+        },
         timing: Timing {
             heartbeat_ms: options.heartbeat_ms,
             election_min_ms: election_ms,
@@ -172,6 +190,12 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         audit: options.audit.into_options(),
         version: crate::version::semver(),
     };
+    // Each node has a connection, and the usual soft limit is only 1,024 files.
+    let raised = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+    if let Err(error) = raised {
+        tracing::warn!(%error, "failed to raise the limit of open files");
+    }
     let Err(error) = trireme_server::run(options, notify::ready(), shutdown.clone()).await else {
         return Ok(());
     };

@@ -24,6 +24,7 @@ mod cluster;
 mod connect;
 mod error;
 mod event;
+mod heartbeat;
 mod informer;
 pub mod kubeconfig;
 mod members;

@@ -11,6 +11,9 @@ use std::str::FromStr;
 /// CIDRs from this annotation.
 pub const IPV6_ANNOTATION: &str = "trireme.dev/ipv6";
 
+/// The Node annotation that lists the cluster's additional IPv4 pod CIDRs, separated by commas.
+pub const ADDITIONAL_CIDRS_ANNOTATION: &str = "trireme.dev/additional-cluster-cidrs";
+
 /// Name of the default ServiceCIDR, which holds the CIDRs from the server flags.
 pub const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
 

@@ -30,6 +30,7 @@ pub mod defaults;
 pub mod discovery;
 pub mod dra;
 pub mod flowcontrol;
+pub mod heartbeat;
 pub mod indexes;
 pub mod ingress;
 pub mod istio;

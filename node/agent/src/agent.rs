@@ -15,6 +15,7 @@ use crate::mesh::ambient::{self, Ambient};
 use crate::network::services::{self, Publishers, Services};
 use crate::network::{NodeNetwork, firewall, ipam, ipv6, loadbalancer, network_policy, routes};
 use crate::node::eviction::{self, EvictionManager};
+use crate::node::heartbeat;
 use crate::node::image_gc::{self, ImageGc};
 use crate::node::reachability;
 use crate::node::registration::{self, StatusReporter};
@@ -259,10 +260,7 @@ pub(crate) async fn run(
         status_reporter,
         shutdown.clone(),
     ));
-    tasks.spawn(registration::run_lease_renewal(
-        context.clone(),
-        shutdown.clone(),
-    ));
+    tasks.spawn(heartbeat::run(context.clone(), shutdown.clone()));
     tasks.spawn(reachability::run(context.clone(), shutdown.clone()));
     tasks.spawn(devices::registration::serve(
         device_manager,

@@ -60,7 +60,14 @@ fn insert_accept_rules<A: Address>(
                 (true, Some(dns)) => vec![format!("ip saddr {pods} ip daddr {dns}")],
                 (false, _) => vec![format!("ip saddr {pods}"), format!("ip daddr {pods}")],
             };
-            if list(&["chain", family, table, name])?.contains(comment) {
+            let (existing, source) = (
+                list(&["chain", family, table, name])?,
+                format!("saddr {} ", pods.subnet()),
+            );
+            if existing
+                .lines()
+                .any(|rule| rule.contains(comment) && rule.contains(&source))
+            {
                 continue;
             }
             let chain_path = format!("{family} {table} {name}");

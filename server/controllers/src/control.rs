@@ -55,7 +55,7 @@ mod volumeprotection;
 
 use jiff::Timestamp;
 use serde_json::Value;
-use trireme_model::cidr::Ipv6;
+use trireme_model::cidr::{IpRange, Ipv6};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::typed::Written;
 
@@ -74,7 +74,9 @@ pub struct Configuration {
     /// The CIDR from which each node's pod CIDR is allocated, such as `10.42.0.0/16`. An IPv6-primary dual-stack
     /// cluster has two comma-separated CIDRs, with the IPv6 CIDR first.
     pub cluster_cidr: String,
-    /// Prefix length of each node's pod CIDR.
+    /// IPv4 CIDRs from which pod CIDRs are allocated once `cluster_cidr` is exhausted.
+    pub additional_cidrs: Vec<IpRange>,
+    /// Prefix length of each node's IPv4 pod CIDR.
     pub node_cidr_prefix: u8,
     /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
     pub ipv6: Option<Ipv6>,
@@ -85,6 +87,7 @@ impl Default for Configuration {
         Self {
             ca_pem: String::new(),
             cluster_cidr: "10.42.0.0/16".to_owned(),
+            additional_cidrs: Vec::new(),
             node_cidr_prefix: 24,
             ipv6: None,
         }
@@ -140,6 +143,7 @@ pub fn controllers(configuration: &Configuration) -> Vec<Box<dyn Controller>> {
         Box::new(tainteviction::TaintEvictionController),
         Box::new(nodeipam::NodeIpamController {
             cluster_cidr: configuration.cluster_cidr.clone(),
+            additional_cidrs: configuration.additional_cidrs.clone(),
             node_prefix: configuration.node_cidr_prefix,
             ipv6: configuration.ipv6,
         }),

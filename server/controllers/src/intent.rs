@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
-use trireme_model::kinds::Kind;
+use trireme_model::kinds::{DEPLOYMENT, Kind, REPLICA_SET};
 
 /// The result of one reconciliation or scheduling pass.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +22,15 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Removes the status update of a Deployment or ReplicaSet if the plan's other writes are about to outdate it. Those
+    /// writes cause another reconciliation, which updates the status.
+    pub fn skip_transient_status(&mut self) {
+        let is_status = |intent: &Intent| matches!(&intent.action, Action::UpdateStatus { kind, .. } if kind == DEPLOYMENT || kind == REPLICA_SET);
+        if !self.intents.iter().all(is_status) {
+            self.intents.retain(|intent| !is_status(intent));
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.intents.is_empty()
     }

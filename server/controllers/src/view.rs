@@ -31,7 +31,9 @@ pub(crate) use get::in_namespace;
 pub use group::PodGroup;
 pub(crate) use group::group_of;
 use index::Indexes;
-pub(crate) use index::{SERVICE_NAME_LABEL, controller_of, is_finished, node_of, phase_of};
+pub(crate) use index::{
+    SERVICE_NAME_LABEL, cluster_ips, controller_of, is_finished, node_of, phase_of,
+};
 use node_heartbeat::Heartbeats;
 pub(crate) use node_heartbeat::NODE_LEASE_NAMESPACE;
 pub use node_heartbeat::Observation;
@@ -198,8 +200,14 @@ impl View {
             object => object,
         };
         let key = ObjectKey::of(object.metadata());
-        let before = self.remove(object.kind(), &key);
-        self.insert(key.clone(), object.clone());
+        let before = self.get(object.kind(), &key);
+        self.index.update(&key, before.as_ref(), Some(&object));
+        if let Some(before) = &before {
+            self.usage.remove(&key, before);
+        }
+        self.usage.add(&key, &object);
+        self.heartbeats.observe(&key, &object, self.now);
+        self.objects.insert(key.clone(), object.clone());
         self.track_absent_node(&object);
         self.record_scale_event(&key, &object);
         Transition {
@@ -318,16 +326,9 @@ impl View {
         Arc::new(pod)
     }
 
-    fn insert(&mut self, key: ObjectKey, object: Object) {
-        self.index.add(&key, &object);
-        self.usage.add(&key, &object);
-        self.heartbeats.observe(&key, &object, self.now);
-        self.objects.insert(key, object);
-    }
-
     fn remove(&mut self, kind: &Kind, key: &ObjectKey) -> Option<Object> {
         let object = self.get(kind, key)?;
-        self.index.remove(key, &object);
+        self.index.update(key, Some(&object), None);
         self.usage.remove(key, &object);
         self.objects.remove(key, &object);
         Some(object)

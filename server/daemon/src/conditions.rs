@@ -2,19 +2,20 @@
 //! addresses of Ingresses to their status. The `server/mesh` crate computes the values.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trireme_client::{Client, EventRecorder};
+use trireme_client::EventRecorder;
 use trireme_controllers::EventRecord;
 use trireme_mesh::conditions::{CONTROLLER, plan, warnings};
 use trireme_model::kinds::Kinds;
 use trireme_xds_server::MeshSource;
 
 use crate::event;
-use crate::execute::execute;
+use crate::execute::Executor;
 use crate::mesh::read_off_runtime;
 
 /// Minimum interval between evaluations of the mesh objects' status. A burst of changes, such as `kubectl apply` of a
@@ -55,8 +56,7 @@ fn record_new(
 /// Runs the mesh status controller while this server is the leader. `changes` signals that the status conditions of
 /// mesh objects may need to be recomputed.
 pub async fn run(
-    client: Client,
-    recorder: EventRecorder,
+    executor: Arc<Executor>,
     source: MeshSource,
     mut changes: watch::Receiver<u64>,
     shutdown: CancellationToken,
@@ -88,14 +88,14 @@ pub async fn run(
         let Some((plan, warnings)) = analysis.await else {
             continue;
         };
-        record_new(&recorder, &mut recorded, warnings, now);
+        record_new(&executor.recorder, &mut recorded, warnings, now);
         if plan.is_empty() {
             settled = true;
             continue;
         }
         // Write the status updates. The objects are evaluated again after a delay, when the mesh's cache includes these
         // writes. A write that was based on stale data fails its precondition, and is recomputed then.
-        let outcome = execute(&client, &recorder, &kinds, plan).await;
+        let outcome = executor.execute(&kinds, plan).await;
         if let Some(rejection) = outcome.rejection {
             tracing::warn!(rejection, "failed to update the status of mesh objects");
             shutdown

@@ -2,108 +2,85 @@
 //! which is the controllers' cache of cluster state. It then reconciles the affected keys. Each reconciliation returns
 //! a list of writes, called a plan, which the loop executes.
 //!
-//! A key is not reconciled again until its last plan has finished and the view includes that plan's writes. A stale
-//! view therefore cannot cause a controller to create an object twice.
-//!
-//! The loop has its own thread, because planning for thousands of pods on the async runtime would delay Raft heartbeats
-//! for too long. The writes run as ordinary async tasks.
+//! The loop has its own thread, and the writes have their own runtime, so that neither delays API requests.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+mod fair_queue;
+mod work_queue;
+
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
-use trireme_client::{Client, EventRecorder};
 use trireme_controllers::{
-    Action, Change, Configuration, Controller, Intent, ObjectKey, Plan, View, scheduler,
+    Action, Change, Configuration, Controller, Object, ObjectKey, Plan, View, scheduler,
 };
 use trireme_identity::CertificateAuthority;
-use trireme_model::kinds::{self, Kind, Kinds};
+use trireme_model::kinds::{self, Kind};
 use trireme_raft::Replica;
-use trireme_state::{EventKind, Revision};
+use trireme_state::{EventKind, KeyValue, Revision};
 
 use crate::autoscaler_metrics::MetricsPoller;
-use crate::execute::{Outcome, execute, is_binding};
+use crate::execute::{Executor, Outcome};
+use crate::heartbeats::HeartbeatService;
 use crate::informer::{self, Informer, InformerUpdate};
 use crate::{csr_signer, stored};
+use fair_queue::WorkItem;
+use work_queue::{Urgency, WorkQueue};
 
-/// Maximum number of reconciliations whose writes are executed concurrently. Each one already sends several writes at a
-/// time, so with a higher limit the additional writes would only wait in the Raft queue.
-const MAX_CONCURRENT_PLANS: usize = 64;
-/// Initial delay of the exponential backoff for a reconciliation key whose writes failed.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Maximum number of scheduling passes whose pod bindings may still be in flight when the next pass starts. The
 /// scheduler assumes that those bindings succeed. With a higher limit, it would keep scheduling on that assumption for
 /// longer before it noticed a rejected binding.
 const MAX_BINDING_PLANS: usize = 4;
 /// Delay before the scheduler runs again after a failed write other than a binding.
 const SCHEDULER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time between loop iterations, so that time-based conditions are checked even if nothing happens.
-const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// A scheduling pass has a fixed cost for each node. In a busy cluster, the scheduler pauses this many times as long as
+/// its last pass took, up to `MAX_BUSY_SCHEDULER_PAUSE`, so that many pods share that cost.
+const BUSY_SCHEDULER_PAUSE_FACTOR: u32 = 19;
+const MAX_BUSY_SCHEDULER_PAUSE: Duration = Duration::from_millis(250);
+/// Maximum time between loop iterations, each of which collects the nodes' heartbeats.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// After reconciling for this long, the loop updates the view.
+const RECONCILE_SLICE: Duration = Duration::from_millis(20);
+/// If the loop has not run for this long, which is half of the shortest grace period, the leader itself may have missed
+/// heartbeats. Every node then gets a new grace period.
+const MAX_STALL: Duration = Duration::from_secs(5);
+/// When the CPUs are saturated, a thread of the controllers gets a third of the time of an API or Raft thread.
+const NICE_INCREMENT: i32 = 5;
 
-/// A work item: a controller's index and the key to reconcile.
-type WorkItem = (usize, ObjectKey);
+/// The runtime of the controllers' writes. It outlives each leadership, because a write can open a connection to a
+/// webhook or a peer that later requests share.
+static WRITE_RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+    let workers = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
+    let nice = rustix::process::getpriority_process(None)? + NICE_INCREMENT;
+    // On Linux, this sets the priority of the calling thread only. If it fails, the thread keeps the normal priority.
+    let lower_priority = move || _ = rustix::process::setpriority_process(None, nice);
+    Builder::new_multi_thread()
+        .on_thread_start(lower_priority)
+        .worker_threads(workers)
+        .thread_name("controllers")
+        .enable_all()
+        .build()
+});
 
-struct ControlLoop {
-    client: Client,
-    recorder: EventRecorder,
+pub struct ControlLoop {
+    executor: Arc<Executor>,
+    heartbeats: Arc<HeartbeatService>,
     view: View,
-    controllers: Vec<Box<dyn Controller>>,
-    /// The pseudo controller index that identifies the scheduler in the work queue. It is one more than the index of
-    /// the last real controller. The scheduler's work item always has an empty key.
-    scheduler: usize,
-    /// The batches of pod bindings that the scheduler has planned and that are waiting to be executed.
-    bindings: VecDeque<Plan>,
-    /// Number of batches of pod bindings from the scheduler that are waiting to be executed or are executing.
-    pending_binding_plans: usize,
-    /// The time before which the scheduler may not run again. After each scheduling pass, the scheduler pauses for as
-    /// long as the pass took. While there are unschedulable pods, every change triggers a new pass, so without the
-    /// pause the scheduler would starve all other work of CPU.
-    scheduler_paused_until: Instant,
-    ready: BTreeSet<WorkItem>,
-    delayed: BTreeSet<(Instant, WorkItem)>,
-    /// The time at which each delayed work item is due. It is used to ensure that an item appears at most once in the
-    /// `delayed` queue.
-    due: BTreeMap<WorkItem, Instant>,
-    /// The work items whose writes are currently being executed. The value is true if the item was queued again in the
-    /// meantime.
-    busy: BTreeMap<WorkItem, bool>,
-    /// The work items that must not be reconciled until the controllers' cache includes their last writes. The value is
-    /// the store revision of those writes. An entry is removed once the cache has reached that revision.
-    unobserved_writes: BTreeMap<WorkItem, Revision>,
-    /// Number of consecutive failures of each item.
-    failures: BTreeMap<WorkItem, u32>,
-    /// The store revision up to which the controllers' cache (`view`) is up to date.
+    /// The store revision up to which `view` is up to date.
     view_revision: Revision,
+    controllers: Vec<Box<dyn Controller>>,
+    queue: WorkQueue,
+    /// The running plans, each with its work item. A plan of pod bindings has none.
+    running: JoinSet<(Option<WorkItem>, Outcome)>,
+    running_binding_plans: usize,
+    /// After each pass, the scheduler pauses for at least as long as the pass took. While there are unschedulable pods,
+    /// every change triggers a new pass, so without the pause the scheduler would starve all other work of CPU.
+    scheduler_paused_until: Instant,
     metrics_poller: MetricsPoller,
-}
-
-/// Runs the control loop until cancelled. The caller starts it when this server becomes the leader.
-pub async fn run(
-    api: Arc<Api>,
-    client: Client,
-    recorder: EventRecorder,
-    configuration: Configuration,
-    ca: Arc<CertificateAuthority>,
-    replica: Arc<Replica>,
-    served: watch::Receiver<Arc<Kinds>>,
-    shutdown: CancellationToken,
-) {
-    let (runtime, shutdown) = (Handle::current(), shutdown.child_token());
-    // Dropping this future does not stop the control loop's thread, so use a drop guard that cancels the thread's
-    // shutdown token.
-    let _cancel_on_drop = shutdown.clone().drop_guard();
-    let thread = tokio::task::spawn_blocking(move || {
-        let control = ControlLoop::new(client, recorder, &configuration);
-        runtime.block_on(control.run(api, ca, Informer::new(replica), served, shutdown));
-    });
-    resume_panic(thread.await);
 }
 
 /// Propagates a task's panic to the caller. A panic is a bug, and the process must not keep running while one of its
@@ -116,43 +93,68 @@ pub(crate) fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
 }
 
 impl ControlLoop {
-    fn new(client: Client, recorder: EventRecorder, configuration: &Configuration) -> ControlLoop {
-        let controllers = trireme_controllers::controllers(configuration);
+    pub fn new(
+        executor: Arc<Executor>,
+        configuration: &Configuration,
+        heartbeats: Arc<HeartbeatService>,
+        node_grace_period: Duration,
+    ) -> ControlLoop {
+        let mut view = View::new(trireme_client::now());
+        view.set_node_grace_period(node_grace_period.try_into().unwrap_or_default());
         ControlLoop {
-            scheduler: controllers.len(),
-            bindings: VecDeque::new(),
-            pending_binding_plans: 0,
-            scheduler_paused_until: Instant::now(),
-            view: View::new(trireme_client::now()),
-            client,
-            recorder,
-            controllers,
-            ready: BTreeSet::new(),
-            delayed: BTreeSet::new(),
-            due: BTreeMap::new(),
-            busy: BTreeMap::new(),
-            unobserved_writes: BTreeMap::new(),
-            failures: BTreeMap::new(),
+            executor,
+            heartbeats,
+            view,
             view_revision: 0,
+            controllers: trireme_controllers::controllers(configuration),
+            queue: WorkQueue::new(Instant::now()),
+            running: JoinSet::new(),
+            running_binding_plans: 0,
+            scheduler_paused_until: Instant::now(),
             metrics_poller: MetricsPoller::default(),
         }
     }
 
-    async fn run(
-        mut self,
+    /// Runs the control loop until cancelled. The caller starts it when this server becomes the leader.
+    pub async fn run(
+        self,
         api: Arc<Api>,
         ca: Arc<CertificateAuthority>,
-        mut informer: Informer,
-        mut served: watch::Receiver<Arc<Kinds>>,
+        replica: Arc<Replica>,
         shutdown: CancellationToken,
     ) {
+        let runtime = match &*WRITE_RUNTIME {
+            Ok(runtime) => runtime.handle().clone(),
+            Err(error) => {
+                tracing::warn!(%error, "failed to start the controllers' runtime; sharing that of the API server");
+                Handle::current()
+            }
+        };
+        // Dropping this future does not stop the loop's thread, so a drop guard cancels the thread's token.
+        let shutdown = shutdown.child_token();
+        let _cancel_on_drop = shutdown.clone().drop_guard();
+        let run = move || {
+            Handle::current().block_on(self.run_on_thread(
+                api,
+                &ca,
+                Informer::new(replica),
+                shutdown,
+            ))
+        };
+        resume_panic(runtime.spawn_blocking(run).await);
+    }
+
+    async fn run_on_thread(
+        mut self,
+        api: Arc<Api>,
+        ca: &CertificateAuthority,
+        mut informer: Informer,
+        shutdown: CancellationToken,
+    ) {
+        let mut served = api.subscribe_kinds();
         served.mark_changed();
-        let mut running: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
+        let (mut wake, mut last_iteration) = (Instant::now(), Instant::now());
         loop {
-            let wake = match informer.synced_revision() {
-                Some(_) => self.next_wakeup(),
-                None => Instant::now() + IDLE_INTERVAL,
-            };
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
@@ -162,64 +164,61 @@ impl ControlLoop {
                     self.view.set_kinds(kinds);
                 }
                 Some(usage) = self.metrics_poller.finished() => {
-                    self.view.set_now(trireme_client::now());
+                    self.read_clocks();
                     self.view.set_pod_usage(usage.pods);
                     self.view.set_metric_responses(usage.query_adapters);
                     self.queue_metrics_consumers();
                 }
                 update = informer.next() => self.apply_update(update),
-                Some(finished) = running.join_next() => self.finish(finished),
-                () = tokio::time::sleep_until(wake) => {}
+                Some(finished) = self.running.join_next() => self.finish(finished),
+                () = tokio::time::sleep_until(wake), if informer.synced_revision().is_some() => {}
             }
             // Collect the results of finished writes on every iteration, so that a continuous stream of watch updates
             // cannot delay their handling indefinitely.
-            while let Some(finished) = running.try_join_next() {
+            while let Some(finished) = self.running.try_join_next() {
                 self.finish(finished);
             }
             let Some(synced_revision) = informer.synced_revision() else {
                 continue;
             };
-            self.advance(synced_revision);
-            self.metrics_poller
-                .begin_if_due(&self.client, &api, &self.view);
-            self.release_due();
-            self.view.set_now(trireme_client::now());
-            while running.len() < MAX_CONCURRENT_PLANS && !shutdown.is_cancelled() {
-                let Some((item, mut plan)) = self.decide() else {
-                    break;
-                };
-                csr_signer::sign_requests(&ca, &mut plan);
-                let (client, recorder) = (self.client.clone(), self.recorder.clone());
-                let kinds = self.view.kinds().clone();
-                running.spawn(async move {
-                    let outcome = execute(&client, &recorder, &kinds, plan).await;
-                    (item, outcome)
-                });
+            self.read_clocks();
+            if std::mem::replace(&mut last_iteration, Instant::now()).elapsed() > MAX_STALL {
+                self.view.restart_node_grace_periods();
             }
+            for (node, at) in self.heartbeats.take_received() {
+                self.view.record_heartbeat(&node, at);
+            }
+            self.heartbeats.set_node_count(Some(self.view.node_count()));
+            self.metrics_poller
+                .begin_if_due(&self.executor.client, &api, &self.view);
+            self.view_revision = synced_revision;
+            self.queue.release(synced_revision);
+            wake = self.reconcile_ready_items(ca);
         }
-        running.shutdown().await;
+        self.heartbeats.set_node_count(None);
+        self.running.shutdown().await;
         self.metrics_poller.stop().await;
     }
 
-    /// Returns the time at which the loop must run even if no event arrives.
-    fn next_wakeup(&self) -> Instant {
-        let delayed = self.delayed.first().map(|(due, _)| *due);
-        let resume_at = self
-            .is_scheduler_paused()
-            .then_some(self.scheduler_paused_until);
-        let times = [resume_at, self.metrics_poller.due()].into_iter().flatten();
-        times.fold(
-            delayed.unwrap_or_else(|| Instant::now() + IDLE_INTERVAL),
-            Instant::min,
-        )
+    fn read_clocks(&mut self) {
+        self.view.set_now(trireme_client::now());
+        self.queue.set_now(Instant::now());
+    }
+
+    /// Returns the scheduler's work item, which follows those of the controllers.
+    fn scheduler_item(&self) -> WorkItem {
+        (self.controllers.len(), ObjectKey::default())
     }
 
     fn apply_update(&mut self, update: InformerUpdate) {
-        self.view.set_now(trireme_client::now());
+        self.read_clocks();
+        let decode = |kind: &Kind, kv: &KeyValue| {
+            stored::object_without(kv, Object::unused_fields(kind, &kv.value))
+        };
         match update {
             InformerUpdate::Listed(kind, all) => {
                 let (deleted, changed) = informer::diff(&self.view, &kind, &all);
-                let changed = changed.into_iter().filter_map(stored::object);
+                let changed = changed.into_iter().filter_map(|kv| decode(&kind, kv));
                 let deleted = deleted.into_iter().map(Change::Delete);
                 for change in deleted.chain(changed.map(Change::Upsert)) {
                     self.observe(&kind, change);
@@ -228,7 +227,7 @@ impl ControlLoop {
             InformerUpdate::Events(events) => {
                 for (kind, event) in events {
                     let change = match event.kind {
-                        EventKind::Put => stored::object(&event.kv).map(Change::Upsert),
+                        EventKind::Put => decode(&kind, &event.kv).map(Change::Upsert),
                         EventKind::Delete => stored::key(&kind, &event.kv).map(Change::Delete),
                     };
                     if let Some(change) = change {
@@ -252,15 +251,24 @@ impl ControlLoop {
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER && before.is_none() {
             self.metrics_poller.poll_now();
         }
+        // Act on a new spec, and on changes to nodes and namespaces, at once. Only their consequences are batched.
+        let generation = |object: Option<&Object>| object?.metadata().generation;
+        let is_urgent = generation(after) > generation(before)
+            || kind == kinds::NODE
+            || kind == kinds::NAMESPACE;
         for index in 0..self.controllers.len() {
             for key in self.controllers[index].enqueue(&self.view, kind, before, after) {
-                self.queue((index, key));
+                let urgency = match is_urgent && key == transition.key {
+                    true => Urgency::Immediate,
+                    false => Urgency::MayBatch,
+                };
+                self.queue.add((index, key), urgency);
             }
         }
         if scheduler::affects_scheduling(kind)
             || scheduler::is_scheduler_config(kind, &transition.key)
         {
-            self.queue((self.scheduler, ObjectKey::default()));
+            self.queue.add(self.scheduler_item(), Urgency::Immediate);
         }
     }
 
@@ -268,78 +276,70 @@ impl ControlLoop {
     fn queue_metrics_consumers(&mut self) {
         for index in 0..self.controllers.len() {
             for key in self.controllers[index].enqueue_for_metrics(&self.view) {
-                self.queue((index, key));
+                self.queue.add((index, key), Urgency::MayBatch);
             }
         }
     }
 
-    fn advance(&mut self, synced_revision: Revision) {
-        self.view_revision = synced_revision;
-        let observed = self
-            .unobserved_writes
-            .extract_if(.., |_, written| *written <= synced_revision);
-        let observed: Vec<WorkItem> = observed.map(|(item, _)| item).collect();
-        for item in observed {
-            self.queue(item);
-        }
-    }
-
-    fn queue(&mut self, item: WorkItem) {
-        if let Some(changed) = self.busy.get_mut(&item) {
-            *changed = true;
-            return;
-        }
-        self.ready.insert(item);
-    }
-
-    fn delay(&mut self, item: WorkItem, after: Duration) {
-        let due = Instant::now() + after;
-        if let Some(known) = self.due.get(&item) {
-            if *known <= due {
-                return;
+    /// Reconciles items and starts their plans. Returns the time at which the loop must run even if no event arrives.
+    fn reconcile_ready_items(&mut self, ca: &CertificateAuthority) -> Instant {
+        let (start, (scheduler, _)) = (Instant::now(), self.scheduler_item());
+        while start.elapsed() < RECONCILE_SLICE {
+            let paused_until =
+                Some(self.scheduler_paused_until).filter(|until| *until > Instant::now());
+            let may_schedule =
+                paused_until.is_none() && self.running_binding_plans < MAX_BINDING_PLANS;
+            let Some(item) = self.queue.pop(|index| index != scheduler || may_schedule) else {
+                let times = [
+                    paused_until,
+                    self.queue.next_due(),
+                    self.metrics_poller.due(),
+                ];
+                return times
+                    .into_iter()
+                    .flatten()
+                    .fold(start + IDLE_INTERVAL, Instant::min);
+            };
+            let mut plan = match self.controllers.get(item.0) {
+                Some(controller) => controller.reconcile(&self.view, &item.1, rand::random()),
+                None => self.schedule(),
+            };
+            self.view.record_recommendations(&item.1, &plan.recommended);
+            if let Some(after) = plan.requeue_after {
+                self.queue.add_after(item.clone(), after.unsigned_abs());
             }
-            self.delayed.remove(&(*known, item.clone()));
-        }
-        self.due.insert(item.clone(), due);
-        self.delayed.insert((due, item));
-    }
-
-    fn release_due(&mut self) {
-        let now = Instant::now();
-        while let Some((due, item)) = self.delayed.first().cloned() {
-            if due > now {
-                break;
+            if plan.is_empty() {
+                self.queue.settled(&item);
+            } else {
+                csr_signer::sign_requests(ca, &mut plan);
+                self.queue.started(&item);
+                // After a failure, the status reports that failure.
+                if self.queue.is_busy() && !self.queue.has_failed(&item) {
+                    plan.skip_transient_status();
+                }
+                self.spawn(Some(item), plan);
             }
-            self.delayed.remove(&(due, item.clone()));
-            self.due.remove(&item);
-            self.queue(item);
         }
+        start
     }
 
-    /// Returns true if the scheduler is queued but paused.
-    fn is_scheduler_paused(&self) -> bool {
-        let item = (self.scheduler, ObjectKey::default());
-        self.ready.contains(&item) && self.scheduler_paused_until > Instant::now()
+    fn spawn(&mut self, item: Option<WorkItem>, plan: Plan) {
+        let (executor, kinds) = (self.executor.clone(), self.view.kinds().clone());
+        self.running
+            .spawn(async move { (item, executor.execute(&kinds, plan).await) });
     }
 
-    fn may_decide(&self, item: &WorkItem) -> bool {
-        let scheduler_is_free = || {
-            self.pending_binding_plans < MAX_BINDING_PLANS
-                && self.scheduler_paused_until <= Instant::now()
-        };
-        !self.unobserved_writes.contains_key(item)
-            && !self.backing_off(item)
-            && (item.0 != self.scheduler || scheduler_is_free())
-    }
-
-    fn schedule(&mut self, seed: u64) -> Plan {
-        let started_at = Instant::now();
-        let mut plan = scheduler::plan(&self.view, seed);
-        self.scheduler_paused_until = Instant::now() + started_at.elapsed();
-        let intents = std::mem::take(&mut plan.intents).into_iter();
-        let (bindings, others): (Vec<Intent>, Vec<Intent>) = intents.partition(is_binding);
-        plan.intents = others;
-        for intent in &bindings {
+    /// Runs one scheduling pass and starts its bindings. Returns the other writes of the pass.
+    fn schedule(&mut self) -> Plan {
+        let start = Instant::now();
+        let mut plan = scheduler::plan(&self.view, rand::random());
+        let mut pause = start.elapsed();
+        if self.queue.is_busy() {
+            pause = pause.max(MAX_BUSY_SCHEDULER_PAUSE.min(pause * BUSY_SCHEDULER_PAUSE_FACTOR));
+        }
+        self.scheduler_paused_until = Instant::now() + pause;
+        let mut bindings = Plan::default();
+        for intent in std::mem::take(&mut plan.intents) {
             if let Action::Bind {
                 namespace,
                 name,
@@ -347,111 +347,51 @@ impl ControlLoop {
                 node,
             } = &intent.action
             {
-                let pod = ObjectKey::new(namespace, name);
-                self.view.assume(&pod, uid, node);
+                self.view
+                    .assume(&ObjectKey::new(namespace, name), uid, node);
+                bindings.intents.push(intent);
+            } else {
+                plan.intents.push(intent);
             }
         }
         if !bindings.is_empty() {
-            self.pending_binding_plans += 1;
-            self.bindings.push_back(Plan {
-                intents: bindings,
-                ..Plan::default()
-            });
+            self.running_binding_plans += 1;
+            self.spawn(None, bindings);
         }
         plan
     }
 
-    /// Reconciles queued work items until one of them needs writes. Returns that item and its plan, which lists the
-    /// writes.
-    fn decide(&mut self) -> Option<(WorkItem, Plan)> {
-        loop {
-            if let Some(bindings) = self.bindings.pop_front() {
-                return Some(((self.scheduler + 1, ObjectKey::default()), bindings));
-            }
-            let item = self
-                .ready
-                .iter()
-                .find(|item| self.may_decide(item))
-                .cloned()?;
-            self.ready.remove(&item);
-            let (index, key) = &item;
-            let seed = rand::random();
-            let plan = match self.controllers.get(*index) {
-                Some(controller) => controller.reconcile(&self.view, key, seed),
-                None => self.schedule(seed),
-            };
-            self.view.record_recommendations(key, &plan.recommended);
-            if let Some(after) = plan.requeue_after {
-                self.delay(item.clone(), after.unsigned_abs());
-            }
-            if plan.is_empty() {
-                self.failures.remove(&item);
-                continue;
-            }
-            self.busy.insert(item.clone(), false);
-            return Some((item, plan));
-        }
-    }
-
-    /// Returns true if the work item is in backoff after failed writes. Such an item is not reconciled even if its
-    /// objects change, so a write that keeps failing costs only one request per backoff interval.
-    fn backing_off(&self, item: &WorkItem) -> bool {
-        self.failures.contains_key(item)
-            && self.due.get(item).is_some_and(|due| *due > Instant::now())
-    }
-
-    fn finish(&mut self, finished: Result<(WorkItem, Outcome), JoinError>) {
+    fn finish(&mut self, finished: Result<(Option<WorkItem>, Outcome), JoinError>) {
         let Some((item, outcome)) = resume_panic(finished) else {
             return;
         };
-        let changed = self.busy.remove(&item).unwrap_or(false);
+        self.read_clocks();
         for (namespace, name) in &outcome.unbound {
             self.view.forget_assumed(&ObjectKey::new(namespace, name));
         }
-        if let Some(controller) = self.controllers.get(item.0) {
-            let name = controller.name();
-            if outcome.rejection.is_some() || outcome.written.is_some() {
-                self.view
-                    .record_failure(name, &item.1, outcome.rejection.clone());
-            }
-        }
         let failed = outcome.conflict || outcome.rejection.is_some();
-        if item.0 > self.scheduler {
-            self.pending_binding_plans -= 1;
-            // If some pod bindings failed, run the scheduler again immediately so that other pods do not wait. The pods
-            // whose binding failed have their own per-pod backoff.
+        let Some(item) = item else {
+            self.running_binding_plans -= 1;
+            // The pods whose binding failed have their own backoff, and other pods may use their nodes meanwhile.
             if failed {
-                self.queue((self.scheduler, ObjectKey::default()));
+                self.queue.add(self.scheduler_item(), Urgency::Immediate);
             }
             return;
+        };
+        if outcome.written > Some(self.view_revision) {
+            self.queue.add(item.clone(), Urgency::MayBatch);
         }
-        // Block this work item until the controllers' cache includes its successful writes, even if other writes
-        // failed. Otherwise, the next reconciliation could allocate the same resources a second time.
-        if let Some(written) = outcome.written.filter(|it| *it > self.view_revision) {
-            self.unobserved_writes.insert(item.clone(), written);
-        }
-        if failed && item.0 == self.scheduler {
-            // One of the scheduler's writes failed. Retry immediately if the cluster state changed while the writes
-            // were executing, and after a delay otherwise.
-            if changed {
-                self.ready.insert(item);
-            } else {
-                self.delay(item, SCHEDULER_RETRY_INTERVAL);
+        let controller = self.controllers.get(item.0);
+        match controller {
+            Some(controller) if outcome.rejection.is_some() || outcome.written.is_some() => {
+                self.view
+                    .record_failure(controller.name(), &item.1, outcome.rejection);
             }
-            return;
+            // The scheduler does not back off, because one pod's failure must not delay all others.
+            None if failed => self.queue.add_after(item.clone(), SCHEDULER_RETRY_INTERVAL),
+            _ => {}
         }
-        if failed {
-            let failures = self.failures.entry(item.clone()).or_insert(0);
-            let pause = INITIAL_BACKOFF
-                .saturating_mul(2_u32.saturating_pow(*failures))
-                .min(MAX_BACKOFF);
-            *failures = failures.saturating_add(1);
-            self.delay(item.clone(), pause);
-        } else {
-            self.failures.remove(&item);
-        }
-        if changed {
-            self.ready.insert(item);
-        }
+        self.queue
+            .finished(item, outcome.written, failed && controller.is_some());
     }
 }

@@ -11,17 +11,23 @@ use trireme_raft::Replica;
 use trireme_xds_server::MeshSource;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
+use crate::control_loop::ControlLoop;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity, TOKEN_PUBLISHED, port_of};
+use crate::execute::Executor;
+use crate::heartbeats::HeartbeatService;
+use crate::node_options::NodeOptions;
 use crate::token::TokenRestrictions;
-use crate::{conditions, control_loop, token};
+use crate::{conditions, token};
 
-/// The inputs of the service mesh tasks that run on the leader. `source` provides this server's mesh state. `changes`
-/// signals when the status conditions of mesh resources need to be recomputed.
+/// What the leader's tasks need from the rest of the server.
 #[derive(Clone)]
-pub struct MeshInputs {
-    pub source: MeshSource,
-    pub changes: tokio::sync::watch::Receiver<u64>,
+pub struct LeaderInputs {
+    pub mesh_source: MeshSource,
+    /// Signals when the status conditions of mesh resources need to be recomputed.
+    pub mesh_changes: tokio::sync::watch::Receiver<u64>,
+    pub heartbeats: Arc<HeartbeatService>,
+    pub nodes: NodeOptions,
 }
 
 /// Starts the leader's tasks when this server becomes the leader, and stops them when it loses leadership.
@@ -32,7 +38,7 @@ pub async fn supervise_leader_tasks(
     api: &Arc<Api>,
     credentials: &Credentials,
     tls: &rustls::ClientConfig,
-    mesh_inputs: &MeshInputs,
+    inputs: &LeaderInputs,
     shutdown: &CancellationToken,
 ) {
     let mut leadership = replica.leadership();
@@ -60,7 +66,7 @@ pub async fn supervise_leader_tasks(
                 directory.clone(),
                 credentials.ca(),
                 tls.clone(),
-                mesh_inputs.clone(),
+                inputs.clone(),
                 stop.clone(),
             ));
             leader_tasks = Some((epoch, stop, tasks));
@@ -85,7 +91,7 @@ async fn run_leader_tasks(
     directory: Directory,
     ca: Arc<CertificateAuthority>,
     tls: rustls::ClientConfig,
-    mesh_inputs: MeshInputs,
+    inputs: LeaderInputs,
     stop: CancellationToken,
 ) {
     let local = format!(
@@ -118,8 +124,24 @@ async fn run_leader_tasks(
         ca_pem: ca_pem.clone(),
         cluster_cidr: identity.cluster_cidr.clone(),
         ipv6: identity.ipv6.parse().ok(),
-        ..trireme_controllers::Configuration::default()
+        additional_cidrs: inputs.nodes.additional_cidrs,
+        node_cidr_prefix: inputs.nodes.cidr_mask_size,
     };
+    let user = trireme_api::Identity::new(
+        format!("system:server:{}", identity.name),
+        [trireme_api::MASTERS],
+    );
+    let executor = Arc::new(Executor {
+        local: api.local_client(user),
+        client: client.clone(),
+        recorder,
+    });
+    let control_loop = ControlLoop::new(
+        executor.clone(),
+        &configuration,
+        inputs.heartbeats,
+        inputs.nodes.grace_period,
+    );
     let writing = stop.clone();
     tokio::join!(
         writing.run_until_cancelled(writer.run()),
@@ -127,26 +149,16 @@ async fn run_leader_tasks(
         crate::jwks::run(
             api.clone(),
             client.clone(),
-            mesh_inputs.source.clone(),
+            inputs.mesh_source.clone(),
             stop.clone()
         ),
         conditions::run(
-            client.clone(),
-            recorder.clone(),
-            mesh_inputs.source,
-            mesh_inputs.changes,
+            executor,
+            inputs.mesh_source,
+            inputs.mesh_changes,
             stop.clone(),
         ),
-        control_loop::run(
-            api.clone(),
-            client.clone(),
-            recorder,
-            configuration,
-            ca,
-            replica.clone(),
-            api.subscribe_kinds(),
-            stop.clone()
-        ),
+        control_loop.run(api.clone(), ca, replica.clone(), stop.clone()),
         crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
         crate::api_endpoints::publish(replica, api.clone(), stop.clone()),
         publish_initial_token(client, directory, identity.restored, stop),

@@ -10,7 +10,8 @@ use trireme_api::{Api, Identity, MeshToken};
 use trireme_controllers::{Change, ObjectKey};
 use trireme_mesh::Mesh;
 use trireme_model::istio::host_ownership::{CLAIMING_KINDS, CREATE_REVISION_ANNOTATION};
-use trireme_model::kinds::Kind;
+use trireme_model::kinds::{DEPLOYMENT, Kind, POD};
+use trireme_model::meta::Skip;
 use trireme_model::{Value, meta};
 use trireme_raft::Replica;
 use trireme_state::{EventKind, KeyValue, RangeRequest, Revision};
@@ -31,6 +32,15 @@ const PAGE_BYTES: usize = 256 << 10;
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 /// Storage key prefix of all RBAC roles and bindings.
 const RBAC_PREFIX: &[u8] = b"/registry/rbac.authorization.k8s.io/";
+/// Large parts of a pod that the mesh does not read.
+const UNUSED_POD_FIELDS: Skip<'static> = Skip(&[
+    Skip::MANAGED_FIELDS,
+    (
+        "spec",
+        Skip(&[("volumes", Skip::FIELD), ("tolerations", Skip::FIELD)]),
+    ),
+    ("status", Skip(&[("containerStatuses", Skip::FIELD)])),
+]);
 
 /// Lists and watches the service mesh's objects in this server's replica, and feeds them to `source`, from which proxy
 /// configuration is built. Runs until shutdown. `conditions` is notified when the objects' status conditions need to be
@@ -195,6 +205,22 @@ async fn list(
 /// Decodes a stored object for the service mesh. If its kind can claim hostnames, the object is annotated with the
 /// store revision at which it was created. The mesh uses that revision to order competing claims to a hostname by age.
 fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
+    if kind == POD {
+        return stored::object_without(kv, UNUSED_POD_FIELDS);
+    }
+    // Of a Deployment that no Gateway owns, the mesh needs to know only that it exists.
+    if kind == DEPLOYMENT
+        && std::str::from_utf8(&kv.value).is_ok_and(|it| !it.contains("\"Gateway\""))
+    {
+        return stored::object_without(
+            kv,
+            Skip(&[
+                Skip::MANAGED_FIELDS,
+                ("spec", Skip::FIELD),
+                ("status", Skip::FIELD),
+            ]),
+        );
+    }
     let mut value = object(kv)?;
     if CLAIMING_KINDS.contains(&kind) {
         let revision = kv.create_revision.to_string();

@@ -5,7 +5,9 @@ use std::sync::{Mutex, PoisonError};
 
 use tonic::Status;
 use trireme_client::{Client, ClientConfig};
-use trireme_proto::v1::{AddServerReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus};
+use trireme_proto::v1::{
+    AddServerReply, HeartbeatReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus,
+};
 
 /// Maximum number of cached API clients for other servers. No cluster has this many servers.
 const MAX_PEERS: usize = 64;
@@ -59,6 +61,15 @@ impl Peers {
             .await
             .map_err(forwarded_status)?;
         Ok(RemoveServerReply { servers })
+    }
+
+    pub async fn relay_heartbeats(
+        &self,
+        leader: &str,
+        nodes: Vec<String>,
+    ) -> Result<HeartbeatReply, Status> {
+        let reply = self.client(leader)?.relay_heartbeats(nodes).await;
+        reply.map_err(forwarded_status)
     }
 
     fn client(&self, address: &str) -> Result<Client, Status> {

@@ -9,11 +9,13 @@ use anyhow::{Context, Result, anyhow, bail};
 use tokio::net::TcpSocket;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use trireme_api::{ApiConfig, GrpcServices, Limits};
 use trireme_client::JoinToken;
 use trireme_dashboard::Dashboard;
 use trireme_identity::{OptionalClientAuth, ReloadableCertificate};
 use trireme_proto::v1::cluster_server::ClusterServer;
+use trireme_proto::v1::heartbeats_server::HeartbeatsServer;
 use trireme_proto::v1::mesh_server::MeshServer;
 use trireme_raft::fault_point::FaultPoint;
 use trireme_raft::{Failure, Replica, Timing};
@@ -29,11 +31,13 @@ use crate::cluster::ClusterService;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity, port_of};
 use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
+use crate::heartbeats::HeartbeatService;
 use crate::join::join;
-use crate::leader_tasks::{MeshInputs, supervise_leader_tasks};
+use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
 use crate::membership::become_member;
 use crate::mesh_service::MeshService;
 use crate::metrics::DaemonMetrics;
+use crate::node_options::NodeOptions;
 use crate::peers::Peers;
 use crate::removal_detection::wait_until_removed;
 use crate::repair::{self, RepairRecord};
@@ -89,6 +93,7 @@ pub struct ServerOptions {
     pub cluster_cidr: Option<String>,
     pub service_cidr: Option<String>,
     pub cluster_domain: String,
+    pub nodes: NodeOptions,
     pub timing: Timing,
     /// How long a revision stays readable, for resuming watches and paginated lists.
     pub history: Duration,
@@ -125,6 +130,9 @@ pub async fn run(
     let directory = Directory::open(&options.data)?;
     let mut identity = load_or_create_identity(&directory, &options, &cidrs, &shutdown).await?;
     cidrs.check_against(&identity)?;
+    options
+        .nodes
+        .check(&identity.cluster_cidr, &identity.service_cidr)?;
     if let Some(address) = options.address {
         dual_stack_cidr::check_address(&identity.cluster_cidr, address, true)?;
     }
@@ -214,7 +222,13 @@ pub async fn run(
     };
     let dashboard = Dashboard::new(replica.clone(), client_tls.clone(), stop.clone());
     tokio::spawn(dashboard.clone().run_expiry());
+    let heartbeats = Arc::new(HeartbeatService::new(
+        replica.clone(),
+        Peers::new(client_tls.clone()),
+    ));
+    let _heartbeat_relay = AbortOnDropHandle::new(tokio::spawn(heartbeats.clone().run_relay()));
     let services = GrpcServices::default()
+        .with(HeartbeatsServer::from_arc(heartbeats.clone()))
         .with(dashboard.reports(crate::mesh::admit(mesh_source.clone())))
         .with(ClusterServer::new(cluster))
         .with(MeshServer::new(mesh_service));
@@ -269,9 +283,11 @@ pub async fn run(
         dashboard.port(api.clone()),
         stop.clone(),
     ));
-    let mesh_inputs = MeshInputs {
-        source: mesh_source,
-        changes: conditions,
+    let leader_inputs = LeaderInputs {
+        mesh_source,
+        mesh_changes: conditions,
+        heartbeats,
+        nodes: options.nodes,
     };
     tracing::info!(
         name = identity.name,
@@ -304,7 +320,7 @@ pub async fn run(
     tokio::spawn(keyring.run_reencryption(replica.clone(), stop.clone()));
     let failure = tokio::select! {
         () = supervise_leader_tasks(
-            &directory, &identity, &replica, &api, &credentials, &client_tls, &mesh_inputs, &shutdown,
+            &directory, &identity, &replica, &api, &credentials, &client_tls, &leader_inputs, &shutdown,
         ) => match shutdown.is_cancelled() {
             true => None,
             // Without a shutdown request, the leader tasks end only because Raft has stopped, which is a failure.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use trireme_controllers::ObjectKey;
 use trireme_model::kinds::Kind;
-use trireme_model::meta;
+use trireme_model::meta::{self, Skip};
 use trireme_raft::{Replica, Watch};
 use trireme_state::{KeyValue, RangeRequest, Revision};
 
@@ -43,7 +43,12 @@ pub fn key(kind: &Kind, kv: &KeyValue) -> Option<ObjectKey> {
 
 /// Decodes a stored object, with its `resourceVersion` set and without `managedFields`.
 pub fn object(kv: &KeyValue) -> Option<Value> {
-    let mut value: Value = meta::read_unmanaged(&kv.value)
+    object_without(kv, Skip(&[Skip::MANAGED_FIELDS]))
+}
+
+/// Decodes a stored object, with its `resourceVersion` set and without the skipped fields.
+pub fn object_without(kv: &KeyValue, skip: Skip<'_>) -> Option<Value> {
+    let mut value: Value = meta::read_without(&kv.value, skip)
         .inspect_err(|error| {
             let key = String::from_utf8_lossy(&kv.key);
             tracing::error!(%key, %error, "failed to parse a stored object as JSON");

@@ -2,7 +2,6 @@
 
 use crate::config::AgentConfig;
 use crate::host::machine;
-use crate::node::registration;
 use serde_json::{Value, json};
 use trireme_container::LogSpec;
 
@@ -24,6 +23,6 @@ pub(super) fn settings(config: &AgentConfig) -> Value {
         "allowedUnsafeSysctls": config.allowed_unsafe_sysctls,
         "containerLogMaxSize": log.max_bytes.to_string(),
         "containerLogMaxFiles": log.max_files,
-        "nodeLeaseDurationSeconds": registration::LEASE_DURATION_S,
+        "nodeLeaseDurationSeconds": trireme_model::heartbeat::GRACE_PERIOD.as_secs(),
     }})
 }

@@ -17,9 +17,10 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     let mut failed = false;
     loop {
         let ipv6 = *ipv6_cidrs.borrow_and_update();
+        let additional = network.additional_cluster_cidrs();
         let result = tokio::task::spawn_blocking(move || {
             let mut updated = Vec::new();
-            if let Some((pods, _)) = ipv4 {
+            for pods in ipv4.map(|(pods, _)| pods).into_iter().chain(additional) {
                 updated.extend(firewall::admit(pods, dns)?);
             }
             if let Some(ipv6) = ipv6 {

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Node;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
+use trireme_model::cidr::ADDITIONAL_CIDRS_ANNOTATION;
 use trireme_network::{Address, AddressPool, Addresses, Cidr};
 
 /// Returns the IPv4 pod CIDR that a previous agent process recorded in `file`.
@@ -21,6 +22,16 @@ impl NodeNetwork {
         let has_both = self.ipv6.borrow().is_some() && self.context.config.ipv4_cidrs().is_some();
         let second = self.context.config.second_ip.filter(|_| has_both);
         Addresses { first, second }
+    }
+
+    /// Returns the IPv4 pod CIDRs that were added to the cluster after its creation.
+    pub fn additional_cluster_cidrs(&self) -> Vec<Cidr> {
+        let node = self.context.node.borrow();
+        let annotations = node.iter().flat_map(|node| &node.metadata.annotations);
+        let text = annotations.filter_map(|all| all.get(ADDITIONAL_CIDRS_ANNOTATION));
+        text.flat_map(|it| it.split(','))
+            .flat_map(str::parse)
+            .collect()
     }
 
     /// Returns true if the node has a pod CIDR for each IP family that its pods require.

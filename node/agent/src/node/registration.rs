@@ -1,4 +1,4 @@
-//! Node registration, node status updates and Lease heartbeats.
+//! Node registration and node status updates.
 
 use crate::context::NodeContext;
 use crate::devices::DeviceManager;
@@ -9,7 +9,6 @@ use crate::network::NodeNetwork;
 use crate::node::eviction;
 use crate::security::runtime_class;
 use crate::volumes::VolumeManager;
-use futures_util::future::select_ok;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
@@ -25,16 +24,6 @@ use trireme_model::{kinds, meta};
 use trireme_node_lifecycle::EventType;
 use trireme_node_lifecycle::eviction::Signal;
 
-/// The namespace of node Leases.
-const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// Lease renewal interval. A node is considered lost after 10 s without a heartbeat, so with this interval the node
-/// survives four consecutive failed renewals.
-const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// If a renewal of the node's Lease takes longer than this delay, a second request is sent in parallel to another API
-/// server. The value is chosen so that this delay plus `LEASE_RENEW_INTERVAL` is half of the lease duration.
-const LEASE_HEDGE_DELAY: Duration = Duration::from_secs(3);
-/// The Lease's `leaseDurationSeconds`.
-pub(crate) const LEASE_DURATION_S: u64 = 10;
 /// Interval for recomputing the node status.
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval in seconds at which the node status is written even if it has not changed, like the kubelet's
@@ -459,78 +448,6 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
     }
 }
 
-/// Builds the Lease object, which is used both to create the Lease and as the patch that renews it. Every renewal sets
-/// the owner reference, because the Node may not exist yet when the Lease is created.
-fn lease(name: &str, node_uid: Option<&str>, now: Timestamp) -> Value {
-    let mut lease = json!({
-        "apiVersion": "coordination.k8s.io/v1",
-        "kind": "Lease",
-        "metadata": {"name": name, "namespace": LEASE_NAMESPACE},
-        "spec": {
-            "holderIdentity": name,
-            "leaseDurationSeconds": LEASE_DURATION_S,
-            "renewTime": meta::micro_timestamp(now),
-        },
-    });
-    if let Some(uid) = node_uid {
-        lease["metadata"]["ownerReferences"] =
-            json!([{"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid}]);
-    }
-    lease
-}
-
-/// Renews the node's lease until `shutdown`.
-pub(crate) async fn run_lease_renewal(context: Arc<NodeContext>, shutdown: CancellationToken) {
-    let mut ticker = tokio::time::interval(LEASE_RENEW_INTERVAL);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            _ = ticker.tick() => {}
-            () = shutdown.cancelled() => return,
-        }
-        let renewing = hedged(|| renew_lease(&context), || context.client.fail_over());
-        if let Some(Err(error)) = shutdown.run_until_cancelled(renewing).await {
-            tracing::warn!(%error, "failed to renew the node Lease");
-        }
-    }
-}
-
-/// Runs `attempt`. If it takes longer than `LEASE_HEDGE_DELAY`, calls `fail_over` and starts a second attempt in
-/// parallel. The first attempt is not cancelled, because in an overloaded cluster it is more likely than the second
-/// attempt to finish in time.
-async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
-    attempt: impl Fn() -> F,
-    fail_over: impl FnOnce(),
-) -> Result<T, E> {
-    let mut first = Box::pin(attempt());
-    if let Ok(result) = tokio::time::timeout(LEASE_HEDGE_DELAY, &mut first).await {
-        return result;
-    }
-    fail_over();
-    Ok(select_ok([first, Box::pin(attempt())]).await?.0)
-}
-
-async fn renew_lease(context: &NodeContext) -> Result<Value, trireme_client::Error> {
-    let (client, name) = (&context.client, &context.config.name);
-    let node = context.node.borrow().clone();
-    let uid = node.as_ref().and_then(|it| it.metadata.uid.as_deref());
-    let lease = lease(name, uid, Timestamp::now());
-    let patched = client.patch(
-        kinds::LEASE,
-        LEASE_NAMESPACE,
-        name,
-        "",
-        PatchType::Merge,
-        &lease,
-    );
-    match patched.await {
-        Err(error) if error.is_not_found() => {
-            client.create(kinds::LEASE, LEASE_NAMESPACE, &lease).await
-        }
-        other => other,
-    }
-}
-
 /// Returns true if the node lifecycle controller set the `Ready` condition to `Unknown` after missed heartbeats. The
 /// agent must then write the status immediately instead of waiting for the next periodic status report.
 fn is_marked_unknown(node: &Node) -> bool {
@@ -612,27 +529,6 @@ pub(crate) async fn watch_node(
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn slow_renewal_is_hedged_and_not_cancelled() {
-        // Each test case has three elements. The first holds the response times of the first and the second API server,
-        // in seconds. The second is true if the node must fail over to the second server. The third is the expected
-        // duration of the renewal, in seconds.
-        for (delays, moves, expected) in
-            [([1, 1], false, 1), ([60, 1], true, 4), ([5, 60], true, 5)]
-        {
-            let (moved, start) = (std::cell::Cell::new(false), tokio::time::Instant::now());
-            let attempt = || {
-                let delay = Duration::from_secs(delays[usize::from(moved.get())]);
-                async move {
-                    tokio::time::sleep(delay).await;
-                    Ok::<_, ()>(())
-                }
-            };
-            hedged(attempt, || moved.set(true)).await.unwrap();
-            assert_eq!((moved.get(), start.elapsed().as_secs()), (moves, expected));
-        }
-    }
-
     #[test]
     fn extended_resource_capacity_becomes_allocatable() {
         let node = |capacity: Value, allocatable: Value| {
@@ -651,17 +547,6 @@ mod tests {
         assert_eq!(
             removed,
             BTreeMap::from([("example.com/dongle".to_owned(), Value::Null)])
-        );
-    }
-
-    #[test]
-    fn lease_is_owned_by_node_once_uid_is_known() {
-        let owners =
-            |uid| lease("n", uid, Timestamp::UNIX_EPOCH)["metadata"]["ownerReferences"].take();
-        assert_eq!(owners(None), Value::Null);
-        assert_eq!(
-            owners(Some("u")),
-            json!([{"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "u"}])
         );
     }
 

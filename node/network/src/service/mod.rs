@@ -163,6 +163,7 @@ pub struct SyncReport {
 #[derive(Debug)]
 pub struct ServiceRules<A = Ipv4Addr> {
     config: ServiceRulesConfig<A>,
+    additional_cidrs: Vec<Cidr<A>>,
     /// The map elements and chains that were last written to the Service nftables table. `None` before the first sync
     /// and after a failed one.
     applied: Option<Applied<A>>,
@@ -180,7 +181,16 @@ impl<A: Address> ServiceRules<A> {
     pub fn new(config: ServiceRulesConfig<A>) -> ServiceRules<A> {
         ServiceRules {
             config,
+            additional_cidrs: Vec::new(),
             applied: None,
+        }
+    }
+
+    /// Treats another CIDR like [`ServiceRulesConfig::cluster_cidr`], from the next sync on.
+    pub fn add_cluster_cidr(&mut self, cidr: Cidr<A>) {
+        if !self.additional_cidrs.contains(&cidr) {
+            self.additional_cidrs.push(cidr);
+            self.applied = None;
         }
     }
 
@@ -241,7 +251,14 @@ impl<A: Address> ServiceRules<A> {
         let (elements, source_filters) = (&desired.elements, &desired.source_filters);
         let chains = Chains::for_all(elements.values().filter_map(Value::chain));
         let apply = |affinity: &str| {
-            let script = table::script(&self.config, &chains, elements, source_filters, affinity);
+            let script = table::script(
+                &self.config,
+                &self.additional_cidrs,
+                &chains,
+                elements,
+                source_filters,
+                affinity,
+            );
             nft::apply("the Service rules", &script)
         };
         let sticky = elements

@@ -230,6 +230,7 @@ impl Chains {
 /// Returns the nft script that replaces the whole Service table, including its chains, maps and map elements.
 pub(super) fn script<A: Address>(
     config: &ServiceRulesConfig<A>,
+    additional_cidrs: &[Cidr<A>],
     chains: &Chains,
     elements: &BTreeMap<Key<A>, Value<A>>,
     source_filters: &[SourceFilter<A>],
@@ -241,11 +242,15 @@ pub(super) fn script<A: Address>(
         cluster_cidr,
         service_cidr,
     } = config;
-    let (pod_cidr, cluster_cidr, service_cidr) = (
-        pod_cidr.subnet(),
-        cluster_cidr.subnet(),
-        service_cidr.subnet(),
-    );
+    let (pod_cidr, service_cidr) = (pod_cidr.subnet(), service_cidr.subnet());
+    let cluster_cidrs = [cluster_cidr].into_iter().chain(additional_cidrs);
+    let cluster_cidrs: Vec<String> = cluster_cidrs
+        .map(|cidr| cidr.subnet().to_string())
+        .collect();
+    let cluster_cidr = match &cluster_cidrs[..] {
+        [only] => only.clone(),
+        all => format!("{{ {} }}", all.join(", ")),
+    };
     let mut script = format!("{REMOVE}table ip {TABLE} {{\n");
     for (name, kind, types) in [
         (

@@ -1,7 +1,6 @@
 //! Service backends: the pods that a Service selects, with their readiness and resolved ports. Shared by the
 //! EndpointSlice and Endpoints controllers.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use trireme_model::validate::name::qualified;
 use crate::key::ObjectKey;
 use crate::labels::{Labels, map_selects};
 use crate::pod::{is_finished, is_ready, is_terminating, node_of};
-use crate::view::{Object, View, in_namespace};
+use crate::view::{Object, View};
 
 /// Label on the Endpoints and EndpointSlices of a headless Service.
 pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -244,20 +243,20 @@ pub(super) fn affected_services(
     {
         pods = view.pods_on(&node.key().name).collect();
     }
-    let mut namespaces: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
-    for pod in pods {
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        namespaces.entry(namespace).or_default().push(pod);
-    }
     let mut keys = Vec::new();
-    for (namespace, pods) in namespaces {
-        for (key, service) in in_namespace(&view.objects.services, namespace) {
-            if let Some(selector) = selector(service)
-                && pods.iter().any(|pod| map_selects(selector, &pod.metadata))
-            {
-                keys.push(key.clone());
-            }
-        }
+    for pod in pods {
+        let selects = |key: &&ObjectKey| {
+            let selector = view.service(key).and_then(|service| selector(service));
+            selector.is_some_and(|selector| map_selects(selector, &pod.metadata))
+        };
+        keys.extend(
+            view.index
+                .services_selecting(&pod.metadata)
+                .filter(selects)
+                .cloned(),
+        );
     }
+    keys.sort();
+    keys.dedup();
     keys
 }

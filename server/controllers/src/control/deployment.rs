@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 
 pub(super) use self::bounds::resolve_int_or_percent;
@@ -24,7 +23,7 @@ use self::rollout::{Member, Rollout, replicas_of};
 use self::status::Newest;
 use super::ownership::{self, Claim, claim, matching_workloads};
 use super::{Controller, is_namespace_terminating, object_value};
-use crate::intent::{Action, EventRecord, Intent, Plan, Propagation, Subresource};
+use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::pod::{availability, is_active, is_finished};
 use crate::view::{Object, View, controller_of, in_namespace};
@@ -171,19 +170,22 @@ impl Reconciliation<'_> {
                 self.cleanup_history(&rollout);
             }
             self.update_replica_sets(&rollout);
-            if self.update_revision(&rollout) {
-                return self.plan;
-            }
         }
         let now = self.view.now();
         let outcome = status::status(self.deployment, &rollout, &newest, collisions, now);
         if let Some(after) = outcome.requeue_after {
             self.plan.requeue(after);
         }
-        if self.deployment.status.as_ref() != Some(&outcome.status) {
+        let new_revision = self.new_revision(&rollout).filter(|_| !terminating);
+        if self.deployment.status.as_ref() != Some(&outcome.status) || new_revision.is_some() {
             let wave = self.plan.intents.iter().map(|it| it.wave + 1).max();
             let mut updated = Deployment::clone(self.deployment);
             updated.status = Some(outcome.status);
+            // As in Kubernetes, the annotation is written with the status, which does not increase the generation.
+            if let Some(new_revision) = new_revision {
+                let annotations = updated.metadata.annotations.get_or_insert_default();
+                annotations.insert(revision::REVISION.to_owned(), new_revision);
+            }
             self.plan.push(
                 Intent::new(
                     NAME,
@@ -416,35 +418,12 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Copies the new ReplicaSet's revision to the Deployment. Returns true if that requires a write to the Deployment.
-    /// The write changes the Deployment's resource version, so the status update is then left to the next
-    /// reconciliation.
-    fn update_revision(&mut self, rollout: &Rollout) -> bool {
-        let Some(newest) = &rollout.newest else {
-            return false;
-        };
-        let revision = revision::annotation(&newest.set.metadata, revision::REVISION);
-        let owner = &self.deployment.metadata;
-        let current = revision::annotation(owner, revision::REVISION);
-        let Some(revision) = revision.filter(|revision| Some(*revision) != current) else {
-            return false;
-        };
-        self.plan.push(Intent::new(
-            NAME,
-            format!("the Deployment's current template is revision {revision}"),
-            Action::Patch {
-                kind: kinds::DEPLOYMENT.clone(),
-                namespace: owner.namespace.clone().unwrap_or_default(),
-                name: owner.name.clone().unwrap_or_default(),
-                subresource: Subresource::Main,
-                patch: json!({"metadata": {
-                    "uid": owner.uid,
-                    "resourceVersion": owner.resource_version,
-                    "annotations": {revision::REVISION: revision},
-                }}),
-            },
-        ));
-        true
+    /// Returns the new ReplicaSet's revision if the Deployment's annotation differs from it.
+    fn new_revision(&self, rollout: &Rollout) -> Option<String> {
+        let newest =
+            revision::annotation(&rollout.newest.as_ref()?.set.metadata, revision::REVISION)?;
+        let current = revision::annotation(&self.deployment.metadata, revision::REVISION);
+        (Some(newest) != current).then(|| newest.to_owned())
     }
 
     /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.

@@ -6,7 +6,6 @@
 
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::IPAddress;
 use serde_json::json;
 use trireme_model::cidr::{ALLOCATOR, MANAGED_BY_LABEL};
@@ -15,21 +14,12 @@ use trireme_model::kinds::{self, Kind};
 use super::Controller;
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
-use crate::view::{Object, View};
+use crate::view::{Object, View, cluster_ips};
 
 const NAME: &str = "ipaddress-controller";
 const FAMILY_LABEL: &str = "ipaddress.kubernetes.io/ip-family";
 
 pub(crate) struct IpAddressController;
-
-/// Returns the cluster IPs of a Service.
-pub(super) fn cluster_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
-    let all = service.spec.iter().flat_map(|spec| {
-        let secondary = spec.cluster_ips.iter().flatten().skip(1);
-        spec.cluster_ip.iter().chain(secondary)
-    });
-    all.filter_map(|address| address.parse().ok())
-}
 
 /// Returns true if this controller manages the IPAddress object, and the object's parent Service does not have
 /// `address` as a cluster IP.
@@ -90,10 +80,8 @@ impl Controller for IpAddressController {
             }
             return plan;
         }
-        let mut services = view.objects.services.iter();
-        if let Some((owner, _)) =
-            services.find(|(_, service)| cluster_ips(service).any(|it| it == address))
-        {
+        let owners = view.index.services_by_ip.get(&address);
+        if let Some(owner) = owners.and_then(|owners| owners.first()) {
             let family = if address.is_ipv6() { "IPv6" } else { "IPv4" };
             let create = Action::Create {
                 kind: kinds::IP_ADDRESS.clone(),

@@ -1,9 +1,14 @@
 //! Node IPAM controller: allocates each node one pod CIDR per IP family from the cluster CIDRs. When a cluster becomes
-//! dual-stack, existing nodes also get a CIDR of the secondary family.
+//! dual-stack, existing nodes also get a CIDR of the secondary family. Annotations tell each node the CIDRs that
+//! were added to the cluster.
+
+use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
-use trireme_model::cidr::{IPV6_ANNOTATION, IpRange, Ipv6, NODE_PREFIX_IPV6};
+use trireme_model::cidr::{
+    ADDITIONAL_CIDRS_ANNOTATION, IPV6_ANNOTATION, IpRange, Ipv6, NODE_PREFIX_IPV6,
+};
 use trireme_model::kinds::{self, Kind};
 
 use super::Controller;
@@ -17,24 +22,30 @@ const NAME: &str = "node-ipam-controller";
 /// allocate the same CIDR twice.
 const ALL: &str = "nodes";
 
+const EXHAUSTED: &str = "the cluster CIDR has no free subnet; delete unused nodes, or add an IPv4 range with --additional-cluster-cidrs on every server";
+
 pub(crate) struct NodeIpamController {
     /// The cluster's pod CIDR. In an IPv6-primary dual-stack cluster, this is two comma-separated CIDRs, with the IPv6
     /// CIDR first.
     pub cluster_cidr: String,
+    pub additional_cidrs: Vec<IpRange>,
     pub node_prefix: u8,
     /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
     pub ipv6: Option<Ipv6>,
 }
 
-/// Returns, in order, the subnets of `cidr` with prefix length `prefix` that overlap no range in `used`. The ranges in
+/// Returns, in order, the subnets of `cidrs` with prefix length `prefix` that overlap no range in `used`. The ranges in
 /// `used` may have any prefix length.
 fn free_subnets(
-    cidr: Option<IpRange>,
+    cidrs: impl IntoIterator<Item = IpRange>,
     prefix: u8,
     used: &[IpRange],
 ) -> impl Iterator<Item = IpRange> {
-    let parts = cidr.into_iter().flat_map(move |cidr| cidr.subnets(prefix));
-    parts.filter(move |part| !used.iter().any(|allocated| allocated.overlaps(part)))
+    let parts = cidrs.into_iter().flat_map(move |cidr| cidr.subnets(prefix));
+    let (same_size, others): (BTreeSet<&IpRange>, _) =
+        used.iter().partition(|it| it.prefix() == prefix);
+    parts
+        .filter(move |part| !same_size.contains(part) && !others.iter().any(|it| it.overlaps(part)))
 }
 
 /// Returns a node's pod CIDRs, primary IP family first.
@@ -69,6 +80,21 @@ impl NodeIpamController {
         })
     }
 
+    /// Returns the new value of the node's annotation if it lacks an additional CIDR. A CIDR is never removed, because
+    /// this server's flags may be older than those of the previous leader.
+    fn missing_annotation(&self, node: &Node) -> Option<String> {
+        let annotations = node.metadata.annotations.iter();
+        let known = annotations.filter_map(|all| all.get(ADDITIONAL_CIDRS_ANNOTATION));
+        let mut cidrs: BTreeSet<IpRange> = known
+            .flat_map(|it| it.split(','))
+            .flat_map(str::parse)
+            .collect();
+        let count = cidrs.len();
+        cidrs.extend(&self.additional_cidrs);
+        let texts: Vec<String> = cidrs.iter().map(IpRange::to_string).collect();
+        (texts.len() > count).then(|| texts.join(","))
+    }
+
     fn needs_cidr(&self, node: &Node) -> bool {
         let node_cidrs = pod_cidrs(node);
         let annotations = node.metadata.annotations.as_ref();
@@ -77,6 +103,7 @@ impl NodeIpamController {
         let mut further = self.cluster_cidrs().skip(1);
         let is_complete = !node_cidrs.is_empty()
             && is_annotated
+            && self.missing_annotation(node).is_none()
             && further.all(|(cidr, _)| has_family(&node_cidrs, &cidr));
         !is_complete && node.metadata.deletion_timestamp.is_none()
     }
@@ -121,7 +148,18 @@ impl Controller for NodeIpamController {
         let (first, second) = (self.cluster_cidrs().next(), self.cluster_cidrs().nth(1));
         let parts = |cidr: Option<(IpRange, u8)>| {
             let (cidr, prefix) = cidr.unzip();
-            free_subnets(cidr, prefix.unwrap_or_default(), &used)
+            let is_ipv4 = cidr.is_some_and(|cidr| !cidr.is_ipv6());
+            let additional = self
+                .additional_cidrs
+                .iter()
+                .copied()
+                .filter(move |_| is_ipv4);
+            free_subnets(
+                cidr.into_iter().chain(additional),
+                prefix.unwrap_or_default(),
+                &used,
+            )
+            .peekable()
         };
         let (mut first_parts, mut second_parts) = (parts(first), parts(second));
         for node in view.nodes().filter(|node| self.needs_cidr(node)) {
@@ -144,7 +182,7 @@ impl Controller for NodeIpamController {
                             kinds::NODE,
                             metadata,
                             "CIDRNotAvailable",
-                            format!("Node {name} status is now: CIDRNotAvailable"),
+                            format!("Node {name} status is now: CIDRNotAvailable: {EXHAUSTED}"),
                         ),
                     ),
                 );
@@ -152,6 +190,9 @@ impl Controller for NodeIpamController {
                     continue;
                 }
             }
+            let is_exhausted =
+                first_parts.peek().is_none() || second.is_some() && second_parts.peek().is_none();
+            let took_last_subnet = is_exhausted && node_cidrs.len() > initial_count;
             let node_cidrs: Vec<String> = node_cidrs.iter().map(IpRange::to_string).collect();
             let mut patch = json!({
                 "metadata": {"uid": metadata.uid},
@@ -160,7 +201,10 @@ impl Controller for NodeIpamController {
             if let Some(ipv6) = &self.ipv6 {
                 patch["metadata"]["annotations"] = json!({IPV6_ANNOTATION: ipv6.to_string()});
             }
-            plan.push(Intent::new(
+            if let Some(cidrs) = self.missing_annotation(node) {
+                patch["metadata"]["annotations"][ADDITIONAL_CIDRS_ANNOTATION] = cidrs.into();
+            }
+            let mut intent = Intent::new(
                 NAME,
                 format!("node {name} needs a pod CIDR"),
                 Action::Patch {
@@ -172,7 +216,17 @@ impl Controller for NodeIpamController {
                     // conflicts. No precondition is needed, because the pod CIDR fields are immutable once set.
                     patch,
                 },
-            ));
+            );
+            if took_last_subnet {
+                let message = format!("No further node can get a pod CIDR: {EXHAUSTED}");
+                intent = intent.with_event(EventRecord::warning(
+                    kinds::NODE,
+                    metadata,
+                    "ClusterCIDRExhausted",
+                    message,
+                ));
+            }
+            plan.push(intent);
         }
         plan
     }
@@ -209,6 +263,7 @@ mod tests {
         let cidrs = |cluster_cidr: &str, ipv6: &str| {
             let ranges = NodeIpamController {
                 cluster_cidr: cluster_cidr.to_owned(),
+                additional_cidrs: Vec::new(),
                 node_prefix: 24,
                 ipv6: ipv6.parse().ok(),
             };

@@ -26,9 +26,6 @@ use disruption::Disruption;
 
 const NAME: &str = "node-lifecycle-controller";
 
-/// A node without a heartbeat for this long is considered unreachable. The node agent renews its lease several times
-/// within this period, so that one lost renewal does not cause the node's pods to be evicted.
-pub(super) const NODE_MONITOR_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 /// Delay before a node is evaluated again while the eviction of its pods is postponed.
 const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
 
@@ -73,6 +70,11 @@ pub(super) fn heartbeat_age(view: &View, node: &Node) -> SignedDuration {
     }
 }
 
+fn grace_period(view: &View, node: &Node) -> SignedDuration {
+    view.heartbeats
+        .grace_period(node.metadata.name.as_deref().unwrap_or_default())
+}
+
 impl Controller for NodeLifecycleController {
     fn name(&self) -> &'static str {
         NAME
@@ -112,9 +114,9 @@ impl Controller for NodeLifecycleController {
             return plan;
         };
         let age = heartbeat_age(view, node);
-        let unreachable = age >= NODE_MONITOR_GRACE_PERIOD;
+        let unreachable = age >= grace_period(view, node);
         if !unreachable {
-            plan.requeue(NODE_MONITOR_GRACE_PERIOD - age);
+            plan.requeue(grace_period(view, node) - age);
         }
         // `Disruption::of` scans all nodes to decide whether pod evictions must be delayed or stopped. That is
         // expensive, so call it only if this node is unhealthy.
@@ -186,7 +188,7 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
         NAME,
         format!(
             "node {name} sent no heartbeat for {} s",
-            NODE_MONITOR_GRACE_PERIOD.as_secs()
+            grace_period(view, node).as_secs()
         ),
         Action::UpdateStatus {
             kind: kinds::NODE.clone(),

@@ -8,12 +8,12 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use trireme_model::cidr::IpRange;
 use trireme_model::kinds::{self, Kind};
 
-use super::ipaddress::cluster_ips;
 use super::ownership::protect;
 use super::servicecondition::DesiredCondition;
 use super::{Controller, object_value};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
+use crate::view::cluster_ips;
 use crate::view::{Object, View};
 
 const NAME: &str = "service-cidr-controller";

@@ -2,9 +2,10 @@
 //! object, so an index entry never outlives its object.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trireme_model::kinds::Kind;
 
@@ -17,14 +18,20 @@ use crate::storage;
 /// Label with the name of the Service to which an EndpointSlice belongs.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
+/// Objects by namespace, label name and label value.
+type LabelIndex = BTreeMap<String, BTreeMap<String, BTreeMap<String, BTreeSet<ObjectKey>>>>;
+type Label<'a> = (&'a String, &'a String);
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Indexes {
     pub pods_by_node: BTreeMap<String, BTreeSet<ObjectKey>>,
     pub pods_by_controller: BTreeMap<String, BTreeSet<ObjectKey>>,
     /// Pods without a controller, by namespace.
     pub orphan_pods: BTreeMap<String, BTreeSet<ObjectKey>>,
-    /// Pods by namespace, label name and label value.
-    pods_by_label: BTreeMap<String, BTreeMap<String, BTreeMap<String, BTreeSet<ObjectKey>>>>,
+    pods_by_label: LabelIndex,
+    /// Services by the first label of their selector.
+    services_by_selector: LabelIndex,
+    pub services_by_ip: BTreeMap<IpAddr, BTreeSet<ObjectKey>>,
     /// Unscheduled pods that are neither finished nor terminating.
     pub pending_pods: BTreeSet<ObjectKey>,
     /// Bound pods that have pod affinity or anti-affinity.
@@ -77,6 +84,15 @@ pub(crate) fn is_finished(pod: &Pod) -> bool {
     matches!(phase_of(pod), "Succeeded" | "Failed")
 }
 
+/// Returns the cluster IPs of a Service.
+pub(crate) fn cluster_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
+    let all = service.spec.iter().flat_map(|spec| {
+        let secondary = spec.cluster_ips.iter().flatten().skip(1);
+        spec.cluster_ip.iter().chain(secondary)
+    });
+    all.filter_map(|address| address.parse().ok())
+}
+
 fn created(pod: &Pod) -> Option<Timestamp> {
     pod.metadata.creation_timestamp.as_ref().map(|at| at.0)
 }
@@ -99,6 +115,46 @@ pub(super) fn remove_entry<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, k
     }
 }
 
+fn first_selector_label(service: &Service) -> Option<Label<'_>> {
+    service.spec.as_ref()?.selector.as_ref()?.first_key_value()
+}
+
+fn insert_labels<'a>(
+    index: &mut LabelIndex,
+    key: &ObjectKey,
+    labels: impl IntoIterator<Item = Label<'a>>,
+) {
+    for (name, value) in labels {
+        let names = index.entry(key.namespace.clone()).or_default();
+        insert_entry(
+            names.entry(name.clone()).or_default(),
+            value.clone(),
+            key.clone(),
+        );
+    }
+}
+
+fn remove_labels<'a>(
+    index: &mut LabelIndex,
+    key: &ObjectKey,
+    labels: impl IntoIterator<Item = Label<'a>>,
+) {
+    let Some(names) = index.get_mut(&key.namespace) else {
+        return;
+    };
+    for (name, value) in labels {
+        if let Some(values) = names.get_mut(name) {
+            remove_entry(values, value, key);
+            if values.is_empty() {
+                names.remove(name);
+            }
+        }
+    }
+    if names.is_empty() {
+        index.remove(&key.namespace);
+    }
+}
+
 impl Indexes {
     pub fn pods_with_label(
         &self,
@@ -109,8 +165,45 @@ impl Indexes {
         self.pods_by_label.get(namespace)?.get(name)?.get(value)
     }
 
-    pub fn add(&mut self, key: &ObjectKey, object: &Object) {
-        self.devices.update(key, object, true);
+    /// Returns the Services whose selector may match these pod labels.
+    pub fn services_selecting<'a>(
+        &'a self,
+        pod: &'a ObjectMeta,
+    ) -> impl Iterator<Item = &'a ObjectKey> {
+        let names = pod
+            .namespace
+            .as_ref()
+            .and_then(|it| self.services_by_selector.get(it));
+        let labels = pod.labels.iter().flatten();
+        labels
+            .filter_map(move |(name, value)| names?.get(name)?.get(value))
+            .flatten()
+    }
+
+    /// Updates the indexes for the creation, update or deletion of an object.
+    pub fn update(&mut self, key: &ObjectKey, before: Option<&Object>, after: Option<&Object>) {
+        let [old, new] = [before, after].map(|object| {
+            object
+                .map(Object::metadata)
+                .map(|it| (&it.uid, &it.owner_references, &it.labels))
+        });
+        // Most updates change only the status.
+        let has_new_metadata = old != new;
+        if let Some(before) = before {
+            if has_new_metadata {
+                self.remove_metadata(key, before);
+            }
+            self.remove(key, before);
+        }
+        if let Some(after) = after {
+            if has_new_metadata {
+                self.add_metadata(key, after);
+            }
+            self.add(key, after);
+        }
+    }
+
+    fn add_metadata(&mut self, key: &ObjectKey, object: &Object) {
         let metadata = object.metadata();
         let kind = object.kind();
         if let Some(uid) = &metadata.uid {
@@ -123,7 +216,35 @@ impl Indexes {
                 (kind.clone(), key.clone()),
             );
         }
+        if object.pod().is_some() {
+            match controller_of(metadata) {
+                Some(owner) => {
+                    insert_entry(&mut self.pods_by_controller, owner.uid.clone(), key.clone())
+                }
+                None => insert_entry(&mut self.orphan_pods, key.namespace.clone(), key.clone()),
+            }
+            insert_labels(
+                &mut self.pods_by_label,
+                key,
+                metadata.labels.iter().flatten(),
+            );
+        }
+    }
+
+    fn add(&mut self, key: &ObjectKey, object: &Object) {
+        self.devices.update(key, object, true);
+        let metadata = object.metadata();
         match object {
+            Object::Service(service) => {
+                insert_labels(
+                    &mut self.services_by_selector,
+                    key,
+                    first_selector_label(service),
+                );
+                for address in cluster_ips(service) {
+                    insert_entry(&mut self.services_by_ip, address, key.clone());
+                }
+            }
             Object::Pod(pod) => self.add_pod(key, pod),
             Object::Event(event) => {
                 let seen = event.last_seen.unwrap_or(Timestamp::UNIX_EPOCH);
@@ -156,8 +277,7 @@ impl Indexes {
         }
     }
 
-    pub fn remove(&mut self, key: &ObjectKey, object: &Object) {
-        self.devices.update(key, object, false);
+    fn remove_metadata(&mut self, key: &ObjectKey, object: &Object) {
         let metadata = object.metadata();
         let kind = object.kind();
         if let Some(uid) = &metadata.uid {
@@ -170,7 +290,33 @@ impl Indexes {
                 &(kind.clone(), key.clone()),
             );
         }
+        if object.pod().is_some() {
+            match controller_of(metadata) {
+                Some(owner) => remove_entry(&mut self.pods_by_controller, &owner.uid, key),
+                None => remove_entry(&mut self.orphan_pods, &key.namespace, key),
+            }
+            remove_labels(
+                &mut self.pods_by_label,
+                key,
+                metadata.labels.iter().flatten(),
+            );
+        }
+    }
+
+    fn remove(&mut self, key: &ObjectKey, object: &Object) {
+        self.devices.update(key, object, false);
+        let metadata = object.metadata();
         match object {
+            Object::Service(service) => {
+                remove_labels(
+                    &mut self.services_by_selector,
+                    key,
+                    first_selector_label(service),
+                );
+                for address in cluster_ips(service) {
+                    remove_entry(&mut self.services_by_ip, &address, key);
+                }
+            }
             Object::Pod(pod) => self.remove_pod(key, pod),
             Object::Event(event) => {
                 let seen = event.last_seen.unwrap_or(Timestamp::UNIX_EPOCH);
@@ -200,21 +346,6 @@ impl Indexes {
     }
 
     fn add_pod(&mut self, key: &ObjectKey, pod: &Pod) {
-        match controller_of(&pod.metadata) {
-            Some(owner) => {
-                insert_entry(&mut self.pods_by_controller, owner.uid.clone(), key.clone())
-            }
-            None => insert_entry(&mut self.orphan_pods, key.namespace.clone(), key.clone()),
-        }
-        for (name, value) in pod.metadata.labels.iter().flatten() {
-            let values = self
-                .pods_by_label
-                .entry(key.namespace.clone())
-                .or_default()
-                .entry(name.clone())
-                .or_default();
-            insert_entry(values, value.clone(), key.clone());
-        }
         for (claim, _) in storage::claims_of(pod) {
             insert_entry(&mut self.pods_by_claim, claim, key.clone());
         }
@@ -247,23 +378,6 @@ impl Indexes {
     }
 
     fn remove_pod(&mut self, key: &ObjectKey, pod: &Pod) {
-        match controller_of(&pod.metadata) {
-            Some(owner) => remove_entry(&mut self.pods_by_controller, &owner.uid, key),
-            None => remove_entry(&mut self.orphan_pods, &key.namespace, key),
-        }
-        if let Some(names) = self.pods_by_label.get_mut(&key.namespace) {
-            for (name, value) in pod.metadata.labels.iter().flatten() {
-                if let Some(values) = names.get_mut(name) {
-                    remove_entry(values, value, key);
-                    if values.is_empty() {
-                        names.remove(name);
-                    }
-                }
-            }
-            if names.is_empty() {
-                self.pods_by_label.remove(&key.namespace);
-            }
-        }
         for (claim, _) in storage::claims_of(pod) {
             remove_entry(&mut self.pods_by_claim, &claim, key);
         }

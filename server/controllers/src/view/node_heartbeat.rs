@@ -7,15 +7,16 @@
 
 use std::collections::BTreeMap;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
+use trireme_model::heartbeat;
 
-use super::Object;
+use super::{Object, View};
 use crate::key::ObjectKey;
 
 /// The namespace of the node Leases.
-pub(crate) const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
+pub(crate) const NODE_LEASE_NAMESPACE: &str = heartbeat::LEASE_NAMESPACE;
 
 /// A node's latest heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,8 +31,14 @@ pub struct Observation {
 pub(crate) struct Heartbeats {
     leases: BTreeMap<String, Observation>,
     statuses: BTreeMap<String, Observation>,
-    /// When the last heartbeat from any node was observed, including nodes that have since been deleted.
-    latest: Option<Timestamp>,
+    /// The duration of each Lease whose node sends no other heartbeats, such as a kubelet.
+    lease_durations: BTreeMap<String, SignedDuration>,
+    /// The configured grace period. Zero stands for the default.
+    min_grace_period: SignedDuration,
+    /// The time at which all grace periods were last restarted.
+    restarted: Option<Timestamp>,
+    /// The time at which every node, including deleted ones, will have been silent for half of its grace period.
+    all_silent_at: Option<Timestamp>,
     /// When each `NoExecute` taint was first observed. Keyed by node name, and then by taint key and value.
     taints: BTreeMap<String, BTreeMap<(String, Option<String>), Timestamp>>,
 }
@@ -77,10 +84,51 @@ fn record_heartbeat(
     true
 }
 
+/// Returns the Lease's duration, unless its node sends heartbeats between the renewals.
+fn lease_duration(lease: &Lease) -> Option<SignedDuration> {
+    let annotations = lease.metadata.annotations.as_ref();
+    let seconds = lease.spec.as_ref()?.lease_duration_seconds?;
+    let sends_heartbeats = annotations.is_some_and(|all| all.contains_key(heartbeat::ANNOTATION));
+    (!sends_heartbeats).then(|| SignedDuration::from_secs(seconds.into()))
+}
+
+impl View {
+    pub fn node_count(&self) -> usize {
+        self.objects.nodes.len()
+    }
+
+    /// Sets the time without a heartbeat after which a node is unreachable.
+    pub fn set_node_grace_period(&mut self, period: SignedDuration) {
+        self.heartbeats.min_grace_period = period;
+    }
+
+    /// Gives every node a full grace period. Call this after the control plane was unable to observe heartbeats.
+    pub fn restart_node_grace_periods(&mut self) {
+        self.heartbeats.restarted = Some(self.now);
+    }
+
+    /// Records a heartbeat that the leader received at the time `at` outside the store. Unknown nodes are ignored.
+    pub fn record_heartbeat(&mut self, node: &str, at: Timestamp) {
+        let Some(status) = self.heartbeats.statuses.get_mut(node) else {
+            return;
+        };
+        status.seen = status.seen.max(at);
+        // After a silence of all nodes, the first heartbeat does not mean that the other nodes have failed.
+        if self.heartbeats.are_all_silent(at) {
+            self.restart_node_grace_periods();
+        }
+        self.heartbeats.postpone_silence(node, at);
+    }
+}
+
 impl Heartbeats {
     pub fn observe(&mut self, key: &ObjectKey, object: &Object, now: Timestamp) {
         let is_heartbeat = match object {
             Object::Lease(lease) if key.namespace == NODE_LEASE_NAMESPACE => {
+                match lease_duration(lease) {
+                    Some(duration) => self.lease_durations.insert(key.name.clone(), duration),
+                    None => self.lease_durations.remove(&key.name),
+                };
                 record_heartbeat(&mut self.leases, &key.name, renewal(lease), now)
             }
             Object::Node(node) => {
@@ -91,13 +139,25 @@ impl Heartbeats {
             _ => false,
         };
         if is_heartbeat {
-            self.latest = self.latest.max(Some(now));
+            self.postpone_silence(&key.name, now);
         }
     }
 
-    /// Returns when the last heartbeat from any node was observed.
-    pub fn latest(&self) -> Option<Timestamp> {
-        self.latest
+    fn postpone_silence(&mut self, node: &str, seen: Timestamp) {
+        let silent_at = seen.checked_add(self.grace_period(node) / 2).ok();
+        self.all_silent_at = self.all_silent_at.max(silent_at);
+    }
+
+    /// Returns true if every node has been silent for at least half of its grace period.
+    pub fn are_all_silent(&self, now: Timestamp) -> bool {
+        self.all_silent_at.is_none_or(|at| at <= now)
+    }
+
+    /// Returns the time without a heartbeat after which this node is unreachable.
+    pub fn grace_period(&self, node: &str) -> SignedDuration {
+        let default = heartbeat::GRACE_PERIOD.try_into().unwrap_or_default();
+        let lease = self.lease_durations.get(node).copied().unwrap_or_default();
+        self.min_grace_period.max(default).max(lease)
     }
 
     fn observe_taints(&mut self, name: &str, node: &Node, now: Timestamp) {
@@ -130,7 +190,7 @@ impl Heartbeats {
     pub fn last_seen(&self, node: &str) -> Option<Timestamp> {
         let lease = self.leases.get(node).map(|it| it.seen);
         let status = self.statuses.get(node).map(|it| it.seen);
-        lease.max(status)
+        lease.max(status).max(self.restarted)
     }
 
     /// Removes the state of a deleted node or Lease, so that the maps do not grow without bound.
@@ -138,6 +198,7 @@ impl Heartbeats {
         match object {
             Object::Lease(_) if key.namespace == NODE_LEASE_NAMESPACE => {
                 self.leases.remove(&key.name);
+                self.lease_durations.remove(&key.name);
             }
             Object::Node(_) => {
                 self.statuses.remove(&key.name);

@@ -29,6 +29,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 use trireme_model::bootstrap::CLUSTER_INFO;
 use trireme_model::kinds::{self, Kind};
+use trireme_model::meta::Skip;
 use trireme_model::metallb::IpAddressPool;
 use trireme_model::scheduler::{CONFIG_MAP as SCHEDULER_CONFIG_MAP, Schedulers};
 use trireme_model::typed::Typed;
@@ -313,6 +314,25 @@ fn keys_in<T>(map: &BTreeMap<ObjectKey, T>, namespace: Option<&str>) -> Vec<Obje
 }
 
 impl Object {
+    /// Returns the fields of this JSON object that no controller reads, and that therefore need not be decoded or cached.
+    ///
+    /// The controllers read only the volumes that involve a claim or a CSI driver. They write a cached pod back only
+    /// through its `status` subresource, which ignores the spec.
+    pub fn unused_fields(kind: &Kind, json: &[u8]) -> Skip<'static> {
+        let lacks_storage = |text: &str| {
+            ["\"persistentVolumeClaim\"", "\"ephemeral\"", "\"csi\""]
+                .iter()
+                .all(|it| !text.contains(it))
+        };
+        match kind == kinds::POD && std::str::from_utf8(json).is_ok_and(lacks_storage) {
+            true => Skip(&[
+                Skip::MANAGED_FIELDS,
+                ("spec", Skip(&[("volumes", Skip::FIELD)])),
+            ]),
+            false => Skip(&[Skip::MANAGED_FIELDS]),
+        }
+    }
+
     pub fn key(&self) -> ObjectKey {
         ObjectKey::of(self.metadata())
     }

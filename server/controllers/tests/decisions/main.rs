@@ -8,6 +8,7 @@ mod dra;
 mod endpoints;
 mod explanations;
 mod gangs;
+mod heartbeats;
 mod jobs;
 mod nodes;
 mod ownership;

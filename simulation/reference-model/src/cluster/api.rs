@@ -167,6 +167,11 @@ impl World {
         let current = self.check_preconditions(&id, &object)?;
         let mut updated = current.clone();
         updated["status"] = object["status"].clone();
+        if kind == kinds::DEPLOYMENT
+            && let Some(annotations) = object["metadata"].get("annotations")
+        {
+            updated["metadata"]["annotations"] = annotations.clone();
+        }
         if kind == kinds::SERVICE && self.has_address_conflict(&id, &updated) {
             return Err(Rejection::Conflict);
         }

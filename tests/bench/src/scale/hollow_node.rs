@@ -14,7 +14,8 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
-use trireme_model::meta;
+use trireme_client::v1::HeartbeatReply;
+use trireme_model::{heartbeat, meta};
 
 use super::client::{Client, Event, Metadata};
 
@@ -24,15 +25,8 @@ pub const NAMESPACE_PREFIX: &str = "scale-";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const KUBELET_RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const KUBELET_LEASE_SECONDS: u64 = 40;
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// A gRPC frame with an empty message: a compression flag and a length.
 const EMPTY_GRPC_FRAME: &[u8] = &[0; 5];
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct HeartbeatResponse {
-    #[prost(uint32, tag = "1")]
-    lease_renew_seconds: u32,
-}
 
 /// Counts of pods on all nodes.
 #[derive(Default)]
@@ -81,9 +75,7 @@ impl HollowNode {
             },
         });
         self.client.create("/api/v1/nodes", &node).await?;
-        self.client
-            .create(LEASES, &self.lease(KUBELET_LEASE_SECONDS))
-            .await
+        self.client.create(LEASES, &self.kubelet_lease()).await
     }
 
     /// Runs the node. Returns only on a permanent error.
@@ -148,7 +140,7 @@ impl HollowNode {
         Ok(())
     }
 
-    fn lease(&self, seconds: u64) -> Value {
+    fn kubelet_lease(&self) -> Value {
         let (name, now) = (
             name(self.number),
             meta::micro_timestamp(trireme_client::now()),
@@ -157,7 +149,7 @@ impl HollowNode {
             "apiVersion": "coordination.k8s.io/v1",
             "kind": "Lease",
             "metadata": {"name": name},
-            "spec": {"holderIdentity": name, "leaseDurationSeconds": seconds, "renewTime": now},
+            "spec": {"holderIdentity": name, "leaseDurationSeconds": KUBELET_LEASE_SECONDS, "renewTime": now},
         })
     }
 
@@ -165,7 +157,7 @@ impl HollowNode {
         let period = if self.is_kubelet {
             KUBELET_RENEW_INTERVAL
         } else {
-            HEARTBEAT_INTERVAL
+            heartbeat::INTERVAL
         };
         // Spread the nodes over the period, as their start times do in a real cluster.
         let offset = period * (self.number % 997) / 997;
@@ -176,21 +168,19 @@ impl HollowNode {
         loop {
             let now = ticks.tick().await;
             if self.is_kubelet {
-                self.client
-                    .patch(&path, &self.lease(KUBELET_LEASE_SECONDS))
-                    .await?;
+                self.client.patch(&path, &self.kubelet_lease()).await?;
             } else if let Ok(interval) = self.heartbeat().await
+                && !interval.is_zero()
                 && renewed.is_none_or(|at| now >= at + interval)
             {
-                let mut lease = self.lease(5 * interval.as_secs());
-                lease["metadata"]["annotations"] = json!({"trireme.dev/heartbeats": "true"});
+                let lease = heartbeat::lease(&name(self.number), interval, trireme_client::now());
                 self.client.patch(&path, &lease).await?;
                 renewed = Some(now);
             }
         }
     }
 
-    /// Sends one heartbeat, and returns the interval at which the Lease must be renewed.
+    /// Sends one heartbeat, and returns the interval at which the Lease must be renewed, or zero if it is unknown.
     async fn heartbeat(&self) -> anyhow::Result<Duration> {
         let (path, body) = (
             "/trireme.v1.Heartbeats/Send",
@@ -201,13 +191,12 @@ impl HollowNode {
             .send(&Method::POST, path, "application/grpc", body)
             .await?;
         match tonic::Status::from_header_map(response.headers()) {
-            Some(status) if status.code() == tonic::Code::Unimplemented => Ok(HEARTBEAT_INTERVAL),
+            Some(status) if status.code() == tonic::Code::Unimplemented => Ok(heartbeat::INTERVAL),
             Some(status) => Err(status.into()),
             None => {
                 let body = response.into_body().collect().await?.to_bytes();
-                let response = HeartbeatResponse::decode(
-                    body.get(EMPTY_GRPC_FRAME.len()..).unwrap_or_default(),
-                )?;
+                let response =
+                    HeartbeatReply::decode(body.get(EMPTY_GRPC_FRAME.len()..).unwrap_or_default())?;
                 Ok(Duration::from_secs(response.lease_renew_seconds.into()))
             }
         }

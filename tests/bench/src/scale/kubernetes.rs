@@ -1,6 +1,7 @@
 //! Starts stock etcd, kube-apiserver, kube-controller-manager and kube-scheduler on the loopback address.
 //!
-//! The settings are kubeadm's, except that the client rate limits are lifted and etcd is reached without TLS.
+//! The settings are kubeadm's, except that the client rate limits are lifted and etcd is reached without TLS. Streaming
+//! lists are disabled, because they need a newer etcd than Debian and conda-forge have.
 
 use std::fs::File;
 use std::path::Path;
@@ -48,6 +49,7 @@ pub async fn start(binaries: &Path, directory: &Path) -> anyhow::Result<System> 
     system.processes.push(spawn("etcd", flags)?);
     let flags = format!(
         "--etcd-servers={etcd} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={api_port}
+         --feature-gates=WatchList=false
          --endpoint-reconciler-type=none --service-cluster-ip-range=10.43.0.0/16 --client-ca-file=ca.pem
          --tls-cert-file=server.pem --tls-private-key-file=server-key.pem --authorization-mode=Node,RBAC
          --enable-admission-plugins=NodeRestriction --service-account-issuer=https://kubernetes.default.svc

@@ -27,6 +27,8 @@ const DEPLOYMENTS_PER_NAMESPACE: u32 = 50;
 /// Number of concurrent requests that create, update or delete the workload.
 const CONCURRENCY: usize = 8;
 const BYSTANDER_INTERVAL: Duration = Duration::from_millis(100);
+/// The bystander takes turns with this many ConfigMaps, so that a slow write does not conflict with the next one.
+const BYSTANDER_OBJECTS: u32 = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -168,9 +170,12 @@ impl Workload<'_> {
     }
 
     async fn run_phases(&self) -> anyhow::Result<Report> {
-        let config_map =
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "bystander"}});
-        self.bystander.create(CONFIG_MAPS, &config_map).await?;
+        for_each(0..BYSTANDER_OBJECTS, async |number| {
+            let metadata = json!({"name": format!("bystander-{number}")});
+            let config_map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+            self.bystander.create(CONFIG_MAPS, &config_map).await
+        })
+        .await?;
         let first_leader = self.system.leader().await?;
         let (rollout, scheduling_gap) =
             tokio::try_join!(self.measure("rollout", self.roll_out()), self.kill_leader())?;
@@ -395,7 +400,7 @@ impl Workload<'_> {
     /// Starts writes at a fixed rate, whether or not earlier ones have finished. Each task returns its latency.
     async fn run_bystander(&self, phase: &str, writes: &mut JoinSet<anyhow::Result<Duration>>) {
         let mut ticks = tokio::time::interval(BYSTANDER_INTERVAL);
-        loop {
+        for number in (0..BYSTANDER_OBJECTS).cycle() {
             ticks.tick().await;
             let (client, patch) = (
                 self.bystander.clone(),
@@ -404,7 +409,7 @@ impl Workload<'_> {
             writes.spawn(async move {
                 let start = Instant::now();
                 client
-                    .patch(&format!("{CONFIG_MAPS}/bystander"), &patch)
+                    .patch(&format!("{CONFIG_MAPS}/bystander-{number}"), &patch)
                     .await?;
                 Ok(start.elapsed())
             });

@@ -266,6 +266,7 @@ async fn sync_rules_loop(
         () = shutdown.cancelled() => return,
     };
     let (sender, mut receiver) = mpsc::channel::<()>(1);
+    let (mut own_node, mut has_seen_node) = (network.context.node.clone(), false);
     let mut host_ports = network.host_ports.subscribe();
     let mut ipv6_cidrs = network.ipv6.subscribe();
     let (mut ipv4_rules, mut ipv6_rules) = (RuleCache::default(), RuleCache::default());
@@ -275,8 +276,10 @@ async fn sync_rules_loop(
     });
     loop {
         let view = latest.borrow_and_update().clone();
-        if view.is_synced() {
-            let node = network.context.node.borrow().clone();
+        let node = own_node.borrow_and_update().clone();
+        // The first sync needs the Node, which lists the additional cluster CIDRs.
+        has_seen_node |= node.is_some();
+        if view.is_synced() && has_seen_node {
             let labels = node.as_ref().and_then(|node| node.metadata.labels.as_ref());
             let topology = NodeTopology {
                 node: &network.context.config.name,
@@ -287,6 +290,11 @@ async fn sync_rules_loop(
             let Some(mut state) = rules_state.take() else {
                 return;
             };
+            if let Some(rules) = &mut state.ipv4 {
+                for cidr in network.additional_cluster_cidrs() {
+                    rules.add_cluster_cidr(cidr);
+                }
+            }
             let mut ipv4: Vec<Arc<ServiceRule>> = ipv4_rules.rules(&view, topology);
             let mut ipv6: Vec<Arc<ServiceRule<Ipv6Addr>>> = Vec::new();
             let cidrs = *ipv6_cidrs.borrow_and_update();
@@ -337,6 +345,7 @@ async fn sync_rules_loop(
             // Cannot fail, because `network` owns the senders.
             _ = host_ports.changed() => {}
             _ = ipv6_cidrs.changed() => {}
+            Ok(()) = own_node.changed() => {}
             _ = receiver.recv() => {}
             () = shutdown.cancelled() => return,
         }

@@ -5,14 +5,9 @@
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Node;
 
-use super::{NODE_MONITOR_GRACE_PERIOD, heartbeat_age, no_execute_taint, ready_status};
+use super::{grace_period, heartbeat_age, no_execute_taint, ready_status};
 use crate::view::View;
 
-/// A node is considered certainly alive if its last heartbeat is more recent than this. The value is half of the grace
-/// period after which a silent node becomes unreachable. If all heartbeats stop at once, that is therefore detected
-/// before any node is marked unreachable.
-const RECENT_HEARTBEAT: SignedDuration =
-    SignedDuration::from_secs(NODE_MONITOR_GRACE_PERIOD.as_secs() / 2);
 /// A zone is partially disrupted if more than this many of its nodes are unhealthy, and those nodes make up at least
 /// `UNHEALTHY_PERCENT` percent of the zone.
 const MAX_UNHEALTHY_NODES: usize = 2;
@@ -64,20 +59,25 @@ impl Disruption {
     pub fn of(view: &View, node: &Node) -> Disruption {
         // Fast path for the case in which no node has a recent heartbeat. Every node is then reconciled each second, so
         // avoid scanning all other nodes each time.
-        let has_heartbeat = |at| view.now().duration_since(at) < RECENT_HEARTBEAT;
-        if !view.heartbeats.latest().is_some_and(has_heartbeat) {
+        if view.heartbeats.are_all_silent(view.now()) {
             return Disruption::FULL;
         }
         let zone = zone_of(node);
         let (mut has_heartbeat, mut healthy_in_zone, mut in_zone) = (false, 0usize, 0usize);
         let (mut last_eviction, mut ahead) = (None, 0);
+        // Nodes can have different grace periods. Only a heartbeat from well after this node's last one shows that the
+        // control plane was not cut off at that time.
+        let (own_age, own_period) = (heartbeat_age(view, node), grace_period(view, node));
+        let is_later = |age| own_age < own_period || age < own_age - own_period / 2;
         for other in view.nodes() {
             let age = heartbeat_age(view, other);
-            has_heartbeat |= age < RECENT_HEARTBEAT && ready_status(other) == Some("True");
+            let grace_period = grace_period(view, other);
+            // With half of the grace period, a silence of all nodes is detected before any of them is unreachable.
+            has_heartbeat |=
+                age < grace_period / 2 && is_later(age) && ready_status(other) == Some("True");
             if zone_of(other) == zone {
                 in_zone += 1;
-                let healthy =
-                    age < NODE_MONITOR_GRACE_PERIOD && ready_status(other) == Some("True");
+                let healthy = age < grace_period && ready_status(other) == Some("True");
                 healthy_in_zone += usize::from(healthy);
                 if let Some(taint) = no_execute_taint(other) {
                     let added = taint.time_added.as_ref().map(|at| at.0);

@@ -1,0 +1,160 @@
+//! The `Heartbeats` gRPC service; see [`trireme_model::heartbeat`].
+//!
+//! The leader keeps heartbeats in memory until its control loop takes them. A follower relays them in batches, and
+//! responds to each node only after the leader has, so that a node leaves a server that cannot reach the leader.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tokio::sync::{Notify, oneshot};
+use tonic::{Code, Request, Response, Status};
+use trireme_api::{Identity, Permission};
+use trireme_model::heartbeat::lease_renew_interval;
+use trireme_proto::v1::heartbeats_server::Heartbeats;
+use trireme_proto::v1::{HeartbeatReply, RelayHeartbeatsRequest, SendHeartbeatRequest};
+use trireme_raft::Replica;
+
+use crate::peers::Peers;
+
+/// How long a follower collects heartbeats before it relays them. The leader detects a node's failure this much later.
+const RELAY_DELAY: Duration = Duration::from_millis(100);
+/// How long a follower tries to relay a batch. It covers several elections, and is less than half of the grace period.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
+
+type Reply = Result<HeartbeatReply, Status>;
+
+pub struct HeartbeatService {
+    replica: Arc<Replica>,
+    peers: Peers,
+    state: Mutex<State>,
+    has_waiting: Notify,
+}
+
+/// Each map has at most one entry for each authenticated node.
+#[derive(Default)]
+struct State {
+    received: BTreeMap<String, Timestamp>,
+    waiting: BTreeMap<String, oneshot::Sender<Reply>>,
+    reply: HeartbeatReply,
+}
+
+impl HeartbeatService {
+    pub fn new(replica: Arc<Replica>, peers: Peers) -> HeartbeatService {
+        HeartbeatService {
+            replica,
+            peers,
+            state: Mutex::default(),
+            has_waiting: Notify::new(),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the time of each node's last heartbeat since the previous call.
+    pub fn take_received(&self) -> BTreeMap<String, Timestamp> {
+        std::mem::take(&mut self.state().received)
+    }
+
+    /// Sets the size of the cluster, which determines how often nodes renew their Leases. `None` if it is unknown.
+    pub fn set_node_count(&self, nodes: Option<usize>) {
+        let interval = nodes.map(lease_renew_interval).unwrap_or_default();
+        self.state().reply.lease_renew_seconds = interval.as_secs() as u32;
+    }
+
+    /// Records heartbeats if this server is the leader of a quorum.
+    fn receive(&self, nodes: &[String]) -> Option<HeartbeatReply> {
+        let is_leader = self.replica.leadership().borrow().is_leader;
+        if !is_leader || self.replica.has_lost_quorum() {
+            return None;
+        }
+        let (mut state, now) = (self.state(), trireme_client::now());
+        state
+            .received
+            .extend(nodes.iter().map(|node| (node.clone(), now)));
+        Some(state.reply)
+    }
+
+    /// Relays the heartbeats that this server receives as a follower. Never returns.
+    pub async fn run_relay(self: Arc<Self>) {
+        loop {
+            self.has_waiting.notified().await;
+            tokio::time::sleep(RELAY_DELAY).await;
+            let waiting = std::mem::take(&mut self.state().waiting);
+            let (nodes, senders): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
+            if nodes.is_empty() {
+                continue;
+            }
+            let reply = tokio::time::timeout(RELAY_TIMEOUT, self.deliver(&nodes)).await;
+            let reply = reply.unwrap_or_else(|_| {
+                Err(Status::unavailable(
+                    "timed out relaying the heartbeat to the leader",
+                ))
+            });
+            for sender in senders {
+                // The node may have stopped waiting.
+                let _ = sender.send(reply.clone());
+            }
+        }
+    }
+
+    /// Passes heartbeats to the leader, and retries until a leader accepts them or does not support them.
+    async fn deliver(&self, nodes: &[String]) -> Reply {
+        let mut leadership = self.replica.leadership();
+        loop {
+            let leader = leadership.borrow_and_update().leader;
+            if let Some(reply) = self.receive(nodes) {
+                return Ok(reply);
+            }
+            if let Some(leader) = leader.and_then(|id| self.replica.member(id)) {
+                tokio::select! {
+                    reply = self.peers.relay_heartbeats(&leader.api_address, nodes.to_vec()) => match reply {
+                        Err(status) if status.code() != Code::Unimplemented => {}
+                        reply => return reply,
+                    },
+                    _ = leadership.changed() => {}
+                }
+            }
+            tokio::time::sleep(RELAY_DELAY).await;
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Heartbeats for HeartbeatService {
+    async fn send(
+        &self,
+        request: Request<SendHeartbeatRequest>,
+    ) -> Result<Response<HeartbeatReply>, Status> {
+        let node = request
+            .extensions()
+            .get::<Identity>()
+            .and_then(Identity::node);
+        let node =
+            node.ok_or_else(|| Status::permission_denied("only nodes may send heartbeats"))?;
+        if let Some(reply) = self.receive(&[node.to_owned()]) {
+            return Ok(Response::new(reply));
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.state().waiting.insert(node.to_owned(), sender);
+        self.has_waiting.notify_one();
+        let reply = receiver
+            .await
+            .map_err(|_| Status::aborted("the node has sent a newer heartbeat"))?;
+        reply.map(Response::new)
+    }
+
+    async fn relay(
+        &self,
+        request: Request<RelayHeartbeatsRequest>,
+    ) -> Result<Response<HeartbeatReply>, Status> {
+        Permission::RelayHeartbeats.require(&request)?;
+        let reply = self.receive(&request.get_ref().nodes);
+        reply
+            .map(Response::new)
+            .ok_or_else(|| Status::failed_precondition("this server is not the leader"))
+    }
+}
