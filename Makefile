@@ -19,7 +19,7 @@ help:
 	@echo 'make test       run all CI checks'
 	@echo 'make test-long  also run the slow tests: fuzzing, more simulation seeds and benchmarks'
 	@echo 'make bench      run all benchmarks, including comparisons with etcd, Envoy, crun and an earlier release'
-	@echo 'make bench NAME run the named benchmarks: scale, api, node, store, proxy, mesh, scheduler or release'
+	@echo 'make bench NAME run the named benchmarks: scale, agents, api, node, store, proxy, mesh, scheduler or release'
 	@echo 'make setup      install missing dependencies (Debian, Ubuntu)'
 
 setup:

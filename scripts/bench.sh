@@ -21,12 +21,12 @@ case "${1:-all}" in
     "$CARGO_TARGET_DIR/release/bench" scale --kubernetes "${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/kubernetes" "$@"
     ;;
   scheduler) shift; "$CARGO_TARGET_DIR/release/bench" scheduler "$@" ;;
-  node)
+  node|agents)
     # Containers need root.
-    shift; scripts/setup.sh run test bench
+    scripts/setup.sh run test bench
     sudo=
     [ "$(id -u)" = 0 ] || sudo=sudo
-    $sudo "$CARGO_TARGET_DIR/release/bench" node "$@"
+    $sudo "$CARGO_TARGET_DIR/release/bench" "$@"
     ;;
   release)
     # The released binary is not stored in the repository. RELEASE selects its commit.
@@ -53,6 +53,7 @@ case "${1:-all}" in
     "$0" scale
     "$0" scheduler
     "$0" node
+    "$0" agents
     "$0" release
     ;;
   *) scripts/setup.sh test; "$CARGO_TARGET_DIR/release/bench" store "$@" ;;

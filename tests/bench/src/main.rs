@@ -29,6 +29,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Benchmark {
+    /// Compare the idle CPU and memory of real node agents in a large and a small cluster.
+    Agents(node::agents::Options),
     /// Benchmark the Kubernetes API on three servers: writes, lists, watches, discovery and memory.
     Api(api::Options),
     /// Benchmark the mesh at scale, with real servers, 100 proxies and thousands of Services.
@@ -61,7 +63,8 @@ fn main() -> anyhow::Result<()> {
         mesh::isolate()?;
     }
     let threads = match &arguments.what {
-        Benchmark::Mesh(_)
+        Benchmark::Agents(_)
+        | Benchmark::Mesh(_)
         | Benchmark::Node(_)
         | Benchmark::Proxy(_)
         | Benchmark::ProxyBare(_)
@@ -78,6 +81,7 @@ fn main() -> anyhow::Result<()> {
     };
     let runtime = builder.worker_threads(threads).enable_all().build()?;
     match arguments.what {
+        Benchmark::Agents(options) => runtime.block_on(node::agents::run(options)),
         Benchmark::Api(options) => runtime.block_on(api::run(options)),
         Benchmark::Mesh(options) => runtime.block_on(mesh::run(options)),
         Benchmark::Node(options) => runtime.block_on(node::run(options)),

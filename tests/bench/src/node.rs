@@ -8,6 +8,7 @@
 //!
 //! The servers, the node, the pods and the benchmark share the host's cores.
 
+pub mod agents;
 mod cluster;
 mod containers;
 mod load;
@@ -61,10 +62,7 @@ pub struct Options {
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn run(options: Options) -> anyhow::Result<()> {
-    ensure!(
-        nix::unistd::geteuid().is_root(),
-        "containers and network namespaces require root; run `sudo bench node`"
-    );
+    require_root("node")?;
     metrics::print(
         &until_interrupted(measure_all(&options)).await?,
         options.json,
@@ -72,17 +70,25 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn require_root(benchmark: &str) -> anyhow::Result<()> {
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "containers and network namespaces require root; run `sudo bench {benchmark}`"
+    );
+    Ok(())
+}
+
 async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     // Measure container startup first, before the cluster starts and competes for the CPU cores.
     let mut metrics = containers::measure(options.containers).await?;
-    let cluster = Cluster::up(options.servers).await?;
+    let cluster = Cluster::up(options.servers, 1).await?;
     eprintln!("bench: started a cluster with {} servers", options.servers);
 
     let mut pods = Pods::watch(&cluster.client);
     metrics.extend(pods.one_by_one(options.pods).await?);
     eprintln!("bench: started {} pods one at a time", options.pods);
     metrics.push(pods.at_once(options.at_once).await?);
-    metrics.extend(memory::measure(&cluster.node, options.at_once).await?);
+    metrics.extend(memory::measure(&cluster.nodes[0], options.at_once).await?);
     eprintln!("bench: started {} pods at once", options.at_once);
     pods.remove_all().await?;
     // Stop the pod watch, because its events are not consumed after this point.

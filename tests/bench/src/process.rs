@@ -91,6 +91,11 @@ pub fn resident_bytes(id: u32) -> anyhow::Result<u64> {
     Ok(kibibytes(id, "status", "VmRSS:")? * 1024)
 }
 
+/// Returns the part of a process's RSS that no file backs, in bytes.
+pub fn anonymous_bytes(id: u32) -> anyhow::Result<u64> {
+    Ok(kibibytes(id, "status", "RssAnon:")? * 1024)
+}
+
 /// Returns the proportional set size (PSS) of a process in bytes.
 ///
 /// # Errors

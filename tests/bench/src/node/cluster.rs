@@ -17,12 +17,12 @@ const API_PORT: u16 = 6443;
 
 pub struct Cluster {
     pub client: Client,
-    /// The cluster's only node.
-    pub node: Node,
+    pub nodes: Vec<Node>,
     _up: ClusterGuard,
 }
 
 pub struct Node {
+    pub name: String,
     /// Address at which the host reaches the node.
     pub address: Ipv4Addr,
     pub data: PathBuf,
@@ -59,7 +59,7 @@ fn trireme(program: &Path, command: &str, data: &Path) -> Command {
 }
 
 impl Cluster {
-    pub async fn up(servers: u8) -> anyhow::Result<Cluster> {
+    pub async fn up(servers: u8, nodes: u8) -> anyhow::Result<Cluster> {
         let directory = tempfile::Builder::new()
             .prefix("bench-node-")
             .tempdir_in("/var/tmp")?;
@@ -69,7 +69,7 @@ impl Cluster {
             _directory: directory,
         };
         let mut command = trireme(&up.program, "up", &up.data);
-        command.args(["--no-sample", "--nodes", "1"]);
+        command.args(["--no-sample", "--nodes", &nodes.to_string()]);
         command.args(["--servers", &servers.to_string()]);
         let status = tokio::process::Command::from(command).status().await?;
         ensure!(status.success(), "trireme up failed: {status}");
@@ -83,17 +83,20 @@ impl Cluster {
         let servers =
             of_role("server").map(|it| anyhow::Ok(format!("{}:{API_PORT}", text(it, "address")?)));
         let servers = servers.collect::<anyhow::Result<Vec<String>>>()?;
-        let node = of_role("node").next().context("up.json lists no node")?;
-        let agent = node["process"]["pid"]
-            .as_u64()
-            .context("up.json has no PID for the node agent")?;
+        let node = |machine: &Value| {
+            let agent = machine["process"]["pid"]
+                .as_u64()
+                .context("up.json has no PID for the node agent")?;
+            anyhow::Ok(Node {
+                name: text(machine, "name")?.to_owned(),
+                address: text(machine, "address")?.parse()?,
+                data: text(machine, "data")?.into(),
+                agent: u32::try_from(agent)?,
+            })
+        };
         Ok(Cluster {
             client: control_plane::client(&up.data.join("kubeconfig"), servers)?,
-            node: Node {
-                address: text(node, "address")?.parse()?,
-                data: text(node, "data")?.into(),
-                agent: u32::try_from(agent)?,
-            },
+            nodes: of_role("node").map(node).collect::<anyhow::Result<_>>()?,
             _up: up,
         })
     }

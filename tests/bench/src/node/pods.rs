@@ -33,7 +33,7 @@ pub struct Pods {
     running: BTreeSet<String>,
 }
 
-fn pod(name: &str) -> Value {
+pub fn pod(name: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": name},

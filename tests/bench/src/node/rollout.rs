@@ -62,7 +62,7 @@ pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Res
     let service = client.create(kinds::SERVICE, NAMESPACE, &service).await?;
     let port = service["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("Service has no node port")?)?;
-    let address = SocketAddr::from((cluster.node.address, port));
+    let address = SocketAddr::from((cluster.nodes[0].address, port));
     with_timeout("the initial rollout", wait_for_rollout(client, replicas)).await?;
     with_timeout("the first response", wait_for_response(address)).await?;
 

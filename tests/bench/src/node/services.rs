@@ -172,7 +172,7 @@ pub async fn measure(
 
     // This process acts as the Service's endpoint. It listens on two ports, and each endpoint change switches from one
     // port to the other.
-    let local_address = source_address(cluster.node.address)?;
+    let local_address = source_address(cluster.nodes[0].address)?;
     let mut servers = JoinSet::new();
     let mut endpoints = Vec::new();
     for _ in 0..2 {
@@ -190,7 +190,7 @@ pub async fn measure(
     .await?;
     let port = created["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("Service has no node port")?)?;
-    let address = SocketAddr::from((cluster.node.address, port));
+    let address = SocketAddr::from((cluster.nodes[0].address, port));
     let first = async {
         while probe(address).await.is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
