@@ -18,6 +18,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     ("KUBERNETES_SERVICE_HOST", "client commands, proxy", "Host of the API server when running in a pod."),
     ("KUBERNETES_SERVICE_PORT", "client commands", "Port of the API server when running in a pod."),
     ("NOTIFY_SOCKET", "`server`, `node`", "Socket for systemd's readiness notification."),
+    ("TRIREME_PLANTED_BUG", "`server`", "Plants a known bug to check that a test finds it. Never set it in a real cluster."),
     ("SUDO_UID", "`up`", "With `SUDO_GID`, the owner of the generated kubeconfig."),
     ("SOURCE_DATE_EPOCH", "`image build`", "Timestamp for reproducible image builds."),
     ("STATE_DIRECTORY", "`balance`, proxy", "Directory in which the list of servers is persisted."),
