@@ -167,7 +167,8 @@ fn an_exhausted_cluster_cidr_is_reported_and_can_be_extended() -> Result<()> {
     for [client, server] in [NODES, [NODES[1], NODES[0]]] {
         eventually("the server sees the client's pod IP", TIMEOUT, || {
             let url = format!("http://{}:8080/hosts", ip(server)?);
-            kubectl.ok(&["exec", client, "--", "timeout", "5", "wget", "-qO-", &url])?;
+            let request = format!("busybox timeout 5 wget -qO- {url}");
+            kubectl.ok(&["exec", client, "--", "sh", "-c", &request])?;
             let log = kubectl.ok(&["logs", server])?;
             ensure!(log.contains(&ip(client)?), "{log}");
             Ok(())
