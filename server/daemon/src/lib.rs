@@ -3,9 +3,9 @@
 //! [`run`] takes [`ServerOptions`], and serves the API on one port and Raft on another. While this server is the
 //! leader, it also runs the scheduler and the controllers.
 //!
-//! Three invariants hold. Controllers' writes pass the same admission as any other client's. Every write that a controller
-//! plans carries its precondition. An object is not reconciled again until the controllers' cache includes the writes
-//! from its previous reconciliation.
+//! Three invariants hold. Controllers' writes pass the same admission as any other client's. Every write that a
+//! controller plans carries its precondition. An object is not reconciled again until the controllers' cache includes
+//! the writes from its previous reconciliation.
 //!
 //! Controller logic is in `server/controllers`, object semantics are in `lib/model`, and replication is in
 //! `server/raft`.
