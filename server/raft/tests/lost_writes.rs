@@ -201,21 +201,18 @@ fn the_loss_of_any_file_or_block_is_rejected() {
     }
 }
 
-/// Returns a store whose data has all been flushed to SST files, and the path of the largest SST file.
-fn flushed() -> (TempDir, PathBuf) {
-    let store = restore(&crashed_after(20, 20_000));
-    drop(RocksEngine::open(store.path(), &Owner::new(1)).unwrap());
-    let image = image_of(store.path());
-    let largest = files_with(&image, ".sst")
-        .into_iter()
-        .max_by_key(|it| image[it].len());
-    (store, largest.unwrap())
+fn largest_sst(image: &Image) -> PathBuf {
+    let files = files_with(image, ".sst").into_iter();
+    files.max_by_key(|it| image[it].len()).unwrap()
 }
 
 #[test]
 fn a_corrupt_sst_block_is_rejected_at_start() {
-    let (store, sst) = flushed();
+    // Opening the store flushes all its data to SST files.
+    let store = restore(&crashed_after(20, 20_000));
+    drop(RocksEngine::open(store.path(), &Owner::new(1)).unwrap());
     let image = image_of(store.path());
+    let sst = largest_sst(&image);
     let middle = image[&sst].len() / 2;
     assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
     // Open the undamaged store files last. All copies of an SST file share their entries in the process's block cache,
@@ -245,10 +242,14 @@ fn a_corrupt_meta_or_state_sst_is_reported_as_damage() {
 
 #[test]
 fn corruption_found_by_a_read_stops_all_writes() {
-    let (store, sst) = flushed();
+    // Do not reopen the store: RocksDB would then compact the SST file in the background, and delete it.
+    let store = TempDir::new().unwrap();
     let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
-    persist(&engine, Column::State, 99, 1).unwrap();
-    let sst = store.path().join(sst);
+    for number in 1..20 {
+        persist(&engine, Column::State, number, 20_000).unwrap();
+    }
+    checkpoint(&engine);
+    let sst = store.path().join(largest_sst(&image_of(store.path())));
     let mut bytes = std::fs::read(&sst).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
