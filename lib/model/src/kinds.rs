@@ -214,6 +214,7 @@ built_in! {
 }
 
 impl PartialEq for Kind {
+    #[inline]
     fn eq(&self, other: &Kind) -> bool {
         match (&self.0, &other.0) {
             // Each built-in kind has exactly one static metadata record (`Row`), so two built-in kinds are equal if
