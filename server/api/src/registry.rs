@@ -44,6 +44,7 @@ pub(crate) struct Registry {
     pub frames: FrameCache,
     pub resource_metrics: ResourceMetrics,
     pub metrics: Arc<Metrics>,
+    pub started_at: tokio::time::Instant,
     /// Cancelled when the server shuts down, which ends open watches.
     pub closing: CancellationToken,
 }

@@ -100,6 +100,7 @@ impl Api {
             frames: FrameCache::default(),
             resource_metrics: ResourceMetrics::new(store.clone(), egress.clone()),
             metrics: metrics.clone(),
+            started_at: tokio::time::Instant::now(),
             closing: CancellationToken::new(),
         });
         let handler = Arc::new(Handler {

@@ -37,6 +37,9 @@ const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 /// waits for a progress report from the local store replica, and each check restarts that wait. This interval must
 /// therefore be longer than the interval between progress reports.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The quorum checks and bookmarks of all idle watches are due at multiples of this time, so that thousands of watches
+/// wake the server only ten times per second.
+const TIMER_GRANULARITY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
 pub(crate) struct WatchRequest {
@@ -161,6 +164,12 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
     })
 }
 
+/// Rounds a time up, so that it is a multiple of `TIMER_GRANULARITY` after `epoch`.
+fn round_up(time: Instant, epoch: Instant) -> Instant {
+    let excess = (time - epoch).as_nanos() % TIMER_GRANULARITY.as_nanos();
+    time + TIMER_GRANULARITY - Duration::from_nanos(excess as u64)
+}
+
 fn check_options(request: &WatchRequest) -> Result<(), Status> {
     let forbidden = |field: &str, detail: &str| {
         let error = FieldError::forbidden(field, detail);
@@ -208,7 +217,8 @@ impl Watcher {
         loop {
             let source = self.source.as_mut()?;
             let check = Instant::now() + QUORUM_CHECK_INTERVAL;
-            let wake = self.next_bookmark.min(self.deadline).min(check);
+            let wake = round_up(self.next_bookmark.min(check), self.registry.started_at);
+            let wake = wake.min(self.deadline);
             let received = tokio::select! {
                 received = tokio::time::timeout_at(wake, source.next()) => received,
                 // End immediately on shutdown, so that clients reconnect to another server instead of being cut off at
