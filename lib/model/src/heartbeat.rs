@@ -1,7 +1,7 @@
 //! Node heartbeats, which reach the leader without a write to the Raft log.
 //!
-//! A node agent proves that it is alive every [`INTERVAL`]. In a small cluster, it renews its Lease each time. In a large
-//! cluster, it sends a heartbeat instead, and renews the Lease less often, for the tools that read it.
+//! In a small cluster, a node agent proves that it is alive by renewing its Lease every [`INTERVAL`]. In a large cluster,
+//! it sends heartbeats instead, and renews the Lease less often, for the tools that read it.
 
 use std::time::Duration;
 
@@ -10,6 +10,9 @@ use serde_json::{Value, json};
 use crate::meta;
 
 pub const INTERVAL: Duration = Duration::from_secs(2);
+/// Time from the reply to a heartbeat until the next heartbeat. Servers reply in batches, so the next heartbeats also
+/// arrive in batches, which costs a server less CPU than the same requests at random times.
+pub const PAUSE: Duration = Duration::from_millis(2500);
 /// The default and minimum time without a heartbeat after which a node is unreachable. A node survives the loss of
 /// several consecutive heartbeats.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(10);

@@ -1,7 +1,8 @@
 //! The `Heartbeats` gRPC service; see [`trireme_model::heartbeat`].
 //!
-//! The leader keeps heartbeats in memory until its control loop takes them. A follower relays them in batches, and
-//! responds to each node only after the leader has, so that a node leaves a server that cannot reach the leader.
+//! Every server collects heartbeats in batches. The leader keeps them in memory until its control loop takes them. A
+//! follower relays them, and responds to each node only after the leader has, so that a node leaves a server that cannot
+//! reach the leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +19,7 @@ use trireme_raft::Replica;
 
 use crate::peers::Peers;
 
-/// How long a follower collects heartbeats before it relays them. The leader detects a node's failure this much later.
+/// How long a server collects the heartbeats of a batch. The leader detects a node's failure this much later.
 const RELAY_DELAY: Duration = Duration::from_millis(100);
 /// How long a follower tries to relay a batch. It covers several elections, and is less than half of the grace period.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -78,7 +79,7 @@ impl HeartbeatService {
         Some(state.reply)
     }
 
-    /// Relays the heartbeats that this server receives as a follower. Never returns.
+    /// Passes the heartbeats that this server receives to the leader, which may be this server. Never returns.
     pub async fn run_relay(self: Arc<Self>) {
         loop {
             self.has_waiting.notified().await;
@@ -135,9 +136,6 @@ impl Heartbeats for HeartbeatService {
             .and_then(Identity::node);
         let node =
             node.ok_or_else(|| Status::permission_denied("only nodes may send heartbeats"))?;
-        if let Some(reply) = self.receive(&[node.to_owned()]) {
-            return Ok(Response::new(reply));
-        }
         let (sender, receiver) = oneshot::channel();
         self.state().waiting.insert(node.to_owned(), sender);
         self.has_waiting.notify_one();

@@ -45,6 +45,9 @@ pub struct Options {
     /// Kill Trireme's leader when half of the pods have started. Needs three servers.
     #[arg(long)]
     kill_leader: bool,
+    /// Unmeasured time between the rollout and the idle phase. The history of the rollout takes minutes to compact.
+    #[arg(long, default_value_t = 0)]
+    settle_seconds: u64,
     /// Length of the idle phase.
     #[arg(long, default_value_t = 20)]
     idle_seconds: u64,

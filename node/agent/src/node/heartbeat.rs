@@ -14,7 +14,7 @@ use trireme_model::heartbeat::{self, INTERVAL, LEASE_NAMESPACE};
 use trireme_model::kinds::LEASE;
 
 /// If a heartbeat or a renewal takes longer than this, a second request is sent in parallel to another API server. This
-/// delay plus `INTERVAL` is half of the default grace period.
+/// leaves the second request more than 4 s of the default grace period.
 const HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// Interval between heartbeats while the Lease is renewed every `INTERVAL`. They only tell the node when the cluster has
 /// grown.
@@ -56,22 +56,27 @@ async fn run_heartbeats(context: &NodeContext, renew_interval: watch::Sender<Dur
             }
         };
         renew_interval.send_replace(interval);
-        if interval <= INTERVAL {
-            ticker.reset_after(PROBE_INTERVAL);
-        }
+        ticker.reset_after(match interval <= INTERVAL {
+            true => PROBE_INTERVAL,
+            false => heartbeat::PAUSE,
+        });
     }
 }
 
-async fn run_lease_renewals(context: &NodeContext, renew_interval: watch::Receiver<Duration>) {
+async fn run_lease_renewals(context: &NodeContext, mut renew_interval: watch::Receiver<Duration>) {
     let mut ticker = ticker();
     let (mut renewed_at, mut promised_interval) = (Instant::now(), INTERVAL);
     loop {
         let now = ticker.tick().await;
-        let interval = *renew_interval.borrow();
+        let interval = *renew_interval.borrow_and_update();
         // Renew at the last tick within the interval.
         let limit = interval.min(promised_interval);
         if limit > INTERVAL && now + INTERVAL <= renewed_at + limit {
             continue;
+        }
+        if limit > INTERVAL {
+            // Wait for the reply to a heartbeat. The renewals of all nodes in that batch then share one fsync.
+            let _ = tokio::time::timeout(heartbeat::PAUSE, renew_interval.changed()).await;
         }
         match hedged(
             || renew_lease(context, interval),

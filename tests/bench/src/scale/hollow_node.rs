@@ -169,10 +169,15 @@ impl HollowNode {
             let now = ticks.tick().await;
             if self.is_kubelet {
                 self.client.patch(&path, &self.kubelet_lease()).await?;
-            } else if let Ok(interval) = self.heartbeat().await
-                && !interval.is_zero()
-                && renewed.is_none_or(|at| now >= at + interval)
-            {
+                continue;
+            }
+            let Ok(interval) = self.heartbeat().await else {
+                continue;
+            };
+            if interval > heartbeat::INTERVAL {
+                ticks.reset_after(heartbeat::PAUSE);
+            }
+            if !interval.is_zero() && renewed.is_none_or(|at| now >= at + interval) {
                 let lease = heartbeat::lease(&name(self.number), interval, trireme_client::now());
                 self.client.patch(&path, &lease).await?;
                 renewed = Some(now);

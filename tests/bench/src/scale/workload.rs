@@ -179,6 +179,7 @@ impl Workload<'_> {
         let first_leader = self.system.leader().await?;
         let (rollout, scheduling_gap) =
             tokio::try_join!(self.measure("rollout", self.roll_out()), self.kill_leader())?;
+        sleep(Duration::from_secs(self.options.settle_seconds)).await;
         let idle = async {
             sleep(Duration::from_secs(self.options.idle_seconds)).await;
             Ok(())
