@@ -5,6 +5,7 @@
 //! The loop has its own thread, and the writes have their own runtime, so that neither delays API requests.
 
 mod fair_queue;
+mod standby;
 mod work_queue;
 
 use std::sync::{Arc, LazyLock};
@@ -16,19 +17,19 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
 use trireme_controllers::{
-    Action, Change, Configuration, Controller, Object, ObjectKey, Plan, View, scheduler,
+    Action, Configuration, Controller, Object, ObjectKey, Plan, Transition, View, scheduler,
 };
 use trireme_identity::CertificateAuthority;
 use trireme_model::kinds::{self, Kind};
-use trireme_raft::Replica;
-use trireme_state::{EventKind, KeyValue, Revision};
+use trireme_state::Revision;
 
 use crate::autoscaler_metrics::MetricsPoller;
 use crate::execute::{Executor, Outcome};
 use crate::heartbeats::HeartbeatService;
-use crate::informer::{self, Informer, InformerUpdate};
+use crate::informer::{Informer, InformerUpdate, changes};
 use crate::{csr_signer, stored};
 use fair_queue::WorkItem;
+pub use standby::Standby;
 use work_queue::{Urgency, WorkQueue};
 
 /// Maximum number of scheduling passes whose pod bindings may still be in flight when the next pass starts. The
@@ -45,6 +46,8 @@ const MAX_BUSY_SCHEDULER_PAUSE: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// After reconciling for this long, the loop updates the view.
 const RECONCILE_SLICE: Duration = Duration::from_millis(20);
+/// Number of objects of a standby view that one iteration queues. That takes about as long as `RECONCILE_SLICE`.
+const INHERITED_PER_ITERATION: usize = 1000;
 /// If the loop has not run for this long, which is half of the shortest grace period, the leader itself may have missed
 /// heartbeats. Every node then gets a new grace period.
 const MAX_STALL: Duration = Duration::from_secs(5);
@@ -66,12 +69,32 @@ static WRITE_RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
         .build()
 });
 
+/// Runs `task` on a new thread of `WRITE_RUNTIME`.
+async fn on_own_thread<T: Send + 'static>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    let runtime = match &*WRITE_RUNTIME {
+        Ok(runtime) => runtime.handle().clone(),
+        Err(error) => {
+            tracing::warn!(%error, "failed to start the controllers' runtime; sharing that of the API server");
+            Handle::current()
+        }
+    };
+    resume_panic(
+        runtime
+            .spawn_blocking(|| Handle::current().block_on(task))
+            .await,
+    )
+}
+
 pub struct ControlLoop {
     executor: Arc<Executor>,
     heartbeats: Arc<HeartbeatService>,
     view: View,
     /// The store revision up to which `view` is up to date.
     view_revision: Revision,
+    /// The objects of a standby view that the controllers have not seen yet. The last ones are queued first.
+    inherited: Vec<(Kind, ObjectKey)>,
     controllers: Vec<Box<dyn Controller>>,
     queue: WorkQueue,
     /// The running plans, each with its work item. A plan of pod bindings has none.
@@ -93,17 +116,19 @@ pub(crate) fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
 }
 
 impl ControlLoop {
+    /// `view` is empty, unless this server has kept a [`Standby`] view as a follower.
     pub fn new(
         executor: Arc<Executor>,
         configuration: &Configuration,
         heartbeats: Arc<HeartbeatService>,
         node_grace_period: Duration,
+        mut view: View,
     ) -> ControlLoop {
-        let mut view = View::new(trireme_client::now());
         view.set_node_grace_period(node_grace_period.try_into().unwrap_or_default());
         ControlLoop {
             executor,
             heartbeats,
+            inherited: standby::all_keys(&view),
             view,
             view_revision: 0,
             controllers: trireme_controllers::controllers(configuration),
@@ -115,33 +140,21 @@ impl ControlLoop {
         }
     }
 
-    /// Runs the control loop until cancelled. The caller starts it when this server becomes the leader.
+    /// Runs the control loop until cancelled. The caller starts it when this server becomes the leader. `informer` must
+    /// be the one that has filled the view.
     pub async fn run(
         self,
         api: Arc<Api>,
         ca: Arc<CertificateAuthority>,
-        replica: Arc<Replica>,
+        mut informer: Informer,
         shutdown: CancellationToken,
     ) {
-        let runtime = match &*WRITE_RUNTIME {
-            Ok(runtime) => runtime.handle().clone(),
-            Err(error) => {
-                tracing::warn!(%error, "failed to start the controllers' runtime; sharing that of the API server");
-                Handle::current()
-            }
-        };
+        // A newly elected leader may not yet have applied everything that its predecessor committed.
+        informer.catch_up();
         // Dropping this future does not stop the loop's thread, so a drop guard cancels the thread's token.
         let shutdown = shutdown.child_token();
         let _cancel_on_drop = shutdown.clone().drop_guard();
-        let run = move || {
-            Handle::current().block_on(self.run_on_thread(
-                api,
-                &ca,
-                Informer::new(replica),
-                shutdown,
-            ))
-        };
-        resume_panic(runtime.spawn_blocking(run).await);
+        on_own_thread(async move { self.run_on_thread(api, &ca, informer, shutdown).await }).await;
     }
 
     async fn run_on_thread(
@@ -153,7 +166,7 @@ impl ControlLoop {
     ) {
         let mut served = api.subscribe_kinds();
         served.mark_changed();
-        let (mut wake, mut last_iteration) = (Instant::now(), Instant::now());
+        let (mut wake, mut last_iteration) = (Instant::now(), None);
         loop {
             tokio::select! {
                 biased;
@@ -169,7 +182,7 @@ impl ControlLoop {
                     self.view.set_metric_responses(usage.query_adapters);
                     self.queue_metrics_consumers();
                 }
-                update = informer.next() => self.apply_update(update),
+                update = informer.next() => self.apply_update(update, &mut informer),
                 Some(finished) = self.running.join_next() => self.finish(finished),
                 () = tokio::time::sleep_until(wake), if informer.synced_revision().is_some() => {}
             }
@@ -182,7 +195,9 @@ impl ControlLoop {
                 continue;
             };
             self.read_clocks();
-            if std::mem::replace(&mut last_iteration, Instant::now()).elapsed() > MAX_STALL {
+            // A standby view has observed no heartbeats, so the first iteration also restarts the grace periods.
+            let previous = last_iteration.replace(Instant::now());
+            if previous.is_none_or(|at| at.elapsed() > MAX_STALL) {
                 self.view.restart_node_grace_periods();
             }
             for (node, at) in self.heartbeats.take_received() {
@@ -193,7 +208,11 @@ impl ControlLoop {
                 .begin_if_due(&self.executor.client, &api, &self.view);
             self.view_revision = synced_revision;
             self.queue.release(synced_revision);
+            self.enqueue_inherited();
             wake = self.reconcile_ready_items(ca);
+            if !self.inherited.is_empty() {
+                wake = Instant::now();
+            }
         }
         self.heartbeats.set_node_count(None);
         self.running.shutdown().await;
@@ -210,43 +229,44 @@ impl ControlLoop {
         (self.controllers.len(), ObjectKey::default())
     }
 
-    fn apply_update(&mut self, update: InformerUpdate) {
+    fn apply_update(&mut self, update: InformerUpdate, informer: &mut Informer) {
         self.read_clocks();
-        let decode = |kind: &Kind, kv: &KeyValue| {
-            stored::object_without(kv, Object::unused_fields(kind, &kv.value))
-        };
-        match update {
-            InformerUpdate::Listed(kind, all) => {
-                let (deleted, changed) = informer::diff(&self.view, &kind, &all);
-                let changed = changed.into_iter().filter_map(|kv| decode(&kind, kv));
-                let deleted = deleted.into_iter().map(Change::Delete);
-                for change in deleted.chain(changed.map(Change::Upsert)) {
-                    self.observe(&kind, change);
-                }
-            }
-            InformerUpdate::Events(events) => {
-                for (kind, event) in events {
-                    let change = match event.kind {
-                        EventKind::Put => decode(&kind, &event.kv).map(Change::Upsert),
-                        EventKind::Delete => stored::key(&kind, &event.kv).map(Change::Delete),
-                    };
-                    if let Some(change) = change {
-                        self.observe(&kind, change);
-                    }
+        let mut is_affected = !self.running.is_empty();
+        for (kind, change) in changes(&self.view, update) {
+            match self.view.update(&kind, change) {
+                Ok(transition) => is_affected |= self.enqueue(&kind, &transition),
+                Err(error) => {
+                    tracing::error!(%error, "failed to decode a stored object for the controllers")
                 }
             }
         }
+        if !is_affected {
+            informer.pause(stored::UNAFFECTED_PAUSE);
+        }
     }
 
-    /// Applies an object change to the controllers' cache, and queues the keys that the controllers and the scheduler
-    /// must reconcile because of it.
-    fn observe(&mut self, kind: &Kind, change: Change) {
-        let transition = match self.view.update(kind, change) {
-            Ok(transition) => transition,
-            Err(error) => {
-                return tracing::error!(%error, "failed to decode a stored object for the controllers");
+    /// Queues some of the objects of a standby view, as if they had just been listed.
+    fn enqueue_inherited(&mut self) {
+        let rest = self.inherited.len().saturating_sub(INHERITED_PER_ITERATION);
+        for (kind, key) in self.inherited.split_off(rest) {
+            if let Some(object) = self.view.get(&kind, &key) {
+                let transition = Transition {
+                    key,
+                    before: None,
+                    after: Some(object),
+                };
+                self.enqueue(&kind, &transition);
             }
-        };
+        }
+        if rest == 0 {
+            self.inherited = Vec::new();
+        }
+    }
+
+    /// Queues the keys that the controllers and the scheduler must reconcile because an object has changed. Returns
+    /// true if there are any.
+    fn enqueue(&mut self, kind: &Kind, transition: &Transition) -> bool {
+        let mut is_affected = false;
         let (before, after) = (transition.before.as_ref(), transition.after.as_ref());
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER && before.is_none() {
             self.metrics_poller.poll_now();
@@ -263,13 +283,16 @@ impl ControlLoop {
                     false => Urgency::MayBatch,
                 };
                 self.queue.add((index, key), urgency);
+                is_affected = true;
             }
         }
         if scheduler::affects_scheduling(kind)
             || scheduler::is_scheduler_config(kind, &transition.key)
         {
             self.queue.add(self.scheduler_item(), Urgency::Immediate);
+            is_affected = true;
         }
+        is_affected
     }
 
     /// Queues the items that depend on pod metrics, after new metrics have arrived.

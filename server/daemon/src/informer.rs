@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use tokio::time::Instant;
-use trireme_controllers::{ObjectKey, View};
+use trireme_controllers::{Change, Object, ObjectKey, View};
 use trireme_model::kinds::{Kind, Kinds};
 use trireme_raft::{Replica, Watch};
-use trireme_state::{Event, KeyValue, Revision};
+use trireme_state::{Event, EventKind, KeyValue, Revision};
 
 use crate::stored;
 
@@ -41,6 +41,13 @@ pub struct Informer {
     restart_at: Instant,
     /// The revision up to which the watch has been read.
     revision: Revision,
+    /// The revision that the watch must reach before the informer is synced. `None` until a linearizable read has
+    /// returned it.
+    required_revision: Option<Revision>,
+    /// True if the last update was too small for all available events.
+    is_behind: bool,
+    /// Events are not read before this time.
+    paused_until: Instant,
 }
 
 impl Informer {
@@ -52,6 +59,22 @@ impl Informer {
             watch: None,
             restart_at: Instant::now(),
             revision: 0,
+            required_revision: Some(0),
+            is_behind: false,
+            paused_until: Instant::now(),
+        }
+    }
+
+    /// Makes the informer unsynced until it has delivered every write that the cluster has committed so far.
+    pub fn catch_up(&mut self) {
+        self.required_revision = None;
+        self.paused_until = Instant::now();
+    }
+
+    /// Lets events accumulate for this long before the next update, unless the informer is behind.
+    pub fn pause(&mut self, duration: Duration) {
+        if !self.is_behind {
+            self.paused_until = Instant::now() + duration;
         }
     }
 
@@ -67,9 +90,10 @@ impl Informer {
         self.unlisted = unlisted.map(|(_, kind)| kind.clone()).collect();
     }
 
-    /// Returns the revision up to which all kinds have been delivered, or `None` while listing.
+    /// Returns the revision up to which all kinds have been delivered, or `None` while listing or catching up.
     pub fn synced_revision(&self) -> Option<Revision> {
-        (self.watch.is_some() && self.unlisted.is_empty()).then_some(self.revision)
+        let is_listed = self.watch.is_some() && self.unlisted.is_empty();
+        (is_listed && self.revision >= self.required_revision?).then_some(self.revision)
     }
 
     /// Returns the next update. Cancel-safe.
@@ -95,6 +119,7 @@ impl Informer {
                 // everything that its predecessor committed.
                 let barrier = self.replica.read_barrier().await;
                 self.revision = barrier.map_err(|error| error.to_string())?;
+                self.required_revision = Some(self.revision);
                 self.unlisted = self.kinds.values().cloned().collect();
                 let watch = stored::watch(&self.replica, self.revision)?;
                 self.watch.insert(watch)
@@ -105,26 +130,67 @@ impl Informer {
             return Ok(InformerUpdate::Listed(kind, all));
         }
         let mut events = Vec::new();
-        let mut next = Some(watch.next().await);
-        while let Some(batch) = next {
+        if self.required_revision.is_none() {
+            let barrier = self.replica.read_barrier().await;
+            self.required_revision = Some(barrier.map_err(|error| error.to_string())?);
+            // The watch may already have reached that revision, in which case no event would wake the caller.
+            return Ok(InformerUpdate::Events(events));
+        }
+        if self.paused_until > Instant::now() {
+            tokio::time::sleep_until(self.paused_until).await;
+        }
+        let mut next = Poll::Ready(watch.next().await);
+        while let Poll::Ready(batch) = next {
             let batch = batch.ok_or("the local Raft replica has stopped")?;
             let batch = batch.map_err(|error| error.to_string())?;
             self.revision = self.revision.max(batch.revision);
             let known = |event: Arc<Event>| Some((kind_of(&self.kinds, &event.kv.key)?, event));
             events.extend(batch.events.into_iter().filter_map(known));
-            next = match events.len() < MAX_BATCH_EVENTS {
-                true => watch.next().now_or_never(),
-                false => None,
+            self.is_behind = events.len() >= MAX_BATCH_EVENTS;
+            next = match self.is_behind {
+                true => Poll::Pending,
+                false => watch.try_next(),
             };
         }
         Ok(InformerUpdate::Events(events))
     }
 }
 
+/// Returns the changes that apply an update to `view`. Each object is decoded only when the iterator reaches it.
+pub fn changes(
+    view: &View,
+    update: InformerUpdate,
+) -> Box<dyn Iterator<Item = (Kind, Change)> + Send> {
+    let decode = |kind: &Kind, kv: &KeyValue| {
+        stored::object_without(kv, Object::unused_fields(kind, &kv.value)).map(Change::Upsert)
+    };
+    match update {
+        InformerUpdate::Listed(kind, all) => {
+            let (deleted, changed) = diff(view, &kind, &all);
+            let changed: Vec<KeyValue> = changed.into_iter().cloned().collect();
+            let decoded_kind = kind.clone();
+            let changed = changed
+                .into_iter()
+                .filter_map(move |kv| decode(&decoded_kind, &kv));
+            let all = deleted.into_iter().map(Change::Delete).chain(changed);
+            Box::new(all.map(move |change| (kind.clone(), change)))
+        }
+        InformerUpdate::Events(events) => {
+            Box::new(events.into_iter().filter_map(move |(kind, event)| {
+                let change = match event.kind {
+                    EventKind::Put => decode(&kind, &event.kv)?,
+                    EventKind::Delete => Change::Delete(stored::key(&kind, &event.kv)?),
+                };
+                Some((kind, change))
+            }))
+        }
+    }
+}
+
 /// Compares the controllers' cache (`view`) with a fresh list of all objects of a kind. Returns the keys of the deleted
 /// objects, and the new or changed objects. An object that was deleted and recreated under the same name appears in
 /// both results.
-pub fn diff<'a>(
+fn diff<'a>(
     view: &View,
     kind: &Kind,
     all: &'a [KeyValue],
@@ -158,7 +224,6 @@ fn kind_of(kinds: &BTreeMap<String, Kind>, key: &[u8]) -> Option<Kind> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use trireme_controllers::Change;
     use trireme_model::kinds::{CONFIG_MAP, LEASE};
     use trireme_state::{Command, Operation, Txn};
 
@@ -241,6 +306,29 @@ mod tests {
             .iter()
             .map(|kv| stored::key(CONFIG_MAP, kv).unwrap().name);
         assert_eq!(Vec::from_iter(changed), ["changed", "new", "replaced"]);
+        replica.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn is_not_synced_until_it_has_caught_up() {
+        let folder = tempfile::tempdir().unwrap();
+        let replica = replica(folder.path()).await;
+        let mut informer = Informer::new(replica.clone());
+        informer.set_kinds(&Kinds::built_in());
+        read(&mut informer).await;
+        for names in [&["one", "two"][..], &[]] {
+            informer.pause(Duration::from_secs(3600));
+            for name in names {
+                put(&replica, CONFIG_MAP, name).await;
+            }
+            informer.catch_up();
+            let (view, mut delivered) = (View::new(jiff::Timestamp::UNIX_EPOCH), 0);
+            while informer.synced_revision().is_none() {
+                delivered += changes(&view, informer.next().await).count();
+            }
+            assert_eq!(delivered, names.len());
+            assert_eq!(informer.synced_revision(), Some(replica.revision()));
+        }
         replica.shutdown().await;
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use trireme_api::Api;
 use trireme_client::{Client, ClientConfig, JoinToken};
 use trireme_identity::CertificateAuthority;
@@ -11,7 +11,7 @@ use trireme_raft::Replica;
 use trireme_xds_server::MeshSource;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::control_loop::ControlLoop;
+use crate::control_loop::{ControlLoop, Standby, resume_panic};
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity, TOKEN_PUBLISHED, port_of};
 use crate::execute::Executor;
@@ -45,6 +45,7 @@ pub async fn supervise_leader_tasks(
     // Restart the leader's tasks after a CA rotation, so that the controllers publish the new CA certificate.
     let mut ca_rotations = credentials.ca_rotations();
     let mut leader_tasks: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
+    let mut standby: Option<(DropGuard, JoinHandle<Option<Standby>>)> = None;
     loop {
         let now = *leadership.borrow_and_update();
         let epoch = (now.term, *ca_rotations.borrow_and_update());
@@ -56,8 +57,14 @@ pub async fn supervise_leader_tasks(
             // The panic hook has already reported any panic.
             let _ = tasks.await;
         }
+        if !now.is_leader && standby.is_none() {
+            let stop = shutdown.child_token();
+            let task = Standby::run(replica.clone(), api.subscribe_kinds(), stop.clone());
+            standby = Some((stop.drop_guard(), tokio::spawn(task)));
+        }
         if now.is_leader && leader_tasks.is_none() {
             tracing::info!(term = now.term, "leading");
+            let standby = stop_standby(standby.take()).await;
             let stop = shutdown.child_token();
             let tasks = tokio::spawn(run_leader_tasks(
                 replica.clone(),
@@ -67,6 +74,7 @@ pub async fn supervise_leader_tasks(
                 credentials.ca(),
                 tls.clone(),
                 inputs.clone(),
+                standby.unwrap_or_else(|| Standby::empty(replica.clone())),
                 stop.clone(),
             ));
             leader_tasks = Some((epoch, stop, tasks));
@@ -81,6 +89,15 @@ pub async fn supervise_leader_tasks(
         stop.cancel();
         let _ = tasks.await;
     }
+    stop_standby(standby).await;
+}
+
+async fn stop_standby(
+    standby: Option<(DropGuard, JoinHandle<Option<Standby>>)>,
+) -> Option<Standby> {
+    let (stop, task) = standby?;
+    drop(stop);
+    resume_panic(task.await)?
 }
 
 /// Runs the leader's tasks: creates the bootstrap objects, then runs the controllers and publishes the API endpoints.
@@ -92,6 +109,7 @@ async fn run_leader_tasks(
     ca: Arc<CertificateAuthority>,
     tls: rustls::ClientConfig,
     inputs: LeaderInputs,
+    standby: Standby,
     stop: CancellationToken,
 ) {
     let local = format!(
@@ -141,6 +159,7 @@ async fn run_leader_tasks(
         &configuration,
         inputs.heartbeats,
         inputs.nodes.grace_period,
+        standby.view,
     );
     let writing = stop.clone();
     tokio::join!(
@@ -158,7 +177,7 @@ async fn run_leader_tasks(
             inputs.mesh_changes,
             stop.clone(),
         ),
-        control_loop.run(api.clone(), ca, replica.clone(), stop.clone()),
+        control_loop.run(api.clone(), ca, standby.informer, stop.clone()),
         crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
         crate::api_endpoints::publish(replica, api.clone(), stop.clone()),
         publish_initial_token(client, directory, identity.restored, stop),

@@ -1,6 +1,7 @@
 //! Mesh support on every server: feeds the mesh with objects from the local replica, and authorizes xDS clients.
 
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -128,7 +129,20 @@ async fn list_and_watch(
     source.complete();
     drop(guard);
     conditions.send_modify(|round| *round += 1);
-    while let Some(batch) = watch.next().await {
+    let mut is_affected = true;
+    loop {
+        let batch = match watch.try_next() {
+            Poll::Ready(batch) => batch,
+            Poll::Pending => {
+                if !std::mem::take(&mut is_affected) {
+                    tokio::time::sleep(stored::UNAFFECTED_PAUSE).await;
+                }
+                watch.next().await
+            }
+        };
+        let Some(batch) = batch else {
+            return "the local Raft replica has stopped".to_owned();
+        };
         slice.yield_if_exhausted().await;
         let batch = match batch {
             Ok(batch) => batch,
@@ -161,12 +175,12 @@ async fn list_and_watch(
         if changes.is_empty() {
             continue;
         }
+        is_affected = true;
         let _guard = source.lock_updates().await;
         if source.apply(changes).conditions {
             conditions.send_modify(|round| *round += 1);
         }
     }
-    "the local Raft replica has stopped".to_owned()
 }
 
 /// Reads the objects of one kind that the mesh uses, page by page.

@@ -1,5 +1,7 @@
 //! Reads and watches objects directly in the local replica, for the server's own informers.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde_json::Value;
 use trireme_controllers::ObjectKey;
@@ -10,6 +12,9 @@ use trireme_state::{KeyValue, RangeRequest, Revision};
 
 /// Storage key prefix of all objects.
 const REGISTRY: &str = "/registry/";
+/// An informer pauses this long after events that required no work. A stream of unrelated writes then wakes its thread
+/// once per pause instead of once per write.
+pub const UNAFFECTED_PAUSE: Duration = Duration::from_millis(10);
 
 /// Returns the key range for a prefix that ends with a slash. `0` is the byte after `/`.
 pub fn prefix_range(prefix: &str) -> (Bytes, Bytes) {

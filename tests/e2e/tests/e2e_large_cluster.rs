@@ -1,5 +1,6 @@
-//! What a cluster needs to grow: heartbeats outside the Raft log, and more pod CIDRs.
+//! What a cluster needs to grow: heartbeats outside the Raft log, a fast failover, and more pod CIDRs.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -89,6 +90,58 @@ fn heartbeats_keep_nodes_ready_between_rare_lease_renewals() -> Result<()> {
     })?;
     println!("the loss of the node was detected after {elapsed:?}");
     ensure!(ready_condition(&kubectl, NODES[0]).ok() == before[0]);
+    cluster.down()
+}
+
+#[test]
+fn a_new_leader_continues_from_its_standby_view() -> Result<()> {
+    const PODS: usize = 5000;
+    let cluster = Cluster::up(&["--servers", "3", "--nodes", "2", "--no-sample"])?;
+    let kubectl = cluster.kubectl("1.37")?;
+    let labels = json!({"app": "many"});
+    let spec = json!({"schedulerName": "none", "containers": [{"name": "main", "image": "none"}]});
+    let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "many"}, "spec": {
+        "replicas": PODS,
+        "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": spec},
+    }});
+    kubectl.apply(&set.to_string())?;
+    eventually("the followers have a view", 3 * TIMEOUT, || {
+        let leader = cluster.leader()?;
+        for server in ["server-1", "server-2", "server-3"] {
+            let log = std::fs::read_to_string(cluster.log_file(server))?;
+            ensure!(server == leader || log.contains("standby view"), "{server}");
+        }
+        Ok(())
+    })?;
+    let pods = || {
+        let table = kubectl.ok(&["get", "pods", "--no-headers"])?;
+        let names = table.lines().filter_map(|line| line.split(' ').next());
+        anyhow::Ok(names.map(str::to_owned).collect::<BTreeSet<_>>())
+    };
+    let before = pods()?;
+    ensure!(before.len() == PODS, "{} pods", before.len());
+    let healthy = ready_condition(&kubectl, NODES[0])?;
+
+    // No event tells the new leader about the lost node, so it must reconcile the objects that were already in its view.
+    cluster.stop_machine(NODES[1], Signal::SIGKILL)?;
+    let leader = cluster.leader()?;
+    let deleted = before.first().context("no pod")?;
+    kubectl.ok(&["delete", "pod", deleted, "--wait=false"])?;
+    let args = cluster.stop_machine(&leader, Signal::SIGKILL)?;
+    eventually("another server leads", TIMEOUT, || {
+        ensure!(cluster.leader()? != leader);
+        Ok(())
+    })?;
+    cluster.start_machine(&leader, &trireme()?, &args)?;
+    eventually("the node is lost", TIMEOUT, || {
+        ensure!(ready_condition(&kubectl, NODES[1])?["status"] == "Unknown");
+        Ok(())
+    })?;
+    ensure!(ready_condition(&kubectl, NODES[0])? == healthy);
+    let after = pods()?;
+    ensure!(before.difference(&after).eq([deleted]));
+    ensure!(after.len() == PODS, "{} pods", after.len());
     cluster.down()
 }
 
