@@ -25,7 +25,7 @@ while IFS='|' read -r bug binary name failure; do
   pids+=($!)
 done <<'BUGS'
 close-during-scrub|lost_writes|a_clean_shutdown_during_a_scrub|Damage
-meta-damage-misreported|lost_writes|a_corrupt_meta_or_state_sst|Corruption
+meta-damage-misreported|lost_writes|a_corrupt_sync_counter|Corruption
 damaged-peer-forgotten|repair|a_damaged_peer_that_has_exited|still waiting
 repaired-leader-waits|e2e_repair|a_repaired_server_that_is_elected|the repair completes: timed out
 join-ignored|e2e_repair|a_damaged_server_that_knows_no_peers|the server is repaired: timed out

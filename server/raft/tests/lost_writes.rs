@@ -57,10 +57,17 @@ fn key(number: usize) -> Bytes {
 }
 
 fn persist(engine: &RocksEngine, column: Column, number: usize, bytes: usize) -> io::Result<()> {
-    // Use random values, which do not compress, so that most of an SST file consists of data blocks.
-    let mut random = StdRng::seed_from_u64(number as u64);
-    let value = (0..bytes).map(|_| random.random::<u8>()).collect();
-    let (key, (done, result)) = (key(number), mpsc::channel());
+    persist_value(engine, column, key(number), random_value(number, bytes))
+}
+
+/// Returns a value that does not compress, so that most of an SST file consists of data blocks.
+fn random_value(seed: usize, bytes: usize) -> Bytes {
+    let mut random = StdRng::seed_from_u64(seed as u64);
+    (0..bytes).map(|_| random.random::<u8>()).collect()
+}
+
+fn persist_value(engine: &RocksEngine, column: Column, key: Bytes, value: Bytes) -> io::Result<()> {
+    let (done, result) = mpsc::channel();
     let put = Write::Put { column, key, value };
     engine.persist(
         vec![put],
@@ -238,6 +245,31 @@ fn a_corrupt_meta_or_state_sst_is_reported_as_damage() {
         assert_rejected(open_after(&image, sst, |it| it[10] ^= 1), sst);
         assert_eq!(open_as(&image, &Owner::new(1)), Ok(2));
     }
+}
+
+#[test]
+fn a_corrupt_sync_counter_is_reported_as_damage() {
+    const COUNTER: &[u8] = b"sync_counter";
+    let store = TempDir::new().unwrap();
+    let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
+    // Opening reads the key `state_family` before the counter. Separate the two by more than a block, so that only the
+    // read of the counter fails.
+    persist_value(
+        &engine,
+        Column::Meta,
+        "state_padding".into(),
+        random_value(0, 40_000),
+    )
+    .unwrap();
+    checkpoint(&engine);
+    drop(engine);
+    let image = image_of(store.path());
+    let sst = largest_sst(&image);
+    let offset = image[&sst]
+        .windows(COUNTER.len())
+        .position(|it| it == COUNTER)
+        .unwrap();
+    assert_rejected(open_after(&image, &sst, |it| it[offset] ^= 1), &sst);
 }
 
 #[test]
