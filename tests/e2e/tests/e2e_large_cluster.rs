@@ -1,4 +1,4 @@
-//! What a cluster needs to grow: heartbeats outside the Raft log, a fast failover, and more pod CIDRs.
+//! Tests for large clusters: node heartbeats outside the Raft log, leader failover, and additional pod CIDRs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
