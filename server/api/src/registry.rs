@@ -21,6 +21,7 @@ use crate::filters::flowcontrol::WorkEstimator;
 use crate::metrics::Metrics;
 use crate::storage::crd::CrdCache;
 use crate::storage::pod_index::PodIndex;
+use crate::storage::quorum_monitor::QuorumMonitor;
 use crate::storage::store::Store;
 use resource_metrics::ResourceMetrics;
 use verb::watch::FrameCache;
@@ -44,7 +45,7 @@ pub(crate) struct Registry {
     pub frames: FrameCache,
     pub resource_metrics: ResourceMetrics,
     pub metrics: Arc<Metrics>,
-    pub started_at: tokio::time::Instant,
+    pub quorum: QuorumMonitor,
     /// Cancelled when the server shuts down, which ends open watches.
     pub closing: CancellationToken,
 }

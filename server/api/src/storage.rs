@@ -3,4 +3,5 @@
 pub(crate) mod crd;
 pub(crate) mod document;
 pub(crate) mod pod_index;
+pub(crate) mod quorum_monitor;
 pub(crate) mod store;

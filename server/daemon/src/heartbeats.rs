@@ -19,8 +19,10 @@ use trireme_raft::Replica;
 
 use crate::peers::Peers;
 
-/// How long a server collects the heartbeats of a batch. The leader detects a node's failure this much later.
-const RELAY_DELAY: Duration = Duration::from_millis(100);
+/// Servers end a batch at each multiple of this time on their clocks. Nodes renew their Leases after a reply, so the
+/// renewals on all servers then share a few Raft rounds.
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a follower tries to relay a batch. It covers several elections, and is less than half of the grace period.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -83,7 +85,7 @@ impl HeartbeatService {
     pub async fn run_relay(self: Arc<Self>) {
         loop {
             self.has_waiting.notified().await;
-            tokio::time::sleep(RELAY_DELAY).await;
+            tokio::time::sleep(until_batch_end(trireme_client::now())).await;
             let waiting = std::mem::take(&mut self.state().waiting);
             let (nodes, senders): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
             if nodes.is_empty() {
@@ -119,9 +121,14 @@ impl HeartbeatService {
                     _ = leadership.changed() => {}
                 }
             }
-            tokio::time::sleep(RELAY_DELAY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+}
+
+fn until_batch_end(now: Timestamp) -> Duration {
+    let elapsed = now.as_duration().unsigned_abs().as_nanos() % BATCH_INTERVAL.as_nanos();
+    BATCH_INTERVAL - Duration::from_nanos(elapsed as u64)
 }
 
 #[tonic::async_trait]

@@ -3,6 +3,7 @@
 //! Both systems run the same [`workload`] through the Kubernetes API, one after the other, with the same
 //! [hollow nodes](hollow_node).
 
+mod bystander;
 mod client;
 mod hollow_node;
 mod kubernetes;
@@ -45,6 +46,9 @@ pub struct Options {
     /// Kill Trireme's leader when half of the pods have started. Needs three servers.
     #[arg(long)]
     kill_leader: bool,
+    /// Skip the rolling update and the deletion.
+    #[arg(long)]
+    rollout_only: bool,
     /// Unmeasured time between the rollout and the idle phase. The history of the rollout takes minutes to compact.
     #[arg(long, default_value_t = 0)]
     settle_seconds: u64,
@@ -52,7 +56,7 @@ pub struct Options {
     #[arg(long, default_value_t = 20)]
     idle_seconds: u64,
     /// Time after which a phase fails.
-    #[arg(long, default_value_t = 3600)]
+    #[arg(long, default_value_t = 7200)]
     timeout_seconds: u64,
     /// Directory on the disk that the servers use.
     #[arg(long, default_value = "/var/tmp")]

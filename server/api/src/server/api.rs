@@ -36,6 +36,7 @@ use crate::request::offload::Executor;
 use crate::request::respond::Body;
 use crate::storage::crd::CrdCache;
 use crate::storage::pod_index::PodIndex;
+use crate::storage::quorum_monitor::QuorumMonitor;
 use crate::storage::store::Store;
 
 /// The API server on one replica, serving REST and gRPC. Shared by all connections.
@@ -100,7 +101,7 @@ impl Api {
             frames: FrameCache::default(),
             resource_metrics: ResourceMetrics::new(store.clone(), egress.clone()),
             metrics: metrics.clone(),
-            started_at: tokio::time::Instant::now(),
+            quorum: QuorumMonitor::start(store.clone()),
             closing: CancellationToken::new(),
         });
         let handler = Arc::new(Handler {

@@ -307,47 +307,54 @@ fn handle_request(
     identity: Option<Identity>,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Response<Body>> {
-    Box::pin(async move {
-        let is_grpc = request
-            .headers()
-            .get(header::CONTENT_TYPE)
-            .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-        if is_grpc {
-            return Box::pin(handle_grpc(&api, &services, identity, request)).await;
+    let is_grpc = request
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    match is_grpc {
+        true => Box::pin(async move { handle_grpc(&api, &services, identity, request).await }),
+        false => {
+            Box::pin(async move { handle_rest(&api, pages.as_deref(), identity, request).await })
         }
-        let (parts, mut body) = request.into_parts();
-        let limit = api.handler.limits.max_object_bytes;
-        // An upgrade request has no body. Any further bytes belong to the new protocol.
-        let bytes = if parts.headers.contains_key(header::UPGRADE) {
-            Bytes::new()
-        } else {
-            let read = Limited::new(&mut body, limit).collect();
-            match tokio::time::timeout(api.handler.limits.request_timeout, read).await {
-                Ok(Ok(collected)) => collected.to_bytes(),
-                Ok(Err(error)) if error.is::<LengthLimitError>() => {
-                    // Read and discard the rest of the oversized request body. Respond with 413 even if that times out.
-                    let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard_body(body)).await;
-                    return respond::failure(&errors::too_large(limit));
-                }
-                Ok(Err(error)) => {
-                    let status = trireme_model::status::Status::bad_request(format!(
-                        "failed to read the request body: {error}"
-                    ));
-                    return respond::failure(&status);
-                }
-                Err(_) => {
-                    let status = trireme_model::status::Status::timeout(
-                        "timed out reading the request body",
-                        0,
-                    );
-                    return respond::failure(&status);
-                }
+    }
+}
+
+async fn handle_rest(
+    api: &Arc<Api>,
+    pages: Option<&dashboard::Dashboard>,
+    identity: Option<Identity>,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    let (parts, mut body) = request.into_parts();
+    let limit = api.handler.limits.max_object_bytes;
+    // An upgrade request has no body. Any further bytes belong to the new protocol.
+    let bytes = if parts.headers.contains_key(header::UPGRADE) {
+        Bytes::new()
+    } else {
+        let read = Limited::new(&mut body, limit).collect();
+        match tokio::time::timeout(api.handler.limits.request_timeout, read).await {
+            Ok(Ok(collected)) => collected.to_bytes(),
+            Ok(Err(error)) if error.is::<LengthLimitError>() => {
+                // Read and discard the rest of the oversized request body. Respond with 413 even if that times out.
+                let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard_body(body)).await;
+                return respond::failure(&errors::too_large(limit));
             }
-        };
-        let request = Request::from_parts(parts, bytes);
-        let result = dashboard::handle_http(&api, pages.as_deref(), identity, request).await;
-        result.unwrap_or_else(|status| respond::failure(&status))
-    })
+            Ok(Err(error)) => {
+                let status = trireme_model::status::Status::bad_request(format!(
+                    "failed to read the request body: {error}"
+                ));
+                return respond::failure(&status);
+            }
+            Err(_) => {
+                let status =
+                    trireme_model::status::Status::timeout("timed out reading the request body", 0);
+                return respond::failure(&status);
+            }
+        }
+    };
+    let request = Request::from_parts(parts, bytes);
+    let result = dashboard::handle_http(api, pages, identity, request).await;
+    result.unwrap_or_else(|status| respond::failure(&status))
 }
 
 async fn discard_body(body: Incoming) {

@@ -1,7 +1,7 @@
 //! The phases of the scale benchmark: rollout, idle, rolling update and namespace deletion.
 //!
-//! Each Deployment has 10 replicas and a Service, and each namespace has 50 Deployments. Throughout, a bystander patches
-//! a ConfigMap ten times per second.
+//! Each Deployment has 10 replicas and a Service, and each namespace has 50 Deployments. Throughout, a [`Bystander`]
+//! measures the write latency.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::Options;
+use super::bystander::Bystander;
 use super::client::Client;
 use super::hollow_node::{self, HollowNode, NAMESPACE_PREFIX, PodCounts};
 use super::system::System;
@@ -26,12 +27,8 @@ pub const REPLICAS: u32 = 10;
 const DEPLOYMENTS_PER_NAMESPACE: u32 = 50;
 /// Number of concurrent requests that create, update or delete the workload.
 const CONCURRENCY: usize = 8;
-const BYSTANDER_INTERVAL: Duration = Duration::from_millis(100);
-/// The bystander takes turns with this many ConfigMaps, so that a slow write does not conflict with the next one.
-const BYSTANDER_OBJECTS: u32 = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[derive(Debug)]
 pub struct Phase {
@@ -59,14 +56,21 @@ struct Workload<'a> {
     system: System,
     options: &'a Options,
     admin: Client,
-    bystander: Arc<Client>,
+    bystander: Bystander,
     counts: Arc<PodCounts>,
 }
 
 pub async fn run(system: System, options: &Options) -> anyhow::Result<Report> {
+    let admin = system.admin(0)?;
+    for namespace in ["default", "kube-node-lease"] {
+        let path = format!("/api/v1/namespaces?fieldSelector=metadata.name%3D{namespace}");
+        while admin.list(&path).await?.is_empty() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
     let workload = Workload {
-        admin: system.admin(0)?,
-        bystander: Arc::new(system.admin(1)?),
+        admin,
+        bystander: Bystander::start(system.admin(1)?).await?,
         counts: Arc::default(),
         system,
         options,
@@ -150,11 +154,6 @@ impl Workload<'_> {
             };
             node.register().await.map(|()| node)
         };
-        self.wait_for_list("/api/v1/namespaces", |all| {
-            all.iter()
-                .any(|it| it["metadata"]["name"] == "kube-node-lease")
-        })
-        .await?;
         let mut registered = stream::iter(0..self.options.nodes)
             .map(register)
             .buffer_unordered(CONCURRENCY);
@@ -170,12 +169,6 @@ impl Workload<'_> {
     }
 
     async fn run_phases(&self) -> anyhow::Result<Report> {
-        for_each(0..BYSTANDER_OBJECTS, async |number| {
-            let metadata = json!({"name": format!("bystander-{number}")});
-            let config_map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
-            self.bystander.create(CONFIG_MAPS, &config_map).await
-        })
-        .await?;
         let first_leader = self.system.leader().await?;
         let (rollout, scheduling_gap) =
             tokio::try_join!(self.measure("rollout", self.roll_out()), self.kill_leader())?;
@@ -184,13 +177,17 @@ impl Workload<'_> {
             sleep(Duration::from_secs(self.options.idle_seconds)).await;
             Ok(())
         };
-        let idle = self.measure("idle", idle).await?;
-        let update = self.measure("rolling update", self.update()).await?;
-        let extra_pods = self.counts.bound.load(Ordering::Relaxed) - 2 * self.options.pods;
-        let deletion = self.measure("deletion", self.delete()).await?;
+        let mut phases = vec![rollout, self.measure("idle", idle).await?];
+        let mut needed_pods = self.options.pods;
+        if !self.options.rollout_only {
+            phases.push(self.measure("rolling update", self.update()).await?);
+            phases.push(self.measure("deletion", self.delete()).await?);
+            needed_pods *= 2;
+        }
+        let extra_pods = self.counts.bound.load(Ordering::Relaxed) - needed_pods;
         let leaders = first_leader.zip(self.system.leader().await?);
         Ok(Report {
-            phases: vec![rollout, idle, update, deletion],
+            phases,
             elections: leaders.map(|((_, first_term), (_, last_term))| last_term - first_term),
             lost_nodes: 0,
             extra_pods,
@@ -360,23 +357,16 @@ impl Workload<'_> {
                 .collect::<anyhow::Result<Vec<u64>>>()
         };
         let (start, cpu_before) = (Instant::now(), cpu()?);
-        let mut writes = JoinSet::new();
-        tokio::select! {
-            result = self.within_timeout(name, work) => result?,
-            () = self.run_bystander(name, &mut writes) => {}
-        }
-        let wall = start.elapsed();
-        let cpu_nanos = cpu()?
+        let work = async {
+            self.within_timeout(name, work).await?;
+            Ok((start.elapsed(), cpu()?))
+        };
+        let ((wall, cpu_after), bystander_p99) = self.bystander.during(name, work).await?;
+        let cpu_nanos = cpu_after
             .iter()
             .zip(cpu_before)
             .map(|(after, before)| after - before)
             .collect();
-        let mut latencies = writes
-            .join_all()
-            .await
-            .into_iter()
-            .collect::<anyhow::Result<Vec<_>>>()?;
-        latencies.sort();
         let phase = Phase {
             name,
             wall,
@@ -385,10 +375,7 @@ impl Workload<'_> {
             resident_bytes: processes()
                 .map(|it| it.resident_bytes().unwrap_or(0))
                 .collect(),
-            bystander_p99: latencies
-                .get(latencies.len() * 99 / 100)
-                .copied()
-                .unwrap_or_default(),
+            bystander_p99,
         };
         eprintln!(
             "{}: {}",
@@ -396,24 +383,5 @@ impl Workload<'_> {
             super::table::summary(&phase, self.options.pods)
         );
         Ok(phase)
-    }
-
-    /// Starts writes at a fixed rate, whether or not earlier ones have finished. Each task returns its latency.
-    async fn run_bystander(&self, phase: &str, writes: &mut JoinSet<anyhow::Result<Duration>>) {
-        let mut ticks = tokio::time::interval(BYSTANDER_INTERVAL);
-        for number in (0..BYSTANDER_OBJECTS).cycle() {
-            ticks.tick().await;
-            let (client, patch) = (
-                self.bystander.clone(),
-                json!({"data": {"value": format!("{phase} {}", writes.len())}}),
-            );
-            writes.spawn(async move {
-                let start = Instant::now();
-                client
-                    .patch(&format!("{CONFIG_MAPS}/bystander-{number}"), &patch)
-                    .await?;
-                Ok(start.elapsed())
-            });
-        }
     }
 }

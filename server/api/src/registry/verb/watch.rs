@@ -33,13 +33,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between bookmarks on an idle watch. With kube-apiserver's interval of one minute, the revision of a
 /// client's last bookmark could be compacted before the client resumes from it. A bookmark costs only about 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval at which an idle watch checks that this server still has contact with the quorum. Between checks, the watch
-/// waits for a progress report from the local store replica, and each check restarts that wait. This interval must
-/// therefore be longer than the interval between progress reports.
-const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The quorum checks and bookmarks of all idle watches are due at multiples of this time, so that thousands of watches
-/// wake the server only ten times per second.
-const TIMER_GRANULARITY: Duration = Duration::from_millis(100);
+/// Interval between bookmarks on the watch of one node's pods. There are thousands of such watches, and relisting one
+/// is cheap.
+const NODE_BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct WatchRequest {
@@ -87,6 +83,7 @@ pub(crate) struct Watcher {
     sent_revision: Revision,
     /// Total size of the events that the selectors have filtered out since the watch last yielded for that reason.
     filtered_bytes: usize,
+    bookmark_interval: Duration,
     next_bookmark: Instant,
     deadline: Instant,
     _gauge: GaugeGuard,
@@ -144,6 +141,10 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         .timeout
         .filter(|timeout| !timeout.is_zero())
         .unwrap_or_else(|| rand::rng().random_range(MIN_TIMEOUT..MAX_TIMEOUT));
+    let bookmark_interval = match source {
+        Some(Source::Node(_)) => NODE_BOOKMARK_INTERVAL,
+        _ => BOOKMARK_INTERVAL,
+    };
     let now = Instant::now();
     Ok(Watcher {
         registry: caller.registry.clone(),
@@ -158,16 +159,11 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         revision: after,
         sent_revision: after,
         filtered_bytes: 0,
-        next_bookmark: now + BOOKMARK_INTERVAL,
+        bookmark_interval,
+        next_bookmark: now + bookmark_interval,
         deadline: now + timeout,
         _gauge: caller.registry.metrics.watcher(),
     })
-}
-
-/// Rounds a time up, so that it is a multiple of `TIMER_GRANULARITY` after `epoch`.
-fn round_up(time: Instant, epoch: Instant) -> Instant {
-    let excess = (time - epoch).as_nanos() % TIMER_GRANULARITY.as_nanos();
-    time + TIMER_GRANULARITY - Duration::from_nanos(excess as u64)
 }
 
 fn check_options(request: &WatchRequest) -> Result<(), Status> {
@@ -216,14 +212,14 @@ impl Watcher {
         }
         loop {
             let source = self.source.as_mut()?;
-            let check = Instant::now() + QUORUM_CHECK_INTERVAL;
-            let wake = round_up(self.next_bookmark.min(check), self.registry.started_at);
-            let wake = wake.min(self.deadline);
+            let wake = self.next_bookmark.min(self.deadline);
             let received = tokio::select! {
                 received = tokio::time::timeout_at(wake, source.next()) => received,
                 // End immediately on shutdown, so that clients reconnect to another server instead of being cut off at
                 // the drain timeout.
                 () = self.registry.closing.cancelled() => return None,
+                // Without a quorum no events can arrive. End the watch so that the client reconnects to another server.
+                () = self.registry.quorum.lost() => return None,
             };
             if self.kind.is_from_crd() {
                 // Look up the custom resource's kind again, because its CRD may have changed during the watch. If the
@@ -244,15 +240,8 @@ impl Watcher {
                     let now = Instant::now();
                     if now >= self.deadline {
                         self.source = None;
-                    } else if self.registry.store.check_quorum_contact().await.is_err() {
-                        // Without a quorum no events can arrive. End the watch so that the client reconnects to another
-                        // server.
-                        return None;
-                    } else if now < self.next_bookmark {
-                        continue;
-                    } else {
-                        self.next_bookmark = now + BOOKMARK_INTERVAL;
                     }
+                    self.next_bookmark = now + self.bookmark_interval;
                     if self.bookmarks && self.revision > self.sent_revision {
                         self.sent_revision = self.revision;
                         return Some(vec![Item::Bookmark {
