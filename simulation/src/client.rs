@@ -23,7 +23,7 @@ use crate::sim::Exit;
 
 /// Storage key prefix of the ConfigMaps.
 pub const CONFIG_MAP_PREFIX: &str = "/registry/configmaps/default/";
-pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 /// Request timeout, after which the outcome is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Maximum backoff between a failure and the next attempt on another server.
@@ -195,7 +195,7 @@ async fn raw_operation(
 }
 
 /// Returns the value and revision of a ConfigMap.
-pub fn config_map(object: &Value) -> Option<(u64, u64)> {
+fn config_map(object: &Value) -> Option<(u64, u64)> {
     let value = object["data"]["value"].as_str()?.parse().ok()?;
     let revision = object["metadata"]["resourceVersion"]
         .as_str()?

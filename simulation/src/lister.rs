@@ -1,4 +1,4 @@
-//! A client that lists ConfigMaps with pagination. It may send a continue token to any server, sometimes after the
+//! A client that lists a collection with pagination. It may send a continue token to any server, sometimes after the
 //! token has expired.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use trireme_check::listing::{Listing, Page};
 
-use crate::client::{CONFIG_MAP_PREFIX, CONFIG_MAPS, config_map};
+use crate::collection::{self, Collection};
 use crate::connection::{Connection, request};
 use crate::record::Record;
 
@@ -22,10 +22,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive failures after which a list is abandoned.
 const MAX_FAILURES: u32 = 5;
 
-/// A simulated client that lists ConfigMaps page by page, together with the simulation settings and state that it
+/// A simulated client that lists a collection page by page, together with the simulation settings and state that it
 /// needs.
 pub struct Lister<'a> {
     pub name: &'a str,
+    pub collection: Collection,
     pub servers: u64,
     /// How long the servers retain history. A continue token that is older than this has expired.
     pub history: Duration,
@@ -42,7 +43,7 @@ enum ListResponse {
     Expired(Option<String>),
 }
 
-fn page(body: &Value) -> Option<ListResponse> {
+fn page(collection: &Collection, body: &Value) -> Option<ListResponse> {
     let metadata = &body["metadata"];
     let token = metadata["continue"].as_str().filter(|it| !it.is_empty());
     let token = token.map(str::to_owned);
@@ -51,8 +52,7 @@ fn page(body: &Value) -> Option<ListResponse> {
     }
     let mut items = Vec::new();
     for item in body["items"].as_array()? {
-        let name = item["metadata"]["name"].as_str()?;
-        items.push((format!("{CONFIG_MAP_PREFIX}{name}"), config_map(item)?.0));
+        items.push((collection.key(item)?, collection::value(item)?));
     }
     let page = Page {
         revision: metadata["resourceVersion"].as_str()?.parse().ok()?,
@@ -64,7 +64,7 @@ fn page(body: &Value) -> Option<ListResponse> {
 }
 
 impl Lister<'_> {
-    /// Lists all ConfigMaps and returns them with their revision, or `None` if no complete, consistent list was
+    /// Lists all objects and returns them with their revision, or `None` if no complete, consistent list was
     /// obtained. `server` is the first server to query, and is updated to the last one used.
     pub async fn list(
         &self,
@@ -74,7 +74,7 @@ impl Lister<'_> {
     ) -> Option<(u64, BTreeMap<String, u64>)> {
         let mut listing = Listing {
             name: self.name.to_owned(),
-            prefix: CONFIG_MAP_PREFIX.to_owned(),
+            prefix: self.collection.selected_prefix.to_owned(),
             limit: LIMITS[random.random_range(0..LIMITS.len())],
             pages: Vec::new(),
         };
@@ -87,14 +87,17 @@ impl Lister<'_> {
         let mut failures = 0;
         let complete = loop {
             let from = token.as_deref().unwrap_or_default();
-            let path = format!("{CONFIG_MAPS}?limit={}&continue={from}", listing.limit);
+            let path = format!(
+                "{}limit={}&continue={from}",
+                self.collection.path, listing.limit
+            );
             let response = connection
                 .send(*server, request("GET", &path, None), REQUEST_TIMEOUT)
                 .await;
             let body = response
                 .ok()
                 .and_then(|(_, body)| serde_json::from_slice(&body).ok());
-            match body.as_ref().and_then(page) {
+            match body.and_then(|body| page(&self.collection, &body)) {
                 Some(ListResponse::Page(page, next)) => {
                     failures = 0;
                     listing.pages.push(Page {

@@ -39,6 +39,7 @@
 //! bit flips on links, the node agents, and the run loop of the controllers and the scheduler.
 
 mod client;
+mod collection;
 mod connection;
 mod determinism;
 mod disk;
@@ -48,6 +49,7 @@ mod logic;
 mod machine;
 mod operator;
 mod plan;
+mod pod_writer;
 mod proxies;
 mod record;
 mod replicas;

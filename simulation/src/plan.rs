@@ -141,7 +141,7 @@ impl Plan {
         let mut plan = Plan {
             servers: if random.random_bool(0.7) { 3 } else { 5 },
             clients: random.random_range(3..=6),
-            watchers: 2,
+            watchers: 3,
             think_ms: random.random_range(20..=80),
             fault_ms: random.random_range(20_000..=40_000),
             pause_ms: random.random_range(500..=2_500),

@@ -7,7 +7,8 @@ use trireme_check::watch::Write;
 use trireme_check::{consensus, durability, linearizability, listing, watch};
 use trireme_state::{EventKind, KeyValue, RangeRequest};
 
-use crate::client::{CONFIG_MAP_PREFIX, config_map};
+use crate::client::CONFIG_MAP_PREFIX;
+use crate::collection::{self, POD_PREFIX};
 use crate::disk::Disk;
 use crate::record::Record;
 use crate::server::RAW_PREFIX;
@@ -16,7 +17,7 @@ use crate::server::RAW_PREFIX;
 const PAGE: usize = 1_000;
 
 /// The key prefixes that the clients write to.
-const PREFIXES: [&str; 2] = [CONFIG_MAP_PREFIX, RAW_PREFIX];
+const PREFIXES: [&str; 3] = [CONFIG_MAP_PREFIX, POD_PREFIX, RAW_PREFIX];
 
 /// What a server has stored, at the end of a simulation, under the keys that the simulated clients write.
 pub struct Stored {
@@ -31,14 +32,12 @@ fn value(key: &str, kv: &KeyValue) -> Option<u64> {
     if key.starts_with(RAW_PREFIX) {
         return std::str::from_utf8(&kv.value).ok()?.parse().ok();
     }
-    let mut object: serde_json::Value = serde_json::from_slice(&kv.value).ok()?;
-    object["metadata"]["resourceVersion"] = kv.mod_revision.to_string().into();
-    config_map(&object).map(|(value, _)| value)
+    collection::value(&serde_json::from_slice(&kv.value).ok()?)
 }
 
 fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
-    // Incrementing the last byte gives the end of the key range. This cannot overflow, because both prefixes end with a
+    // Incrementing the last byte gives the end of the key range. This cannot overflow, because all prefixes end with a
     // slash.
     if let Some(last) = end.last_mut() {
         *last += 1;

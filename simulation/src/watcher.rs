@@ -1,6 +1,6 @@
-//! A simulated informer. It watches the ConfigMaps through any reachable server. When a watch stream ends, the informer
+//! A simulated informer. It watches a collection through any reachable server. When a watch stream ends, the informer
 //! resumes from the last revision that it received. Occasionally the informer stays disconnected for so long that this
-//! revision is compacted, and it must then list the ConfigMaps again.
+//! revision is compacted, and it must then list the collection again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use trireme_check::watch::{Observation, Session, View, Watcher, Write};
 
-use crate::client::{CONFIG_MAP_PREFIX, CONFIG_MAPS, config_map};
+use crate::collection::{self, Collection};
 use crate::connection::{Connection, request};
 use crate::lister::Lister;
 use crate::record::Record;
@@ -28,6 +28,7 @@ const SESSION_MS: u64 = 6_000;
 
 pub struct WatchClient {
     pub id: u64,
+    pub collection: Collection,
     pub servers: u64,
     pub seed: u64,
     /// History retention: how long overwritten revisions remain readable.
@@ -59,11 +60,12 @@ pub async fn run(client: WatchClient) -> Exit {
     let mut server = 1 + client.id % client.servers;
     let mut watcher = Watcher {
         name: watcher_name.clone(),
-        prefix: CONFIG_MAP_PREFIX.into(),
+        prefix: client.collection.selected_prefix.into(),
         ..Watcher::default()
     };
     let lister = Lister {
         name: &watcher_name,
+        collection: client.collection,
         servers: client.servers,
         history: client.history,
         record: &client.record,
@@ -118,7 +120,7 @@ pub async fn run(client: WatchClient) -> Exit {
     Ok(())
 }
 
-/// Applies a watch event to `view`, the client's local cache of the ConfigMaps, as an informer does.
+/// Applies a watch event to `view`, the client's local cache, as an informer does.
 fn apply_observation(view: &mut View, observed: &Observation) {
     let revision = match observed {
         Observation::Event(Write {
@@ -155,7 +157,11 @@ async fn session(
         &watcher_name,
         format_args!("watches server-{server} after {after}"),
     );
-    let path = format!("{CONFIG_MAPS}?watch=true&allowWatchBookmarks=true&resourceVersion={after}");
+    let Collection {
+        path, watch_query, ..
+    } = client.collection;
+    let path =
+        format!("{path}watch=true&allowWatchBookmarks=true&resourceVersion={after}{watch_query}");
     let response = match connection
         .open(server, request("GET", &path, None), REQUEST_TIMEOUT)
         .await
@@ -181,7 +187,7 @@ async fn session(
         text.extend_from_slice(&data);
         while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = text.drain(..=end).collect();
-            match observation(&line) {
+            match observation(&client.collection, &line) {
                 Some(Ok(observed)) => {
                     newest = newest.max(match &observed {
                         Observation::Event(write) => write.revision,
@@ -208,13 +214,13 @@ async fn session(
 
 /// Parses a line of a watch stream. An `ERROR` event yields `Err(true)` if the watched revision has been compacted, and
 /// `Err(false)` otherwise.
-fn observation(line: &[u8]) -> Option<Result<Observation, bool>> {
+fn observation(collection: &Collection, line: &[u8]) -> Option<Result<Observation, bool>> {
     let event: Value = serde_json::from_slice(line).ok()?;
     let object = &event["object"];
     let metadata = &object["metadata"];
     let revision = || metadata["resourceVersion"].as_str()?.parse::<u64>().ok();
     let write = |value| -> Option<Observation> {
-        let key = format!("{CONFIG_MAP_PREFIX}{}", metadata["name"].as_str()?);
+        let key = collection.key(object)?;
         let revision = revision()?;
         Some(Observation::Event(Write {
             revision,
@@ -223,7 +229,7 @@ fn observation(line: &[u8]) -> Option<Result<Observation, bool>> {
         }))
     };
     match event["type"].as_str()? {
-        "ADDED" | "MODIFIED" => write(Some(config_map(object)?.0)).map(Ok),
+        "ADDED" | "MODIFIED" => write(Some(collection::value(object)?)).map(Ok),
         "DELETED" => write(None).map(Ok),
         "BOOKMARK" => revision().map(Observation::Progress).map(Ok),
         "ERROR" => Some(Err(object["code"] == 410)),

@@ -10,12 +10,14 @@ use rand_chacha::ChaCha8Rng;
 use trireme_raft::{Release, Timing};
 
 use crate::client::{self, Client};
+use crate::collection;
 use crate::determinism;
 use crate::disk::Disk;
 use crate::fault::Faults;
 use crate::machine::{Machines, name};
 use crate::operator::{self, Operator};
 use crate::plan::{Plan, Planted, Reduction};
+use crate::pod_writer::{self, PodWriter};
 use crate::record::Record;
 use crate::runner::Outcome;
 use crate::server::{self, Server};
@@ -180,6 +182,8 @@ impl World<'_> {
 
 /// Number of simulated hosts across which the clients are distributed.
 const CLIENT_HOSTS: u64 = 2;
+/// The watcher that watches the pods of one node. The others watch the ConfigMaps.
+const NODE_WATCHER: u64 = 3;
 const OPERATOR_HOST: &str = "operator";
 /// Number of polls between two convergence checks. Convergence is not checked at every poll, because the check hashes
 /// the whole state of each server.
@@ -243,8 +247,15 @@ fn converged(machines: &Machines) -> bool {
 }
 
 /// Runs the clients and watchers of one host.
-async fn run_clients(clients: Vec<Client>, watchers: Vec<WatchClient>) -> Exit {
+async fn run_clients(
+    clients: Vec<Client>,
+    watchers: Vec<WatchClient>,
+    pod_writer: Option<PodWriter>,
+) -> Exit {
     let mut tasks = tokio::task::JoinSet::new();
+    if let Some(writer) = pod_writer {
+        tasks.spawn_local(pod_writer::run(writer));
+    }
     for client in clients {
         tasks.spawn_local(client::run(client));
     }
@@ -345,10 +356,20 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
                 stop: stop.clone(),
             });
         }
-        let mut watchers = Vec::new();
+        let (mut watchers, mut pod_writer) = (Vec::new(), None);
         for id in (1..=plan.watchers).filter(of_site) {
+            let mut collection = collection::CONFIG_MAPS;
+            if id == NODE_WATCHER {
+                collection = collection::NODE_PODS;
+                pod_writer = Some(PodWriter {
+                    servers: plan.servers,
+                    seed: random.random(),
+                    stop: stop.clone(),
+                });
+            }
             watchers.push(WatchClient {
                 id,
+                collection,
                 servers: plan.servers,
                 seed: random.random(),
                 history: plan.history,
@@ -359,7 +380,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
         let host = format!("clients-{site}");
         world
             .sim
-            .client(host.as_str(), run_clients(clients, watchers));
+            .client(host.as_str(), run_clients(clients, watchers, pod_writer));
         hosts.push(host);
     }
     world.faults.hosts = hosts;

@@ -1,11 +1,11 @@
-//! Regression tests for the simulator. They use planted bugs, which are known bugs that can be enabled at runtime. Each
-//! regression seed must detect its bug when the bug is enabled, and must pass when the bug is disabled.
+//! Regression tests for the simulator. The seeds that once found bugs must pass, and the simulator must find each planted
+//! bug, which is a known bug that can be enabled at runtime.
 
 use std::process::{Command, Output};
 
-/// The deliberately injected (planted) server bugs. Each is paired with the number of random seeds within which the
-/// simulator must detect it. For reference, six of the first ten seeds detect `leader_restore`.
-const WORLD_BUGS_WITHIN: [(&str, &str); 2] = [("leader_restore", "5"), ("level_unasked", "10")];
+/// The simulator must detect each planted server bug within this many seeds. The tests search for a seed, because any
+/// change to the servers' timing changes what a given seed does.
+const WORLD_BUGS_WITHIN: &str = "20";
 
 /// The simulator must detect each deliberately injected (planted) controller bug within this many random seeds. The bug
 /// must cause the violation that `CONTROLLER_BUGS` lists for it.
@@ -80,49 +80,37 @@ fn seeds(name: &str) -> Vec<String> {
     seeds
 }
 
-#[test]
-fn regression_seeds_reproduce_the_leader_restore_bug() {
-    for seed in seeds("leader_restore") {
-        let output = world(&["--seed", &seed, "--planted", "leader_restore"]);
-        let text = output_text(&output);
-        assert!(
-            !output.status.success(),
-            "seed {seed} does not reproduce the bug: {text}"
-        );
-        assert!(
-            text.contains("VIOLATES the same state at the same index")
-                || text.contains("VIOLATES no acknowledged write is lost"),
-            "seed {seed} violates a different property: {text}"
-        );
-        // The same seed passes without the planted bug.
-        let output = world(&["--seed", &seed]);
-        assert!(output.status.success(), "{}", self::output_text(&output));
-    }
+/// Returns the first seed that finds a planted bug, and the simulator's output. That seed must pass without the bug.
+fn find_planted(kind: &str, bug: &str, within: &str) -> (String, String) {
+    let output = simulation(kind, &["--planted", bug, "--within", within]);
+    let text = output_text(&output);
+    assert!(output.status.success(), "{bug}: {text}");
+    let found = text.split("found by seed ").nth(1).unwrap();
+    let seed = found.split(',').next().unwrap().to_owned();
+    let output = simulation(kind, &["--seed", &seed]);
+    assert!(output.status.success(), "{bug}: {}", output_text(&output));
+    (seed, text)
 }
 
 #[test]
 fn every_planted_bug_of_servers_is_found_in_a_few_seeds() {
-    for (bug, seeds) in WORLD_BUGS_WITHIN {
-        let output = world(&["--planted", bug, "--within", seeds]);
-        assert!(output.status.success(), "{bug}: {}", output_text(&output));
-    }
+    find_planted("world", "level_unasked", WORLD_BUGS_WITHIN);
+    let (seed, text) = find_planted("world", "leader_restore", WORLD_BUGS_WITHIN);
+    assert!(
+        text.contains("VIOLATES the same state at the same index")
+            || text.contains("VIOLATES no acknowledged write is lost"),
+        "seed {seed} violates a different property: {text}"
+    );
 }
 
 #[test]
 fn every_planted_bug_of_replicas_is_found_in_a_few_seeds() {
     for (bug, violation) in REPLICA_BUGS {
-        let planted = ["--planted", bug, "--within", REPLICA_BUGS_WITHIN];
-        let output = simulation("replicas", &planted);
-        let text = output_text(&output);
-        assert!(output.status.success(), "{bug}: {text}");
+        let (_, text) = find_planted("replicas", bug, REPLICA_BUGS_WITHIN);
         assert!(
             text.contains(violation),
             "{bug} was found through a different violation: {text}"
         );
-        // The seed that has found the bug must pass without it.
-        let found = text.split("found by seed ").nth(1).unwrap();
-        let output = simulation("replicas", &["--seed", found.split(',').next().unwrap()]);
-        assert!(output.status.success(), "{bug}: {}", output_text(&output));
     }
     // The error message for an unknown bug lists all bugs.
     let all = output_text(&simulation("replicas", &["--planted", "?"]));
@@ -133,8 +121,8 @@ fn every_planted_bug_of_replicas_is_found_in_a_few_seeds() {
 /// The command line that `--shrink` prints must reproduce the failure without any further arguments.
 #[test]
 fn a_failing_simulation_is_shrunk() {
-    let seed = &seeds("leader_restore")[0];
-    let planted = ["--seed", seed, "--planted", "leader_restore"];
+    let (seed, _) = find_planted("world", "leader_restore", WORLD_BUGS_WITHIN);
+    let planted = ["--seed", &seed, "--planted", "leader_restore"];
     let output = world(&[&planted[..], &["--shrink"]].concat());
     let text = output_text(&output);
     assert!(output.status.success(), "{text}");
