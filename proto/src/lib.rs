@@ -52,3 +52,7 @@ pub mod dra {
 
 /// All of Trireme's own messages and services as a `FileDescriptorSet`, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// With this gRPC metadata key, a watch of all Nodes may skip the writes that do not concern other nodes, such as
+/// periodic status updates. Older servers ignore it.
+pub const NODE_TOPOLOGY_HEADER: &str = "trireme-node-topology";

@@ -60,6 +60,7 @@ impl ClientConfig {
 pub struct Client {
     pub(crate) servers: Arc<Servers>,
     pub(crate) field_manager: Arc<str>,
+    pub(crate) node_topology_only: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -194,8 +195,17 @@ impl Client {
     /// Returns a client that shares this client's connections but uses a different field manager.
     pub fn with_field_manager(&self, field_manager: &str) -> Client {
         Client {
-            servers: self.servers.clone(),
             field_manager: field_manager.into(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a client whose watches of all Nodes may skip the writes that change none of a Node's labels, addresses,
+    /// agent port, pod CIDRs, deletion timestamp, and status of the conditions `Ready` and `NetworkUnavailable`.
+    pub fn with_node_topology_only(&self) -> Client {
+        Client {
+            node_topology_only: true,
+            ..self.clone()
         }
     }
 

@@ -57,6 +57,7 @@ impl Client {
         Ok(Client {
             servers: Arc::new(servers),
             field_manager: config.field_manager.into(),
+            node_topology_only: false,
         })
     }
 
@@ -114,6 +115,7 @@ impl Client {
         Ok(Client {
             servers: Arc::new(Servers::with_pool(pool, Some(tracking), config.deadline)),
             field_manager: config.field_manager.into(),
+            node_topology_only: false,
         })
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use tokio::sync::watch;
 use tonic::Streaming;
+use tonic::metadata::MetadataValue;
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 
@@ -64,7 +65,13 @@ pub(crate) async fn open(
         .servers
         .call_in(Scope::Cluster, &operation, Repeat::Safe, |channel, _| {
             // Do not set a gRPC deadline on the watch request, because it would also end the long-lived event stream.
-            let request = tonic::Request::new(message.clone());
+            let mut request = tonic::Request::new(message.clone());
+            if client.node_topology_only {
+                let value = MetadataValue::from_static("true");
+                request
+                    .metadata_mut()
+                    .insert(trireme_proto::NODE_TOPOLOGY_HEADER, value);
+            }
             async move { resources(channel).watch(request).await }
         })
         .await?;

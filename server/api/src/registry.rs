@@ -20,9 +20,9 @@ use crate::egress::Egress;
 use crate::filters::flowcontrol::WorkEstimator;
 use crate::metrics::Metrics;
 use crate::storage::crd::CrdCache;
-use crate::storage::pod_index::PodIndex;
 use crate::storage::quorum_monitor::QuorumMonitor;
 use crate::storage::store::Store;
+use crate::storage::watch_index::WatchIndex;
 use resource_metrics::ResourceMetrics;
 use verb::watch::FrameCache;
 
@@ -41,7 +41,8 @@ pub(crate) struct Registry {
     pub egress: Egress,
     /// The work estimator of API Priority and Fairness. List requests report the size of their collection to it.
     pub work_estimator: Arc<WorkEstimator>,
-    pub pod_index: PodIndex,
+    pub pod_index: WatchIndex,
+    pub topology_index: WatchIndex,
     pub frames: FrameCache,
     pub resource_metrics: ResourceMetrics,
     pub metrics: Arc<Metrics>,

@@ -2,6 +2,7 @@
 
 pub(crate) mod crd;
 pub(crate) mod document;
-pub(crate) mod pod_index;
+mod node_topology;
 pub(crate) mod quorum_monitor;
 pub(crate) mod store;
+pub(crate) mod watch_index;

@@ -45,7 +45,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     let ipv4 = own_cidr.zip(network.context.config.ipv4_cidrs());
     let mut ipv6_cidrs = network.ipv6.subscribe();
     let (_informer, mut changes) = Informer::start(
-        network.context.client.clone(),
+        network.context.client.with_node_topology_only(),
         kinds::NODE,
         InformerOptions::default(),
     );

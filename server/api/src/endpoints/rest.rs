@@ -501,6 +501,7 @@ impl ResourceRequest<'_> {
             ..self.target.clone()
         };
         let request = WatchRequest {
+            topology_only: false,
             target,
             selection,
             resource_version: self.params.text("resourceVersion").to_owned(),

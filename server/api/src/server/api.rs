@@ -35,9 +35,9 @@ use crate::request::identity::Identity;
 use crate::request::offload::Executor;
 use crate::request::respond::Body;
 use crate::storage::crd::CrdCache;
-use crate::storage::pod_index::PodIndex;
 use crate::storage::quorum_monitor::QuorumMonitor;
 use crate::storage::store::Store;
+use crate::storage::watch_index::{Grouping, WatchIndex};
 
 /// The API server on one replica, serving REST and gRPC. Shared by all connections.
 pub struct Api {
@@ -97,7 +97,8 @@ impl Api {
             aggregation,
             egress: egress.clone(),
             work_estimator: flow_control.work_estimator.clone(),
-            pod_index: PodIndex::start(store.clone()),
+            pod_index: WatchIndex::start(store.clone(), Grouping::PodsByNode),
+            topology_index: WatchIndex::start(store.clone(), Grouping::NodeTopology),
             frames: FrameCache::default(),
             resource_metrics: ResourceMetrics::new(store.clone(), egress.clone()),
             metrics: metrics.clone(),

@@ -1,11 +1,16 @@
-//! Lists and watches that select one node's pods or one name: they equal a scan, and cost only what they return.
+//! The lists and watches that every node uses: they equal a scan, and cost only what they return.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
+use trireme_proto::v1;
+use trireme_proto::v1::resources_client::ResourcesClient;
 use trireme_state::Command;
 
-use crate::cluster::{CONFIG_MAPS, Cluster, PODS, WatchEvents, config_map, pod, version};
+use crate::cluster::{
+    CONFIG_MAPS, Cluster, PODS, TEST_TIMEOUT, WatchEvents, config_map, pod, version,
+};
+use crate::transport::{resource, serve_cluster};
 
 const INDEXED: &str = "fieldSelector=spec.nodeName%3Da";
 /// Selects the same pods as `INDEXED` on the nodes `a` and `b`, but cannot use the index.
@@ -178,5 +183,85 @@ async fn the_work_per_pod_does_not_grow_with_the_number_of_watches() {
     assert_eq!(
         counter(&cluster, "trireme_list_evaluated_objects_total").await - listed_before,
         2 * NODES
+    );
+}
+
+#[tokio::test]
+async fn periodic_node_status_does_not_reach_topology_watches() {
+    const NODE: &str = "/api/v1/nodes/a";
+    const WATCHES: usize = 20;
+    let server = serve_cluster(Cluster::start().await).await;
+    let (cluster, admin) = (&server.cluster, server.ca.issue("root", "system:masters"));
+    let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
+    let start = cluster.replica.revision();
+    let mut open = async || {
+        let mut request = tonic::Request::new(v1::WatchRequest {
+            resource: resource("nodes"),
+            resource_version: start.to_string(),
+            ..Default::default()
+        });
+        request
+            .metadata_mut()
+            .insert(trireme_proto::NODE_TOPOLOGY_HEADER, "true".parse().unwrap());
+        client.watch(request).await.unwrap().into_inner()
+    };
+    let mut watches = Vec::new();
+    for _ in 1..WATCHES {
+        watches.push(open().await);
+    }
+    let patch = async |patch: Value| {
+        let subresource = if patch["status"].is_null() {
+            ""
+        } else {
+            "/status"
+        };
+        let path = format!("{NODE}{subresource}");
+        version(
+            &cluster
+                .patch(&path, "strategic-merge-patch+json", patch)
+                .await
+                .ok(),
+        )
+    };
+    let condition =
+        |name, status| json!({"status": {"conditions": [{"type": name, "status": status}]}});
+    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
+    let mut expected = vec![version(
+        &cluster.call("POST", "/api/v1/nodes", node).await.ok(),
+    )];
+    for (minute, change) in [
+        condition("Ready", "True"),
+        condition("Ready", "Unknown"),
+        condition("NetworkUnavailable", "True"),
+        json!({"metadata": {"labels": {"rack": "1"}}}),
+        json!({"spec": {"podCIDR": "10.42.1.0/24", "podCIDRs": ["10.42.1.0/24"]}}),
+        json!({"status": {"addresses": [{"type": "InternalIP", "address": "127.0.0.2"}]}}),
+        json!({"status": {"daemonEndpoints": {"kubeletEndpoint": {"Port": 10251}}}}),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let changed = patch(change).await;
+        expected.push(changed);
+        let ready =
+            json!({"type": "Ready", "lastHeartbeatTime": format!("2026-01-01T00:0{minute}:00Z")});
+        assert!(patch(json!({"status": {"conditions": [ready]}})).await > changed);
+    }
+    cluster.call("DELETE", NODE, Value::Null).await.ok();
+    expected.push(cluster.replica.revision());
+    // This watch resumes from the start, as after a failover.
+    watches.push(open().await);
+    for watch in &mut watches {
+        for revision in &expected {
+            let event = tokio::time::timeout(TEST_TIMEOUT, watch.message())
+                .await
+                .unwrap();
+            let json = event.unwrap().unwrap().object.unwrap().json;
+            assert_eq!(version(&serde_json::from_slice(&json).unwrap()), *revision);
+        }
+    }
+    assert_eq!(
+        counter(cluster, "trireme_watch_evaluated_events_total").await,
+        WATCHES * expected.len()
     );
 }

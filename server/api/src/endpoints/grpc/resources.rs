@@ -545,7 +545,11 @@ async fn delete(call: &mut Call, request: v1::DeleteRequest) -> Result<v1::Delet
     })
 }
 
-async fn watch(call: &mut Call, request: v1::WatchRequest) -> Result<Watcher, Status> {
+async fn watch(
+    call: &mut Call,
+    request: v1::WatchRequest,
+    topology_only: bool,
+) -> Result<Watcher, Status> {
     let (labels, fields) = (&request.label_selector, &request.field_selector);
     let (target, selection) = call
         .target_with_selection(&request.resource, &request.namespace, labels, fields)
@@ -564,6 +568,7 @@ async fn watch(call: &mut Call, request: v1::WatchRequest) -> Result<Watcher, St
         send_initial_events: initial.then_some(true),
         bookmarks: request.bookmarks,
         timeout: None,
+        topology_only,
     };
     verb::watch::watch(&call.caller(), request).await
 }
@@ -652,6 +657,9 @@ impl Resources for Service {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, GrpcStatus> {
+        let topology_only = request
+            .metadata()
+            .contains_key(trireme_proto::NODE_TOPOLOGY_HEADER);
         let (mut call, request) = self.call("watch", request);
         // A watch holds its API Priority and Fairness seats only during initialization.
         let arrival = match request.resource_version.as_str() {
@@ -659,7 +667,7 @@ impl Resources for Service {
             _ => call.enqueue(&request.resource, &request.namespace),
         };
         let result = self
-            .run_with_limits(arrival, watch(&mut call, request))
+            .run_with_limits(arrival, watch(&mut call, request, topology_only))
             .await;
         let audit_guard = call.begin_stream(&result);
         let result = result.map(|watcher| -> Self::WatchStream {

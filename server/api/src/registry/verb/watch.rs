@@ -33,9 +33,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between bookmarks on an idle watch. With kube-apiserver's interval of one minute, the revision of a
 /// client's last bookmark could be compacted before the client resumes from it. A bookmark costs only about 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between bookmarks on the watch of one node's pods. There are thousands of such watches, and relisting one
-/// is cheap.
-const NODE_BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between bookmarks on an indexed watch. Every node has such watches, so there are thousands of them.
+const INDEXED_BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct WatchRequest {
@@ -46,6 +45,8 @@ pub(crate) struct WatchRequest {
     pub send_initial_events: Option<bool>,
     pub bookmarks: bool,
     pub timeout: Option<Duration>,
+    /// True if a watch of all Nodes may skip the writes that do not concern other nodes.
+    pub topology_only: bool,
 }
 
 pub(crate) enum Item {
@@ -142,7 +143,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         .filter(|timeout| !timeout.is_zero())
         .unwrap_or_else(|| rand::rng().random_range(MIN_TIMEOUT..MAX_TIMEOUT));
     let bookmark_interval = match source {
-        Some(Source::Node(_)) => NODE_BOOKMARK_INTERVAL,
+        Some(Source::Indexed(_)) => INDEXED_BOOKMARK_INTERVAL,
         _ => BOOKMARK_INTERVAL,
     };
     let now = Instant::now();

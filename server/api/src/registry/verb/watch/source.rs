@@ -1,17 +1,18 @@
 //! Chooses the narrowest stream of store events that contains all events of a watch.
 
 use bytes::Bytes;
+use trireme_model::kinds::NODE;
 use trireme_raft::{Watch, WatchBatch, WatchError};
 use trireme_state::{RangeError, Revision};
 
 use super::WatchRequest;
 use crate::registry::Registry;
-use crate::storage::pod_index::NodeWatch;
 use crate::storage::store::prefix_range;
+use crate::storage::watch_index::{IndexedWatch, TOPOLOGY_GROUP};
 
 pub(super) enum Source {
     Keys(Watch),
-    Node(NodeWatch),
+    Indexed(IndexedWatch),
 }
 
 impl Source {
@@ -35,7 +36,16 @@ impl Source {
             (None, Some(node)) => registry
                 .pod_index
                 .watch(node, (start, end), after)
-                .map(Source::Node),
+                .map(Source::Indexed),
+            // With a selector, a skipped write could add a Node to the selection or remove one from it.
+            (None, None)
+                if request.topology_only && target.kind == *NODE && selection.is_everything() =>
+            {
+                registry
+                    .topology_index
+                    .watch(TOPOLOGY_GROUP, (start, end), after)
+                    .map(Source::Indexed)
+            }
             (None, None) => replica.watch(start, end, after).map(Source::Keys),
         }
     }
@@ -43,7 +53,7 @@ impl Source {
     pub async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
         match self {
             Source::Keys(watch) => watch.next().await,
-            Source::Node(watch) => watch.next().await,
+            Source::Indexed(watch) => watch.next().await,
         }
     }
 
@@ -51,7 +61,7 @@ impl Source {
     pub fn revision(&mut self) -> Revision {
         match self {
             Source::Keys(watch) => watch.revision(),
-            Source::Node(watch) => watch.revision(),
+            Source::Indexed(watch) => watch.revision(),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! An index of pods by `spec.nodeName`, so that the list and the watch of a node cost only that node's pods.
+//! Indexes for the watches that every node has open, so that an event wakes only the watches that it concerns.
 //!
-//! For each node, the index holds the keys of its pods and the recent revisions that changed them. The objects and events
-//! stay in the store. Every server indexes all nodes, so a watch also resumes cheaply after a failover.
+//! An index sorts the events of one kind into groups, and holds each group's recent revisions. The objects and events
+//! stay in the store. Every server indexes all groups, so a watch also resumes cheaply after a failover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,33 +11,46 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
-use trireme_model::kinds::POD;
+use trireme_model::kinds::{NODE, POD};
 use trireme_raft::{Watch, WatchBatch, WatchError};
 use trireme_state::{Event, EventKind, RangeError, Revision};
 
+use super::node_topology;
 use super::store::{Store, event_bytes, node_name, prefix_range};
 use crate::request::offload;
 
-/// Number of revisions that the index keeps for each node: enough to create, start and delete more than half of a full
-/// node's pods. A watch that is further behind scans the events of all pods until it has caught up.
+/// Number of revisions that the index keeps for each group: enough to create, start and delete more than half of a full
+/// node's pods. A watch that is further behind scans all events of the kind until it has caught up.
 const MAX_REVISIONS: usize = 256;
 /// How long a list waits for the index before it scans all pods instead.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const RELOAD_DELAY: Duration = Duration::from_millis(100);
-/// Interval at which the entries of nodes without pods and watches are removed.
+/// Interval at which the groups without keys and watches are removed.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(crate) struct PodIndex {
+/// The only group of [`Grouping::NodeTopology`].
+pub(crate) const TOPOLOGY_GROUP: &str = "topology";
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Grouping {
+    /// Pods by `spec.nodeName`. The index also holds the keys of each node's pods, for lists.
+    PodsByNode,
+    /// The changes of Nodes that concern other nodes; see [`node_topology`].
+    NodeTopology,
+}
+
+pub(crate) struct WatchIndex {
     shared: Arc<Shared>,
     _task: AbortOnDropHandle<()>,
 }
 
 struct Shared {
     store: Store,
+    grouping: Grouping,
     state: Mutex<State>,
     /// Publishes [`State::revision`].
     progress: watch::Sender<Revision>,
-    /// Asks the index to advance to the store's revision even if no pod has changed.
+    /// Asks the index to advance to the store's revision even if no object has changed.
     catch_up: Notify,
 }
 
@@ -47,11 +60,11 @@ struct State {
     loaded_at: Option<Revision>,
     /// The index includes all events up to this revision.
     revision: Revision,
-    nodes: BTreeMap<String, NodePods>,
+    groups: BTreeMap<String, Group>,
 }
 
 #[derive(Default)]
-struct NodePods {
+struct Group {
     keys: BTreeSet<Bytes>,
     revisions: VecDeque<Revision>,
     /// The newest revision that has been dropped from `revisions`.
@@ -59,16 +72,17 @@ struct NodePods {
     wake: Arc<Notify>,
 }
 
-impl PodIndex {
-    pub fn start(store: Store) -> PodIndex {
+impl WatchIndex {
+    pub fn start(store: Store, grouping: Grouping) -> WatchIndex {
         let shared = Arc::new(Shared {
             store,
+            grouping,
             state: Mutex::default(),
             progress: watch::Sender::new(0),
             catch_up: Notify::new(),
         });
         let task = tokio::spawn(shared.clone().run());
-        PodIndex {
+        WatchIndex {
             shared,
             _task: AbortOnDropHandle::new(task),
         }
@@ -89,27 +103,27 @@ impl PodIndex {
             .ok()?;
         let state = self.shared.state();
         state.loaded_at?;
-        let keys = state.nodes.get(node).into_iter().flat_map(|it| &it.keys);
+        let keys = state.groups.get(node).into_iter().flat_map(|it| &it.keys);
         Some((keys.cloned().collect(), state.revision))
     }
 
-    /// Watches the pods of one node within a key range. The watch may also deliver events of other nodes' pods.
+    /// Watches one group within a key range. The watch may also deliver other events in that range.
     pub fn watch(
         &self,
-        node: &str,
+        group: &str,
         range: (Bytes, Bytes),
         after: Revision,
-    ) -> Result<NodeWatch, RangeError> {
-        let wake = self.shared.state().node(node).wake.clone();
+    ) -> Result<IndexedWatch, RangeError> {
+        let wake = self.shared.state().group(group).wake.clone();
         // Starting the scan checks that `after` has not been compacted.
         let scan = self
             .shared
             .store
             .replica()
             .watch(range.0.clone(), range.1.clone(), after)?;
-        Ok(NodeWatch {
+        Ok(IndexedWatch {
             shared: self.shared.clone(),
-            node: node.to_owned(),
+            group: group.to_owned(),
             range,
             after,
             wake,
@@ -134,23 +148,31 @@ impl Shared {
             {
                 self.follow(watch).await;
             }
-            tracing::debug!("reloading the index of pods by node");
+            tracing::debug!(grouping = ?self.grouping, "reloading a watch index");
             self.state().unload();
             tokio::time::sleep(RELOAD_DELAY).await;
         }
     }
 
     fn load(&self) -> Option<Watch> {
-        let (start, end) = prefix_range(&POD.prefix(None));
-        let scanned = self.store.scan((start.clone(), end.clone()), |kv| {
+        let (kind, revision) = match self.grouping {
+            Grouping::PodsByNode => (POD, self.load_pod_keys()?),
+            Grouping::NodeTopology => (NODE, self.store.revision()),
+        };
+        let mut state = self.state();
+        (state.loaded_at, state.revision) = (Some(revision), revision);
+        let (start, end) = prefix_range(&kind.prefix(None));
+        self.store.replica().watch(start, end, revision).ok()
+    }
+
+    fn load_pod_keys(&self) -> Option<Revision> {
+        let scanned = self.store.scan(prefix_range(&POD.prefix(None)), |kv| {
             if let Some(node) = node_name(&kv.value) {
-                self.state().node(&node).insert(&kv.key);
+                self.state().group(&node).insert(&kv.key);
             }
             Ok(())
         });
-        let (revision, mut state) = (scanned.ok()?, self.state());
-        (state.loaded_at, state.revision) = (Some(revision), revision);
-        self.store.replica().watch(start, end, revision).ok()
+        scanned.ok()
     }
 
     /// Applies events until the watch ends.
@@ -182,52 +204,60 @@ impl Shared {
 
     fn apply(&self, batch: &WatchBatch) {
         let mut state = self.state();
-        batch.events.iter().for_each(|event| state.apply(event));
+        for event in &batch.events {
+            match self.grouping {
+                Grouping::PodsByNode => state.apply_pod_event(event),
+                Grouping::NodeTopology if node_topology::is_changed_by(event) => {
+                    state.group(TOPOLOGY_GROUP).record(event.kv.mod_revision);
+                }
+                Grouping::NodeTopology => {}
+            }
+        }
         state.revision = state.revision.max(batch.revision);
         self.progress.send_replace(state.revision);
     }
 }
 
 impl State {
-    fn node(&mut self, name: &str) -> &mut NodePods {
-        self.nodes.entry(name.to_owned()).or_default()
+    fn group(&mut self, name: &str) -> &mut Group {
+        self.groups.entry(name.to_owned()).or_default()
     }
 
-    fn apply(&mut self, event: &Event) {
+    fn apply_pod_event(&mut self, event: &Event) {
         let (key, revision) = (&event.kv.key, event.kv.mod_revision);
         if event.kind == EventKind::Put
             && let Some(node) = node_name(&event.kv.value)
         {
-            let node = self.node(&node);
-            node.record(revision);
-            if !node.insert(key) {
+            let group = self.group(&node);
+            group.record(revision);
+            if !group.insert(key) {
                 return;
             }
         }
         if let Some(node) = event.previous.as_ref().and_then(|kv| node_name(&kv.value)) {
-            let node = self.node(&node);
-            node.record(revision);
-            node.keys.remove(key);
+            let group = self.group(&node);
+            group.record(revision);
+            group.keys.remove(key);
         }
     }
 
     fn unload(&mut self) {
         self.loaded_at = None;
-        for node in self.nodes.values_mut() {
-            node.keys.clear();
-            node.wake.notify_waiters();
+        for group in self.groups.values_mut() {
+            group.keys.clear();
+            group.wake.notify_waiters();
         }
     }
 
     fn prune(&mut self, compacted: Revision) {
-        self.nodes.retain(|_, node| {
-            let is_watched = Arc::strong_count(&node.wake) > 1;
-            is_watched || !node.keys.is_empty() || node.revisions.back() > Some(&compacted)
+        self.groups.retain(|_, group| {
+            let is_watched = Arc::strong_count(&group.wake) > 1;
+            is_watched || !group.keys.is_empty() || group.revisions.back() > Some(&compacted)
         });
     }
 }
 
-impl NodePods {
+impl Group {
     /// Returns true if the key is new. The key is copied, because it may be a slice of a large buffer.
     fn insert(&mut self, key: &[u8]) -> bool {
         !self.keys.contains(key) && self.keys.insert(Bytes::copy_from_slice(key))
@@ -242,15 +272,15 @@ impl NodePods {
     }
 }
 
-/// A watch of one node's pods, which only their events wake.
-pub(crate) struct NodeWatch {
+/// A watch of one group, which only that group's events wake.
+pub(crate) struct IndexedWatch {
     shared: Arc<Shared>,
-    node: String,
+    group: String,
     range: (Bytes, Bytes),
-    /// All events of the node's pods up to this revision have been delivered.
+    /// All events of the group up to this revision have been delivered.
     after: Revision,
     wake: Arc<Notify>,
-    /// A watch of all pods, for as long as the index does not reach back to `after`.
+    /// A watch of the whole range, for as long as the index does not reach back to `after`.
     scan: Option<Watch>,
 }
 
@@ -261,7 +291,7 @@ enum Lookup {
     Unchanged,
 }
 
-impl NodeWatch {
+impl IndexedWatch {
     /// Like [`Watch::next`], but without periodic progress notifications. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
         let wake = self.wake.clone();
@@ -296,19 +326,19 @@ impl NodeWatch {
 
     fn look_up(&mut self) -> Lookup {
         let state = self.shared.state();
-        let reaches_back = |node: &&NodePods| {
+        let reaches_back = |group: &&Group| {
             state
                 .loaded_at
-                .is_some_and(|at| at.max(node.dropped) <= self.after)
+                .is_some_and(|at| at.max(group.dropped) <= self.after)
         };
-        let Some(node) = state.nodes.get(&self.node).filter(reaches_back) else {
+        let Some(group) = state.groups.get(&self.group).filter(reaches_back) else {
             return Lookup::NotIndexed;
         };
         self.scan = None;
-        let position = node
+        let position = group
             .revisions
             .partition_point(|revision| *revision <= self.after);
-        match node.revisions.get(position) {
+        match group.revisions.get(position) {
             Some(revision) => Lookup::Changed(*revision),
             None => {
                 self.after = self.after.max(state.revision);

@@ -1,0 +1,36 @@
+//! Decides whether a write to a Node concerns the other nodes.
+//!
+//! Every agent watches all Nodes, for its routes and load balancer announcements, and every node writes its status
+//! periodically. Delivering those writes would cost the square of the cluster's size.
+
+use trireme_model::{Value, meta};
+use trireme_state::{Event, EventKind};
+
+const FIELDS: [&str; 6] = [
+    "/metadata/deletionTimestamp",
+    "/metadata/labels",
+    "/spec/podCIDR",
+    "/spec/podCIDRs",
+    "/status/addresses",
+    "/status/daemonEndpoints",
+];
+const CONDITIONS: [&str; 2] = ["Ready", "NetworkUnavailable"];
+
+/// Returns true if the event creates or deletes a Node, or changes one of `FIELDS` or the status of one of `CONDITIONS`.
+pub(super) fn is_changed_by(event: &Event) -> bool {
+    let (EventKind::Put, Some(previous)) = (event.kind, &event.previous) else {
+        return true;
+    };
+    let [Ok(old), Ok(new)] = [previous, &event.kv].map(|kv| meta::read_unmanaged(&kv.value)) else {
+        return true;
+    };
+    FIELDS.iter().any(|it| old.pointer(it) != new.pointer(it))
+        || CONDITIONS
+            .iter()
+            .any(|it| condition_status(&old, it) != condition_status(&new, it))
+}
+
+fn condition_status<'a>(node: &'a Value, name: &str) -> Option<&'a str> {
+    let mut conditions = node["status"]["conditions"].as_array()?.iter();
+    conditions.find(|it| it["type"] == name)?["status"].as_str()
+}
