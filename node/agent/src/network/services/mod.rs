@@ -32,6 +32,10 @@ use trireme_network::{
 /// Minimum interval between updates of the kernel's Service rules. The first change is applied immediately. Changes
 /// that follow within this interval are batched.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(5);
+/// An update visits every Service, so the interval grows with their number, up to kube-proxy's `minSyncPeriod`. Constant
+/// changes then use about the same share of a core in any cluster.
+const SYNC_INTERVAL_PER_SERVICE: Duration = Duration::from_micros(20);
+const MAX_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying after the kernel rejected the rules.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -95,7 +99,8 @@ impl Services {
                             .slices
                             .get(&owner)
                             .is_some_and(|s| s.contains_key(&name));
-                        if !same {
+                        // The slice may have belonged to another Service, but not during the initial list.
+                        if !same && self.slices_listed {
                             self.drop_slice(&namespace, &name);
                         }
                         let slices = self.slices.entry(owner).or_default();
@@ -117,14 +122,48 @@ impl Services {
     }
 
     fn drop_slice(&mut self, namespace: &str, name: &str) -> bool {
-        let mut dropped = false;
-        self.slices.retain(|(owner_namespace, _), slices| {
-            if owner_namespace == namespace && slices.contains_key(name) {
-                dropped |= Arc::make_mut(slices).remove(name).is_some();
+        let mut in_namespace = self
+            .slices
+            .range_mut((namespace.to_owned(), String::new())..)
+            .take_while(|(owner, _)| owner.0 == namespace);
+        let Some((owner, slices)) = in_namespace.find(|(_, it)| it.contains_key(name)) else {
+            return false;
+        };
+        Arc::make_mut(slices).remove(name);
+        if slices.is_empty() {
+            let owner = owner.clone();
+            self.slices.remove(&owner);
+        }
+        true
+    }
+
+    /// Waits for a change, and applies it together with all others that arrive until the next sync is due. Returns `None`
+    /// if an informer has stopped.
+    async fn apply_batch(
+        &mut self,
+        services: &mut mpsc::Receiver<Change>,
+        slices: &mut mpsc::Receiver<Change>,
+    ) -> Option<()> {
+        let count = u32::try_from(self.services.len()).unwrap_or(u32::MAX);
+        let interval =
+            (SYNC_INTERVAL_PER_SERVICE * count).clamp(MIN_SYNC_INTERVAL, MAX_SYNC_INTERVAL);
+        let (due, mut changed) = (Instant::now() + interval, false);
+        // Read the clock instead of only awaiting the timer, which does not fire before the runtime's next tick.
+        while !changed || Instant::now() < due {
+            tokio::select! {
+                change = services.recv() => changed |= self.apply_service_change(change?),
+                change = slices.recv() => changed |= self.apply_slice_change(change?),
+                () = tokio::time::sleep_until(due), if changed => break,
             }
-            !slices.is_empty()
-        });
-        dropped
+        }
+        // An agent that has fallen behind must not sync once for each waiting change.
+        for _ in 0..services.len() {
+            self.apply_service_change(services.recv().await?);
+        }
+        for _ in 0..slices.len() {
+            self.apply_slice_change(slices.recv().await?);
+        }
+        Some(())
     }
 
     /// Returns true if both snapshots yield the same DNS records. Endpoints matter only for headless Services.
@@ -177,34 +216,10 @@ pub(crate) async fn run(
     let (kernel_sender, kernel) = watch::channel(Arc::new(Services::default()));
     let mut kernel_task = tokio::spawn(sync_rules_loop(network.clone(), kernel, shutdown.clone()));
     let mut current = Services::default();
-    let mut last_sync = Instant::now();
-    loop {
-        let mut changed = tokio::select! {
-            change = services.recv() => match change {
-                Some(change) => current.apply_service_change(change),
-                None => break,
-            },
-            change = slices.recv() => match change {
-                Some(change) => current.apply_slice_change(change),
-                None => break,
-            },
-            () = shutdown.cancelled() => break,
-        };
-        if !changed {
-            continue;
-        }
-        let deadline = tokio::time::sleep_until(last_sync + MIN_SYNC_INTERVAL);
-        tokio::pin!(deadline);
-        // Check the elapsed time before awaiting the timer. Even a timer whose deadline has passed does not complete
-        // until the runtime's next timer tick, which would delay the sync.
-        while last_sync.elapsed() < MIN_SYNC_INTERVAL {
-            tokio::select! {
-                () = &mut deadline => break,
-                Some(change) = services.recv() => changed |= current.apply_service_change(change),
-                Some(change) = slices.recv() => changed |= current.apply_slice_change(change),
-            }
-        }
-        last_sync = Instant::now();
+    while let Some(Some(())) = shutdown
+        .run_until_cancelled(current.apply_batch(&mut services, &mut slices))
+        .await
+    {
         let view = Arc::new(current.clone());
         // Wait for the complete lists of Services and EndpointSlices. A sync with partial lists would remove rules that
         // are still in use.
@@ -372,4 +387,28 @@ fn ipv6_service_rules(cidrs: Ipv6Cidrs) -> Option<ServiceRules<Ipv6Addr>> {
         cluster_cidr: cidrs.cluster,
         service_cidr: cidrs.services,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_of_changes_causes_one_sync_without_delay() {
+        const BACKLOG: usize = 500;
+        let (sender, mut services) = mpsc::channel(BACKLOG);
+        let (_slice_sender, mut slices) = mpsc::channel(1);
+        let (mut current, start) = (Services::default(), Instant::now());
+        let sending = async {
+            tokio::time::sleep(MAX_SYNC_INTERVAL).await;
+            for number in 0..BACKLOG {
+                let service = json!({"metadata": {"namespace": "a", "name": format!("s{number}")}});
+                sender.try_send(Change::Upsert(service)).unwrap();
+            }
+        };
+        tokio::join!(current.apply_batch(&mut services, &mut slices), sending);
+        assert_eq!(current.services.len(), BACKLOG);
+        assert_eq!(start.elapsed(), MAX_SYNC_INTERVAL);
+    }
 }
