@@ -129,13 +129,15 @@ pub trait Engine: Send + Sync + 'static {
 }
 
 /// How an engine's background work trades disk space and memory against disk writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tuning {
     /// Little temporary disk space, at the cost of more disk writes.
     ConserveSpace,
     Normal,
     /// Fewer disk writes, at the cost of more memory.
     LargeStore,
+    /// Even fewer disk writes, at the cost of more memory and temporary disk space.
+    VeryLargeStore,
 }
 
 /// The result of an operation on a checkpoint's files. Waiting for it does not block the calling thread.

@@ -86,6 +86,7 @@ mod status;
 mod sync_latency;
 mod timer;
 mod timing;
+mod tuning;
 mod watch;
 mod watcher_index;
 

@@ -11,12 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::disk_space::{CRITICAL_BYTES, MIN_RECLAIM_BYTES, RECOVERY_PERIOD, RESERVE_BYTES};
+use crate::disk_space::{CRITICAL_BYTES, MIN_RECLAIM_BYTES, RECOVERY_PERIOD};
 use crate::engine::{Column, Tuning};
 use crate::member::ReplicaStatus;
 use crate::replica::Core;
 use crate::snapshot::retention::Retention;
 use crate::state_machine::await_callback;
+use crate::tuning::{CONSERVE_BYTES, Space};
 
 /// Interval between checks whether there is space to reclaim, normally and while the replica is short of space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,10 +40,6 @@ const MAX_URGENT_BYTES: u64 = 4 << 20;
 /// snapshots and shutdown, and needs free space for its output.
 const STEP_BYTES: u64 = 64 << 20;
 const SMALL_STEP_BYTES: u64 = 8 << 20;
-/// With less free space than this, the storage engine keeps its compactions small, until twice as much is free again.
-const CONSERVE_BYTES: u64 = 4 * RESERVE_BYTES;
-/// From this size on, the storage engine uses larger write buffers, until the store has shrunk by half.
-const LARGE_STORE_BYTES: u64 = 24 << 20;
 /// When little space is free, a pass replaces the checkpoint at least this often, which releases the compacted files.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a pass waits for Raft to take a snapshot or to purge the log, and how often it checks.
@@ -111,14 +108,13 @@ impl Core {
                 continue;
             }
             let is_conserving = tuning == Tuning::ConserveSpace;
-            let conserve = free < CONSERVE_BYTES * if is_conserving { 2 } else { 1 };
-            let large_bytes = LARGE_STORE_BYTES / if tuning == Tuning::LargeStore { 2 } else { 1 };
-            let wanted = match conserve {
-                true => Tuning::ConserveSpace,
-                // Write buffers count against the quota.
-                false if !is_short && self.store_bytes() >= large_bytes => Tuning::LargeStore,
-                false => Tuning::Normal,
-            };
+            let wanted = tuning.next(&Space {
+                store_bytes: self.store_bytes(),
+                free_bytes: free,
+                quota_bytes: self.timing.quota_bytes,
+                is_short,
+            });
+            let conserve = wanted == Tuning::ConserveSpace;
             // Repeat the setting when space becomes short, because installing a snapshot resets it.
             let is_outdated = wanted != tuning || (conserve && is_short && !was_short);
             if is_outdated && self.has_room_to_work().await {

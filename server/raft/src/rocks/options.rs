@@ -10,11 +10,19 @@ const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
 /// In a large store, a compaction rewrites much more than was flushed. Its state therefore gets write buffers this many
 /// times as large. They still fit in `CRITICAL_BYTES`.
 const LARGE_STORE_BUFFER_FACTOR: u64 = 3;
+/// A very large store has even larger write buffers, collects more flushes for each compaction, and has fewer levels.
+const VERY_LARGE_BUFFER_FACTOR: u64 = 8;
+const VERY_LARGE_COMPACTION_TRIGGER: u64 = 16;
+const VERY_LARGE_BASE_LEVEL_BYTES: u64 = 256 << 20;
+/// Numbers of uncompacted flushes at which RocksDB slows down and stops writes to the state. They leave time to finish
+/// a compaction that starts at `VERY_LARGE_COMPACTION_TRIGGER`.
+const STATE_SLOWDOWN_TRIGGER: i32 = 32;
+const STATE_STOP_TRIGGER: i32 = 48;
 /// Number of write buffers per column family. When all buffers are full, writes stall and block the calling task. Such
 /// a stall should happen only if the disk cannot keep up with the writes for a long time.
 const WRITE_BUFFERS: i32 = 4;
 /// Total size of the write buffers of all column families. Exceeding it triggers a flush.
-const TOTAL_WRITE_BUFFER_BYTES: usize = 22 << 20;
+const TOTAL_WRITE_BUFFER_BYTES: usize = 96 << 20;
 /// Number of memtable flushes after which the state column family is compacted. Compactions are expensive: each flushed
 /// file is small but spans the whole key space, so a compaction rewrites the entire next level, up to 64 MiB. A higher
 /// value means fewer compactions, but makes every read check more files.
@@ -98,6 +106,8 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     // and again after a purge.
     if column == Column::State {
         options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
+        options.set_level_zero_slowdown_writes_trigger(STATE_SLOWDOWN_TRIGGER);
+        options.set_level_zero_stop_writes_trigger(STATE_STOP_TRIGGER);
         // Use Bloom filters, because most writes create a new key, so most lookups are for keys that do not exist.
         options.set_memtable_prefix_bloom_ratio(0.05);
         options.set_memtable_whole_key_filtering(true);
@@ -117,20 +127,26 @@ pub(super) fn compaction_options(
     tuning: Tuning,
     write_buffer_bytes: usize,
 ) -> [(&'static str, u64); 5] {
-    let is_small = tuning == Tuning::ConserveSpace;
     let buffer_factor = match (tuning, column) {
         (Tuning::LargeStore, Column::State) => LARGE_STORE_BUFFER_FACTOR,
+        (Tuning::VeryLargeStore, Column::State) => VERY_LARGE_BUFFER_FACTOR,
         _ => 1,
     };
-    let (file_bytes, base_level_bytes, input_bytes, flushes) = match (is_small, column) {
-        (true, _) => (4 << 20, 8 << 20, 12 << 20, 2),
-        (false, Column::State) => (
+    let (file_bytes, base_level_bytes, input_bytes, flushes) = match (tuning, column) {
+        (Tuning::ConserveSpace, _) => (4 << 20, 8 << 20, 12 << 20, 2),
+        (Tuning::VeryLargeStore, Column::State) => (
+            FILE_BYTES,
+            VERY_LARGE_BASE_LEVEL_BYTES,
+            25 * FILE_BYTES,
+            VERY_LARGE_COMPACTION_TRIGGER,
+        ),
+        (_, Column::State) => (
             FILE_BYTES,
             BASE_LEVEL_BYTES,
             25 * FILE_BYTES,
             STATE_COMPACTION_TRIGGER as u64,
         ),
-        (false, _) => (FILE_BYTES, BASE_LEVEL_BYTES, 25 * FILE_BYTES, 4),
+        _ => (FILE_BYTES, BASE_LEVEL_BYTES, 25 * FILE_BYTES, 4),
     };
     [
         (
