@@ -30,6 +30,9 @@ const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-bala
 const PORTS_ERROR: &str = "LoadBalancerPortsError";
 /// The `loadBalancerClass` that exposes a Service on the node IPs even if address pools exist.
 const NODES_CLASS: &str = "trireme.io/nodes";
+/// Maximum number of nodes whose IPs a Service lists. Every agent receives the list and has a rule for each IP, so the
+/// cost of an unlimited list would grow with the square of the cluster's size.
+const MAX_EXPOSED_NODES: usize = 256;
 
 pub(crate) struct LoadBalancerController;
 
@@ -188,8 +191,12 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
                     hosts.as_ref().is_none_or(|hosts| hosts.contains(name))
                 });
                 let families = backend::ip_families(service);
-                let addresses = nodes.flat_map(|node| addresses(node));
+                let addresses = nodes
+                    .map(|node| addresses(node))
+                    .filter(|it| !it.is_empty());
                 exposure.addresses = addresses
+                    .take(MAX_EXPOSED_NODES)
+                    .flatten()
                     .filter(|address| families.iter().any(|it| backend::is_in_family(address, it)))
                     .collect();
                 if ingress_ips(service).is_empty() && !exposure.addresses.is_empty() {

@@ -70,6 +70,25 @@ fn load_balancer_uses_ready_node_ips() {
 }
 
 #[test]
+fn load_balancer_lists_a_limited_number_of_ready_nodes() {
+    let mut world = World::new(1);
+    let address = |number: usize| format!("192.168.{}.{}", number / 100, number % 100 + 1);
+    for number in 0..260 {
+        let ready = if number == 0 { "Unknown" } else { "True" };
+        let node = node(&format!("n{number:03}"), &address(number), ready);
+        world.create(kinds::NODE, node).unwrap();
+    }
+    world
+        .create(kinds::SERVICE, service("open", "LoadBalancer"))
+        .unwrap();
+    world.settle();
+    assert_eq!(
+        addresses(&world, "open"),
+        Vec::from_iter((1..=256).map(address))
+    );
+}
+
+#[test]
 fn port_conflict_blocks_newer_service_until_port_is_freed() {
     let mut world = World::new(2);
     let node = node("a", "192.168.7.9", "True");
