@@ -21,6 +21,10 @@ use crate::mesh::read_off_runtime;
 /// Minimum interval between evaluations of the mesh objects' status. A burst of changes, such as `kubectl apply` of a
 /// directory, is then evaluated only once, after all the objects that refer to each other have been created.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
+/// An evaluation visits all Services, and holds up updates of the mesh. In a large cluster, the interval is therefore this
+/// many times as long as the last evaluation took, up to `MAX_DEBOUNCE_INTERVAL`.
+const DEBOUNCE_FACTOR: u32 = 50;
+const MAX_DEBOUNCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a write was rejected. The quota or admission policy that rejected the write would probably reject an
 /// immediate retry too.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(3);
@@ -63,7 +67,7 @@ pub async fn run(
 ) {
     // This controller writes only objects of built-in kinds, so it does not need the kinds that CRDs define.
     let kinds = Kinds::built_in();
-    let mut settled = false;
+    let (mut settled, mut debounce) = (false, DEBOUNCE_INTERVAL);
     let mut recorded = BTreeSet::new();
     let mut repeat_at = Instant::now() + WARNING_INTERVAL;
     loop {
@@ -73,21 +77,23 @@ pub async fn run(
                 repeat_at = Instant::now() + WARNING_INTERVAL;
             }
             changed = changes.changed(), if settled => if changed.is_err() { return },
-            () = tokio::time::sleep(DEBOUNCE_INTERVAL), if !settled => {}
+            () = tokio::time::sleep(debounce), if !settled => {}
             () = shutdown.cancelled() => return,
         }
         if settled {
-            // A change has just arrived. Go through the loop again to wait for `DEBOUNCE_INTERVAL`, so that a burst of
+            // A change has just arrived. Go through the loop again to wait for `debounce`, so that a burst of
             // changes is evaluated only once.
             settled = false;
             continue;
         }
         changes.mark_unchanged();
-        let now = jiff::Timestamp::now();
+        let (now, start) = (jiff::Timestamp::now(), Instant::now());
         let analysis = read_off_runtime(&source, move |mesh| (plan(mesh, now), warnings(mesh)));
         let Some((plan, warnings)) = analysis.await else {
             continue;
         };
+        debounce =
+            (start.elapsed() * DEBOUNCE_FACTOR).clamp(DEBOUNCE_INTERVAL, MAX_DEBOUNCE_INTERVAL);
         record_new(&executor.recorder, &mut recorded, warnings, now);
         if plan.is_empty() {
             settled = true;

@@ -101,13 +101,6 @@ async fn list_and_watch(
     }
     let revision = replica.revision();
     let kinds = Mesh::watched();
-    let mut all = Vec::new();
-    for &kind in kinds {
-        match list(replica, kind, revision, slice).await {
-            Ok(objects) => all.extend(objects.into_iter().map(|it| (kind, Change::Upsert(it)))),
-            Err(error) => return error,
-        }
-    }
     let mut watch = match stored::watch(replica, revision) {
         Ok(watch) => watch,
         Err(error) => return error,
@@ -117,15 +110,11 @@ async fn list_and_watch(
         source.restart();
     }
     // Proxies receive no configuration until `complete` is called, so the list can be applied in parts.
-    let mut rest = all.into_iter();
-    while !rest.as_slice().is_empty() {
-        source.apply(std::iter::from_fn(|| match slice.is_exhausted() {
-            true => None,
-            false => rest.next(),
-        }));
-        slice.yield_if_exhausted().await;
+    for &kind in kinds {
+        if let Err(error) = load(replica, source, kind, revision, slice).await {
+            return error;
+        }
     }
-    drop(rest);
     source.complete();
     drop(guard);
     conditions.send_modify(|round| *round += 1);
@@ -183,13 +172,15 @@ async fn list_and_watch(
     }
 }
 
-/// Reads the objects of one kind that the mesh uses, page by page.
-async fn list(
+/// Feeds the objects of one kind to the mesh, page by page. Decoded objects are much larger than what the mesh keeps of
+/// them, so only one page is decoded at a time.
+async fn load(
     replica: &Replica,
-    kind: &Kind,
+    source: &MeshSource,
+    kind: &'static Kind,
     revision: Revision,
     slice: &TimeSlice,
-) -> Result<Vec<Value>, String> {
+) -> Result<(), String> {
     let (start, end) = stored::prefix_range(&kind.prefix(None));
     let mut request = RangeRequest {
         start,
@@ -199,19 +190,18 @@ async fn list(
         skip_count: true,
         ..RangeRequest::default()
     };
-    let mut objects = Vec::new();
     loop {
         slice.yield_if_exhausted().await;
         let page = replica.range(&request).map_err(|error| error.to_string())?;
-        objects.extend(
+        source.apply(
             page.kvs
                 .iter()
                 .filter(|kv| std::str::from_utf8(&kv.key).is_ok_and(|key| is_watched(kind, key)))
-                .filter_map(|kv| read(kind, kv)),
+                .filter_map(|kv| Some((kind, Change::Upsert(read(kind, kv)?)))),
         );
         match page.kvs.last() {
             Some(last) if page.more => request.start = [&last.key[..], &[0]].concat().into(),
-            _ => return Ok(objects),
+            _ => return Ok(()),
         }
     }
 }

@@ -70,7 +70,8 @@ pub struct View {
     pub registry: Registry,
     pub slices: Typed<Slice>,
     slices_of_service: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
-    slices_of_pod: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
+    /// Pairs of a pod and an EndpointSlice that lists it. A set for each pod would take several times the memory.
+    slices_of_pod: BTreeSet<(ObjectKey, ObjectKey)>,
     pub pods: Typed<Pod>,
     pub localities: BTreeMap<String, Locality>,
     /// The labels of each namespace.
@@ -304,7 +305,7 @@ impl View {
         if let Some(before) = &before {
             unlink(&mut self.slices_of_service, &before.service, key);
             for pod in before.pods() {
-                unlink(&mut self.slices_of_pod, pod, key);
+                self.slices_of_pod.remove(&(pod.clone(), key.clone()));
             }
             self.slices.remove(key);
         }
@@ -312,8 +313,7 @@ impl View {
             let link = self.slices_of_service.entry(after.service.clone());
             link.or_default().insert(key.clone());
             for pod in after.pods() {
-                let link = self.slices_of_pod.entry(pod.clone());
-                link.or_default().insert(key.clone());
+                self.slices_of_pod.insert((pod.clone(), key.clone()));
             }
             self.slices.insert(key.clone(), after.clone());
         }
@@ -354,10 +354,9 @@ impl View {
             invalidation.conditions = true;
             let services: BTreeSet<ObjectKey> = self
                 .slices_of_pod
-                .get(key)
-                .into_iter()
-                .flatten()
-                .filter_map(|slice| Some(self.slices.get(slice)?.service.clone()))
+                .range((key.clone(), ObjectKey::default())..)
+                .take_while(|(pod, _)| pod == key)
+                .filter_map(|(_, slice)| Some(self.slices.get(slice)?.service.clone()))
                 .collect();
             for service in &services {
                 self.invalidate_service_endpoints(service, &mut invalidation);

@@ -33,7 +33,7 @@ impl TimeSlice {
         .await
     }
 
-    pub fn is_exhausted(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.poll_started_at().elapsed() >= MAX_POLL_TIME
     }
 
