@@ -46,6 +46,7 @@ pub use cluster::{Backup, ca_bundle, join, renew};
 pub use connect::{Dialer, Stream, tcp_dialer};
 pub use error::Error;
 pub use event::{Event, EventRecorder, EventWriter, events};
+pub use heartbeat::HeartbeatSender;
 pub use informer::{Change, Informer, InformerOptions};
 pub use members::persist_servers;
 pub use tls::{TlsError, certificate_sha256, client_config, live_config, pinned_config};

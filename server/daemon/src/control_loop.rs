@@ -12,6 +12,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +20,7 @@ use trireme_api::Api;
 use trireme_controllers::{
     Action, Configuration, Controller, Object, ObjectKey, Plan, Transition, View, scheduler,
 };
+use trireme_dashboard::ViewRequest;
 use trireme_identity::CertificateAuthority;
 use trireme_model::kinds::{self, Kind};
 use trireme_state::Revision;
@@ -128,7 +130,7 @@ impl ControlLoop {
         ControlLoop {
             executor,
             heartbeats,
-            inherited: standby::all_keys(&view),
+            inherited: Vec::new(),
             view,
             view_revision: 0,
             controllers: trireme_controllers::controllers(configuration),
@@ -147,6 +149,7 @@ impl ControlLoop {
         api: Arc<Api>,
         ca: Arc<CertificateAuthority>,
         mut informer: Informer,
+        requests: mpsc::Receiver<ViewRequest>,
         shutdown: CancellationToken,
     ) {
         // A newly elected leader may not yet have applied everything that its predecessor committed.
@@ -154,7 +157,11 @@ impl ControlLoop {
         // Dropping this future does not stop the loop's thread, so a drop guard cancels the thread's token.
         let shutdown = shutdown.child_token();
         let _cancel_on_drop = shutdown.clone().drop_guard();
-        on_own_thread(async move { self.run_on_thread(api, &ca, informer, shutdown).await }).await;
+        on_own_thread(async move {
+            self.run_on_thread(api, &ca, informer, requests, shutdown)
+                .await
+        })
+        .await;
     }
 
     async fn run_on_thread(
@@ -162,8 +169,10 @@ impl ControlLoop {
         api: Arc<Api>,
         ca: &CertificateAuthority,
         mut informer: Informer,
+        mut requests: mpsc::Receiver<ViewRequest>,
         shutdown: CancellationToken,
     ) {
+        self.inherited = standby::all_keys(&self.view);
         let mut served = api.subscribe_kinds();
         served.mark_changed();
         let (mut wake, mut last_iteration) = (Instant::now(), None);
@@ -181,6 +190,12 @@ impl ControlLoop {
                     self.view.set_pod_usage(usage.pods);
                     self.view.set_metric_responses(usage.query_adapters);
                     self.queue_metrics_consumers();
+                }
+                Some(request) = requests.recv(), if informer.synced_revision().is_some() => {
+                    // In a small cluster, the dashboard can afford linearizable lists.
+                    if self.view.pod_count() >= standby::MIN_PODS {
+                        request.respond(&self.view);
+                    }
                 }
                 update = informer.next() => self.apply_update(update, &mut informer),
                 Some(finished) = self.running.join_next() => self.finish(finished),

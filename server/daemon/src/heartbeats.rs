@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use tokio::sync::{Notify, oneshot};
-use tonic::{Code, Request, Response, Status};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Request, Response, Status, Streaming};
 use trireme_api::{Identity, Permission};
 use trireme_model::heartbeat::lease_renew_interval;
 use trireme_proto::v1::heartbeats_server::Heartbeats;
@@ -25,6 +27,8 @@ const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a follower tries to relay a batch. It covers several elections, and is less than half of the grace period.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
+/// A stream ends after about ten minutes, so that the node is authenticated again.
+const MAX_HEARTBEATS_PER_STREAM: usize = 200;
 
 type Reply = Result<HeartbeatReply, Status>;
 
@@ -66,6 +70,17 @@ impl HeartbeatService {
     pub fn set_node_count(&self, nodes: Option<usize>) {
         let interval = nodes.map(lease_renew_interval).unwrap_or_default();
         self.state().reply.lease_renew_seconds = interval.as_secs() as u32;
+    }
+
+    /// Adds a heartbeat to the current batch. The future resolves when the leader has received that batch.
+    fn add_to_batch(&self, node: String) -> impl Future<Output = Reply> + use<> {
+        let (sender, receiver) = oneshot::channel();
+        self.state().waiting.insert(node, sender);
+        self.has_waiting.notify_one();
+        async {
+            let replaced = |_| Status::aborted("the node has sent a newer heartbeat");
+            receiver.await.map_err(replaced)?
+        }
     }
 
     /// Records heartbeats if this server is the leader of a quorum.
@@ -131,25 +146,33 @@ fn until_batch_end(now: Timestamp) -> Duration {
     BATCH_INTERVAL - Duration::from_nanos(elapsed as u64)
 }
 
+pub struct HeartbeatEndpoint {
+    pub service: Arc<HeartbeatService>,
+    /// Ends the streams, which would otherwise delay a graceful shutdown.
+    pub shutdown: CancellationToken,
+}
+
 #[tonic::async_trait]
-impl Heartbeats for HeartbeatService {
+impl Heartbeats for HeartbeatEndpoint {
+    type SendStream = BoxStream<'static, Reply>;
+
     async fn send(
         &self,
-        request: Request<SendHeartbeatRequest>,
-    ) -> Result<Response<HeartbeatReply>, Status> {
+        request: Request<Streaming<SendHeartbeatRequest>>,
+    ) -> Result<Response<Self::SendStream>, Status> {
         let node = request
             .extensions()
             .get::<Identity>()
             .and_then(Identity::node);
         let node =
             node.ok_or_else(|| Status::permission_denied("only nodes may send heartbeats"))?;
-        let (sender, receiver) = oneshot::channel();
-        self.state().waiting.insert(node.to_owned(), sender);
-        self.has_waiting.notify_one();
-        let reply = receiver
-            .await
-            .map_err(|_| Status::aborted("the node has sent a newer heartbeat"))?;
-        reply.map(Response::new)
+        let (service, node) = (self.service.clone(), node.to_owned());
+        let replies = request
+            .into_inner()
+            .take(MAX_HEARTBEATS_PER_STREAM)
+            .and_then(move |_| service.add_to_batch(node.clone()))
+            .take_until(self.shutdown.child_token().cancelled_owned());
+        Ok(Response::new(replies.boxed()))
     }
 
     async fn relay(
@@ -157,7 +180,7 @@ impl Heartbeats for HeartbeatService {
         request: Request<RelayHeartbeatsRequest>,
     ) -> Result<Response<HeartbeatReply>, Status> {
         Permission::RelayHeartbeats.require(&request)?;
-        let reply = self.receive(&request.get_ref().nodes);
+        let reply = self.service.receive(&request.get_ref().nodes);
         reply
             .map(Response::new)
             .ok_or_else(|| Status::failed_precondition("this server is not the leader"))

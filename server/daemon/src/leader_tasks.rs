@@ -6,6 +6,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trireme_api::Api;
 use trireme_client::{Client, ClientConfig, JoinToken};
+use trireme_dashboard::SharedView;
 use trireme_identity::CertificateAuthority;
 use trireme_raft::Replica;
 use trireme_xds_server::MeshSource;
@@ -28,6 +29,7 @@ pub struct LeaderInputs {
     pub mesh_changes: tokio::sync::watch::Receiver<u64>,
     pub heartbeats: Arc<HeartbeatService>,
     pub nodes: NodeOptions,
+    pub shared_view: SharedView,
 }
 
 /// Starts the leader's tasks when this server becomes the leader, and stops them when it loses leadership.
@@ -59,7 +61,12 @@ pub async fn supervise_leader_tasks(
         }
         if !now.is_leader && standby.is_none() {
             let stop = shutdown.child_token();
-            let task = Standby::run(replica.clone(), api.subscribe_kinds(), stop.clone());
+            let task = Standby::run(
+                replica.clone(),
+                api.subscribe_kinds(),
+                inputs.shared_view.clone(),
+                stop.clone(),
+            );
             standby = Some((stop.drop_guard(), tokio::spawn(task)));
         }
         if now.is_leader && leader_tasks.is_none() {
@@ -177,7 +184,13 @@ async fn run_leader_tasks(
             inputs.mesh_changes,
             stop.clone(),
         ),
-        control_loop.run(api.clone(), ca, standby.informer, stop.clone()),
+        control_loop.run(
+            api.clone(),
+            ca,
+            standby.informer,
+            inputs.shared_view.serve(),
+            stop.clone()
+        ),
         crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
         crate::api_endpoints::publish(replica, api.clone(), stop.clone()),
         publish_initial_token(client, directory, identity.restored, stop),

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_api::{ApiConfig, GrpcServices, Limits};
 use trireme_client::JoinToken;
-use trireme_dashboard::Dashboard;
+use trireme_dashboard::{Dashboard, SharedView};
 use trireme_identity::{OptionalClientAuth, ReloadableCertificate};
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::heartbeats_server::HeartbeatsServer;
@@ -31,7 +31,7 @@ use crate::cluster::ClusterService;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity, port_of};
 use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
-use crate::heartbeats::HeartbeatService;
+use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
 use crate::join::join;
 use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
 use crate::membership::become_member;
@@ -220,7 +220,13 @@ pub async fn run(
         source: mesh_source.clone(),
         peers: Peers::new(client_tls.clone()),
     };
-    let dashboard = Dashboard::new(replica.clone(), client_tls.clone(), stop.clone());
+    let shared_view = SharedView::default();
+    let dashboard = Dashboard::new(
+        replica.clone(),
+        client_tls.clone(),
+        shared_view.clone(),
+        stop.clone(),
+    );
     tokio::spawn(dashboard.clone().run_expiry());
     let heartbeats = Arc::new(HeartbeatService::new(
         replica.clone(),
@@ -228,7 +234,10 @@ pub async fn run(
     ));
     let _heartbeat_relay = AbortOnDropHandle::new(tokio::spawn(heartbeats.clone().run_relay()));
     let services = GrpcServices::default()
-        .with(HeartbeatsServer::from_arc(heartbeats.clone()))
+        .with(HeartbeatsServer::new(HeartbeatEndpoint {
+            service: heartbeats.clone(),
+            shutdown: stop.clone(),
+        }))
         .with(dashboard.reports(crate::mesh::admit(mesh_source.clone())))
         .with(ClusterServer::new(cluster))
         .with(MeshServer::new(mesh_service));
@@ -288,6 +297,7 @@ pub async fn run(
         mesh_changes: conditions,
         heartbeats,
         nodes: options.nodes,
+        shared_view,
     };
     tracing::info!(
         name = identity.name,

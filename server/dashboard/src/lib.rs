@@ -24,6 +24,7 @@ mod hub;
 mod placement;
 mod query;
 mod servers;
+mod shared_view;
 mod stream;
 mod tap;
 mod traces;
@@ -39,6 +40,7 @@ use trireme_raft::Replica;
 
 pub use files::{ROOT, file};
 pub use query::{QueryResponse, path_of};
+pub use shared_view::{SharedView, ViewRequest};
 pub use stream::Reports;
 pub use tap::Tapped;
 pub use traffic::{Row, Traffic};
@@ -49,7 +51,8 @@ pub struct Dashboard {
     servers: servers::Servers,
     /// Limits the server to computing one scheduling explanation at a time, because each explanation reads all pods and
     /// nodes.
-    explaining: Semaphore,
+    explaining: Arc<Semaphore>,
+    view: SharedView,
     shutdown: CancellationToken,
 }
 
@@ -58,12 +61,14 @@ impl Dashboard {
     pub fn new(
         replica: Arc<Replica>,
         tls: rustls::ClientConfig,
+        view: SharedView,
         shutdown: CancellationToken,
     ) -> Arc<Dashboard> {
         Arc::new(Dashboard {
             hub: Arc::default(),
             servers: servers::Servers::new(replica, tls),
-            explaining: Semaphore::new(1),
+            explaining: Arc::new(Semaphore::new(1)),
+            view,
             shutdown,
         })
     }

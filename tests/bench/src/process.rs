@@ -22,7 +22,10 @@ pub fn allow_connections(connections: usize) -> anyhow::Result<()> {
 
 /// A child process that is killed when dropped.
 pub struct Process {
+    command: Command,
     child: Child,
+    /// The CPU time of the children that `restart` has replaced.
+    earlier_cpu_nanos: u64,
     name: String,
 }
 
@@ -31,9 +34,20 @@ impl Process {
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let child = command.spawn().with_context(|| format!("{command:?}"))?;
         Ok(Process {
+            command,
             child,
+            earlier_cpu_nanos: 0,
             name: name.to_owned(),
         })
+    }
+
+    /// Kills the process if it still runs, and starts it again.
+    pub fn restart(&mut self) -> anyhow::Result<()> {
+        self.earlier_cpu_nanos = self.cpu_nanos()?;
+        self.child.kill()?;
+        self.child.wait()?;
+        self.child = self.command.spawn()?;
+        Ok(())
     }
 
     pub fn id(&self) -> u32 {
@@ -67,11 +81,17 @@ impl Process {
             .into_iter()
             .map(cpu_nanos)
             .sum::<std::io::Result<u64>>()
+            .map(|nanos| nanos + self.earlier_cpu_nanos)
             .with_context(|| format!("failed to read the CPU clock of {}", self.name))
     }
 
     pub fn resident_bytes(&self) -> anyhow::Result<u64> {
         self.process_tree().into_iter().map(resident_bytes).sum()
+    }
+
+    /// Returns the largest RSS that the process has had, in bytes.
+    pub fn peak_resident_bytes(&self) -> anyhow::Result<u64> {
+        Ok(kibibytes(self.id(), "status", "VmHWM:")? * 1024)
     }
 
     /// Returns the proportional set size (PSS) in bytes.

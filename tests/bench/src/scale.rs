@@ -43,7 +43,7 @@ pub struct Options {
     /// Renew Leases on Trireme as the kubelet does, instead of sending heartbeats as Trireme's agent does.
     #[arg(long)]
     kubelet_leases: bool,
-    /// Kill Trireme's leader when half of the pods have started. Needs three servers.
+    /// Kill Trireme's leader when half of the pods have started, and restart it 15 s later. Needs three servers.
     #[arg(long)]
     kill_leader: bool,
     /// Skip the rolling update and the deletion.
@@ -77,7 +77,9 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         !options.kill_leader || options.servers == 3,
         "--kill-leader needs --servers 3"
     );
-    crate::process::allow_connections(options.nodes as usize)?;
+    crate::process::allow_connections(
+        options.nodes as usize * (1 + usize::from(options.kill_leader)),
+    )?;
     let (trireme, kubernetes) = crate::until_interrupted(measure(&options)).await?;
     table::print(&options, &trireme, kubernetes.as_ref());
     Ok(())

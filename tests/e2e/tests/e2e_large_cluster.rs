@@ -45,6 +45,37 @@ fn events(kubectl: &Kubectl, reason: &str) -> Result<String> {
     ])
 }
 
+/// Checks that a server's dashboard explains a pending pod without listing all `pods`.
+fn explains_without_listing(cluster: &Cluster, server: &str, pod: &str, pods: usize) -> Result<()> {
+    let (kubectl, machine) = (cluster.kubectl("1.37")?, cluster.machine(server)?);
+    let address = machine["address"].as_str().context("no address")?;
+    let get = |path: &str| {
+        kubectl.ok(&[
+            "get",
+            "--raw",
+            path,
+            &format!("--server=https://{address}:6443"),
+        ])
+    };
+    let listed = || {
+        let metrics = get("/metrics")?;
+        let value = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("trireme_list_evaluated_objects_total "));
+        anyhow::Ok(value.context("the metric is missing")?.parse::<usize>()?)
+    };
+    let before = listed()?;
+    let explanation = get(&format!(
+        "/dashboard/api/placement?namespace=default&pod={pod}"
+    ))?;
+    ensure!(
+        explanation.contains("requests scheduler none") && explanation.contains(NODES[0]),
+        "{explanation}"
+    );
+    ensure!(listed()? - before < pods, "{server} listed the pods");
+    Ok(())
+}
+
 #[test]
 fn heartbeats_keep_nodes_ready_between_rare_lease_renewals() -> Result<()> {
     let size = ["--servers", "3", "--nodes", "2", "--no-sample"];
@@ -121,6 +152,9 @@ fn a_new_leader_continues_from_its_standby_view() -> Result<()> {
     };
     let before = pods()?;
     ensure!(before.len() == PODS, "{} pods", before.len());
+    for server in ["server-1", "server-2", "server-3"] {
+        explains_without_listing(&cluster, server, before.first().context("no pod")?, PODS)?;
+    }
     let healthy = ready_condition(&kubectl, NODES[0])?;
 
     // No event tells the new leader about the lost node, so it must reconcile the objects that were already in its view.

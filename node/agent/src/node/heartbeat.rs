@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use trireme_client::{Error, PatchType};
+use trireme_client::{Error, HeartbeatSender, PatchType};
 use trireme_model::heartbeat::{self, INTERVAL, LEASE_NAMESPACE};
 use trireme_model::kinds::LEASE;
 
@@ -37,12 +37,13 @@ fn ticker() -> Interval {
 
 async fn run_heartbeats(context: &NodeContext, renew_interval: watch::Sender<Duration>) {
     let (client, mut ticker) = (&context.client, ticker());
+    let sender = HeartbeatSender::new(client.clone());
     loop {
         ticker.tick().await;
         let is_probe = *renew_interval.borrow() <= INTERVAL;
         let reply = match is_probe {
             true => client.send_heartbeat().await,
-            false => hedged(|| client.send_heartbeat(), || client.fail_over()).await,
+            false => hedged(|| sender.send(), || client.fail_over()).await,
         };
         let interval = match reply {
             Ok(reply) if reply.lease_renew_seconds == 0 => continue,

@@ -57,6 +57,10 @@ impl View {
         self.objects.pods.values()
     }
 
+    pub fn pod_count(&self) -> usize {
+        self.objects.pods.len()
+    }
+
     /// Returns the pods bound to a node, whether or not the node exists.
     pub fn pods_on<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Pod>> {
         self.index

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_controllers::{ObjectKey, View};
+use trireme_dashboard::SharedView;
 use trireme_model::kinds::{Kind, Kinds, POD};
 use trireme_raft::Replica;
 use trireme_state::{Event, EventKind, RangeRequest};
@@ -19,7 +20,7 @@ use crate::informer::{Informer, InformerUpdate, changes};
 use crate::stored;
 
 /// With fewer pods, a new leader loads its view in about a second, and the followers save the memory.
-const MIN_PODS: usize = 5000;
+pub(super) const MIN_PODS: usize = 5000;
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Events are collected for this long, so that a pod that is created, bound and started is decoded only once.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,19 +44,22 @@ impl Standby {
     pub async fn run(
         replica: Arc<Replica>,
         served: watch::Receiver<Arc<Kinds>>,
+        shared: SharedView,
         stop: CancellationToken,
     ) -> Option<Standby> {
         stop.run_until_cancelled(wait_until_large(&replica)).await?;
         on_own_thread(async move {
             let mut standby = Standby::empty(replica);
-            stop.run_until_cancelled(standby.follow(served)).await;
+            stop.run_until_cancelled(standby.follow(served, &shared))
+                .await;
             standby
         })
         .await
     }
 
     /// Never returns. Cancel-safe.
-    async fn follow(&mut self, mut served: watch::Receiver<Arc<Kinds>>) {
+    async fn follow(&mut self, mut served: watch::Receiver<Arc<Kinds>>, shared: &SharedView) {
+        let mut requests = shared.serve();
         served.mark_changed();
         let mut is_loaded = false;
         loop {
@@ -65,6 +69,9 @@ impl Standby {
                     let kinds = served.borrow_and_update().clone();
                     self.informer.set_kinds(&kinds);
                     self.view.set_kinds(kinds);
+                }
+                Some(request) = requests.recv(), if self.informer.synced_revision().is_some() => {
+                    request.respond(&self.view);
                 }
                 update = self.informer.next() => self.apply(update),
             }

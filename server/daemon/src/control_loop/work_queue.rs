@@ -21,6 +21,10 @@ const MAX_PLANS_PER_CONTROLLER: usize = 16;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// Long timers are rounded up to a common tick. The timers of thousands of nodes then wake the loop a few times per
+/// second, and fire in the order of their keys.
+const MIN_ALIGNED_DELAY: Duration = Duration::from_secs(5);
+const TIMER_TICK: Duration = Duration::from_millis(100);
 /// Changes are batched once this many different items have written within `LOAD_WINDOW`. One rollout has about five.
 const BUSY_ITEMS: usize = 100;
 const LOAD_WINDOW: Duration = Duration::from_secs(3);
@@ -45,6 +49,7 @@ enum State {
 
 pub struct WorkQueue {
     now: Instant,
+    created_at: Instant,
     states: HashMap<WorkItem, State>,
     ready: FairQueue,
     batched: VecDeque<(Instant, WorkItem)>,
@@ -67,6 +72,7 @@ impl WorkQueue {
     pub fn new(now: Instant) -> WorkQueue {
         WorkQueue {
             now,
+            created_at: now,
             states: HashMap::new(),
             ready: FairQueue::default(),
             batched: VecDeque::new(),
@@ -115,7 +121,13 @@ impl WorkQueue {
 
     /// Adds the item after a delay, unless it already has an earlier timer.
     pub fn add_after(&mut self, item: WorkItem, delay: Duration) {
-        let due = self.now + delay;
+        let mut due = self.now + delay;
+        if delay >= MIN_ALIGNED_DELAY {
+            let ticks = (due - self.created_at)
+                .as_nanos()
+                .div_ceil(TIMER_TICK.as_nanos());
+            due = self.created_at + Duration::from_nanos_u128(ticks * TIMER_TICK.as_nanos());
+        }
         if let Some(known) = self.due.get(&item) {
             if *known <= due {
                 return;

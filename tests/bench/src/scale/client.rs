@@ -1,10 +1,12 @@
 //! A Kubernetes client with one HTTP/2 connection. It retries temporary failures, on another server if necessary.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
 use bytes::Bytes;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{SendRequest, handshake};
@@ -21,13 +23,21 @@ use crate::release::client::JSON;
 /// Delay before a retry. It equals the `Retry-After` of an overloaded API server.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-type Sender = SendRequest<Full<Bytes>>;
+pub type Body = UnsyncBoxBody<Bytes, Infallible>;
+type Sender = SendRequest<Body>;
 
 pub struct Client {
     tls: TlsConnector,
     addresses: Vec<String>,
+    first_server: usize,
     /// The number of the next server to dial, and the current connection.
-    connection: Mutex<(usize, Option<Sender>)>,
+    connection: Mutex<(usize, Option<Connection>)>,
+}
+
+struct Connection {
+    sender: Sender,
+    /// A second handle of the socket, to close it while it has open streams. Set only after a failover.
+    socket: Option<socket2::Socket>,
 }
 
 /// A watch event, with the few fields that the benchmark reads.
@@ -62,26 +72,41 @@ impl Client {
         Client {
             tls: Arc::new(tls).into(),
             addresses,
+            first_server,
             connection: Mutex::new((first_server, None)),
         }
     }
 
     async fn sender(&self) -> anyhow::Result<Sender> {
         let (next, current) = &mut *self.connection.lock().await;
-        if let Some(sender) = current.as_ref().filter(|it| !it.is_closed()) {
-            return Ok(sender.clone());
+        if let Some(open) = current.as_ref().filter(|it| !it.sender.is_closed()) {
+            return Ok(open.sender.clone());
         }
         let address = &self.addresses[*next % self.addresses.len()];
+        let has_failed_over = *next != self.first_server;
         *next += 1;
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
+        let socket = has_failed_over
+            .then(|| socket2::SockRef::from(&stream).try_clone())
+            .transpose()?;
         let stream = self
             .tls
             .connect(stream.peer_addr()?.ip().into(), stream)
             .await?;
         let (sender, connection) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
         tokio::spawn(connection);
-        Ok(current.insert(sender).clone())
+        Ok(current.insert(Connection { sender, socket }).sender.clone())
+    }
+
+    /// If the client has failed over, makes it reconnect to its first server.
+    pub async fn return_to_first_server(&self) {
+        let (next, current) = &mut *self.connection.lock().await;
+        if let Some(socket) = current.as_mut().and_then(|it| it.socket.take()) {
+            (*next, *current) = (self.first_server, None);
+            // The connection may already be closed.
+            let _ = socket.shutdown(std::net::Shutdown::Both);
+        }
     }
 
     /// Sends a request once, and returns the response with its body unread.
@@ -90,14 +115,14 @@ impl Client {
         method: &Method,
         path: &str,
         content_type: &str,
-        body: Bytes,
+        body: Body,
     ) -> anyhow::Result<Response<Incoming>> {
         let request = Request::builder()
             .method(method)
             .uri(format!("https://127.0.0.1{path}"))
             .header(header::CONTENT_TYPE, content_type)
             .header(header::USER_AGENT, "bench")
-            .body(Full::new(body))?;
+            .body(body)?;
         Ok(self.sender().await?.send_request(request).await?)
     }
 
@@ -114,7 +139,14 @@ impl Client {
             _ => JSON,
         };
         loop {
-            if let Ok(response) = self.send(&method, path, content_type, body.clone()).await
+            if let Ok(response) = self
+                .send(
+                    &method,
+                    path,
+                    content_type,
+                    Full::new(body.clone()).boxed_unsync(),
+                )
+                .await
                 && let status = response.status()
                 && !(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS)
                 && let Ok(body) = response.into_body().collect().await
@@ -175,7 +207,7 @@ impl Client {
         loop {
             let path =
                 format!("{path}watch=true&allowWatchBookmarks=true&resourceVersion={version}");
-            if let Ok(mut response) = self.send(&Method::GET, &path, JSON, Bytes::new()).await
+            if let Ok(mut response) = self.send(&Method::GET, &path, JSON, Body::default()).await
                 && response.status().is_success()
             {
                 let mut buffer = Vec::new();

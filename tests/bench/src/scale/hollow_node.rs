@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, StreamBody};
 use hyper::Method;
+use hyper::body::{Frame, Incoming};
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -28,6 +29,9 @@ const KUBELET_LEASE_SECONDS: u64 = 40;
 /// A gRPC frame with an empty message: a compression flag and a length.
 const EMPTY_GRPC_FRAME: &[u8] = &[0; 5];
 
+/// The requests and replies of a `Heartbeats/Send` call.
+type HeartbeatStream = (mpsc::Sender<()>, Incoming);
+
 /// Counts of pods on all nodes.
 #[derive(Default)]
 pub struct PodCounts {
@@ -38,7 +42,7 @@ pub struct PodCounts {
 
 pub struct HollowNode {
     pub number: u32,
-    pub client: Client,
+    pub client: Arc<Client>,
     pub counts: Arc<PodCounts>,
     /// True to renew the Lease as the kubelet does, false to send heartbeats as Trireme's agent does.
     pub is_kubelet: bool,
@@ -165,13 +169,18 @@ impl HollowNode {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let path = format!("{LEASES}/{}", name(self.number));
         let mut renewed: Option<Instant> = None;
+        let mut stream = None;
         loop {
             let now = ticks.tick().await;
             if self.is_kubelet {
                 self.client.patch(&path, &self.kubelet_lease()).await?;
                 continue;
             }
-            let Ok(interval) = self.heartbeat().await else {
+            let mut reply = self.heartbeat(&mut stream).await;
+            if reply.is_none() {
+                reply = self.heartbeat(&mut stream).await;
+            }
+            let Some(interval) = reply else {
                 continue;
             };
             if interval > heartbeat::INTERVAL {
@@ -185,25 +194,37 @@ impl HollowNode {
         }
     }
 
-    /// Sends one heartbeat, and returns the interval at which the Lease must be renewed, or zero if it is unknown.
-    async fn heartbeat(&self) -> anyhow::Result<Duration> {
-        let (path, body) = (
-            "/trireme.v1.Heartbeats/Send",
-            Bytes::from_static(EMPTY_GRPC_FRAME),
-        );
-        let response = self
-            .client
-            .send(&Method::POST, path, "application/grpc", body)
-            .await?;
-        match tonic::Status::from_header_map(response.headers()) {
-            Some(status) if status.code() == tonic::Code::Unimplemented => Ok(heartbeat::INTERVAL),
-            Some(status) => Err(status.into()),
+    /// Sends one heartbeat, and returns the interval at which the Lease must be renewed, or zero if it is unknown. After a
+    /// failure, the next call opens a new stream.
+    async fn heartbeat(&self, stream: &mut Option<HeartbeatStream>) -> Option<Duration> {
+        let (requests, mut replies) = match stream.take() {
+            Some(open) => open,
             None => {
-                let body = response.into_body().collect().await?.to_bytes();
-                let response =
-                    HeartbeatReply::decode(body.get(EMPTY_GRPC_FRAME.len()..).unwrap_or_default())?;
-                Ok(Duration::from_secs(response.lease_renew_seconds.into()))
+                let (requests, mut receiver) = mpsc::channel(1);
+                let frames = futures_util::stream::poll_fn(move |context| {
+                    let frame = |()| Ok(Frame::data(Bytes::from_static(EMPTY_GRPC_FRAME)));
+                    receiver.poll_recv(context).map(|next| next.map(frame))
+                });
+                let (path, body) = (
+                    "/trireme.v1.Heartbeats/Send",
+                    StreamBody::new(frames).boxed_unsync(),
+                );
+                let response = self
+                    .client
+                    .send(&Method::POST, path, "application/grpc", body)
+                    .await
+                    .ok()?;
+                if let Some(status) = tonic::Status::from_header_map(response.headers()) {
+                    return (status.code() == tonic::Code::Unimplemented)
+                        .then_some(heartbeat::INTERVAL);
+                }
+                (requests, response.into_body())
             }
-        }
+        };
+        requests.send(()).await.ok()?;
+        let frame = replies.frame().await?.ok()?.into_data().ok()?;
+        let reply = HeartbeatReply::decode(frame.get(EMPTY_GRPC_FRAME.len()..)?).ok()?;
+        *stream = Some((requests, replies));
+        Some(Duration::from_secs(reply.lease_renew_seconds.into()))
     }
 }

@@ -28,8 +28,8 @@ fn figures(phase: &Phase, pods: u32) -> Vec<(&'static str, f64)> {
     figures.extend([
         ("memory (MB)", sum(&phase.resident_bytes) / 1e6),
         (
-            "memory, largest process (MB)",
-            max(&phase.resident_bytes) / 1e6,
+            "peak of largest process (MB)",
+            max(&phase.peak_resident_bytes) / 1e6,
         ),
         (
             "bystander p99 (ms)",

@@ -3,6 +3,7 @@
 //! Each Deployment has 10 replicas and a Service, and each namespace has 50 Deployments. Throughout, a [`Bystander`]
 //! measures the write latency.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -29,6 +30,9 @@ const DEPLOYMENTS_PER_NAMESPACE: u32 = 50;
 const CONCURRENCY: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a killed leader stays down. Scheduling must resume without it.
+const RESTART_DELAY: Duration = Duration::from_secs(15);
+const REBALANCE_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 pub struct Phase {
@@ -38,6 +42,8 @@ pub struct Phase {
     pub cpu_nanos: Vec<u64>,
     /// RSS of each process at the end of the phase.
     pub resident_bytes: Vec<u64>,
+    /// The largest RSS of each process from its start to the end of the phase.
+    pub peak_resident_bytes: Vec<u64>,
     pub bystander_p99: Duration,
 }
 
@@ -54,13 +60,15 @@ pub struct Report {
 
 struct Workload<'a> {
     system: System,
+    processes: RefCell<Vec<Process>>,
+    node_clients: Vec<Arc<Client>>,
     options: &'a Options,
     admin: Client,
     bystander: Bystander,
     counts: Arc<PodCounts>,
 }
 
-pub async fn run(system: System, options: &Options) -> anyhow::Result<Report> {
+pub async fn run(mut system: System, options: &Options) -> anyhow::Result<Report> {
     let admin = system.admin(0)?;
     for namespace in ["default", "kube-node-lease"] {
         let path = format!("/api/v1/namespaces?fieldSelector=metadata.name%3D{namespace}");
@@ -68,7 +76,15 @@ pub async fn run(system: System, options: &Options) -> anyhow::Result<Report> {
             sleep(POLL_INTERVAL).await;
         }
     }
+    let node_clients = (0..options.nodes).map(|number| {
+        let user = format!("system:node:{}", hollow_node::name(number));
+        system
+            .client(&user, "system:nodes", number as usize)
+            .map(Arc::new)
+    });
     let workload = Workload {
+        node_clients: node_clients.collect::<anyhow::Result<_>>()?,
+        processes: std::mem::take(&mut system.processes).into(),
         admin,
         bystander: Bystander::start(system.admin(1)?).await?,
         counts: Arc::default(),
@@ -145,10 +161,9 @@ impl Workload<'_> {
 
     async fn start_nodes(&self) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
         let register = async |number| {
-            let user = format!("system:node:{}", hollow_node::name(number));
             let node = HollowNode {
                 number,
-                client: self.system.client(&user, "system:nodes", number as usize)?,
+                client: self.node_clients[number as usize].clone(),
                 counts: self.counts.clone(),
                 is_kubelet: self.options.kubelet_leases || self.system.raft.is_none(),
             };
@@ -172,6 +187,9 @@ impl Workload<'_> {
         let first_leader = self.system.leader().await?;
         let (rollout, scheduling_gap) =
             tokio::try_join!(self.measure("rollout", self.roll_out()), self.kill_leader())?;
+        if self.options.kill_leader {
+            self.rebalance_nodes().await;
+        }
         sleep(Duration::from_secs(self.options.settle_seconds)).await;
         let idle = async {
             sleep(Duration::from_secs(self.options.idle_seconds)).await;
@@ -305,9 +323,26 @@ impl Workload<'_> {
             return Ok(None);
         };
         kill(
-            Pid::from_raw(self.system.processes[leader].id().try_into()?),
+            Pid::from_raw(self.processes.borrow()[leader].id().try_into()?),
             Signal::SIGKILL,
         )?;
+        let restart = async {
+            sleep(RESTART_DELAY).await;
+            self.processes.borrow_mut()[leader].restart()
+        };
+        let (gap, restarted) = tokio::join!(self.longest_scheduling_gap(), restart);
+        restarted.map(|()| Some(gap))
+    }
+
+    /// Moves the nodes of the restarted server back to it, so that the later phases load all servers alike.
+    async fn rebalance_nodes(&self) {
+        for client in &self.node_clients {
+            client.return_to_first_server().await;
+            sleep(REBALANCE_INTERVAL).await;
+        }
+    }
+
+    async fn longest_scheduling_gap(&self) -> Duration {
         let mut gap = Duration::ZERO;
         while let bound = self.counts.bound.load(Ordering::Relaxed)
             && bound < self.options.pods
@@ -320,7 +355,7 @@ impl Workload<'_> {
             "{}: scheduling paused for {gap:.1?} after the leader was killed",
             self.system.name
         );
-        Ok(Some(gap))
+        gap
     }
 
     /// Runs `work`, and prints its progress.
@@ -350,9 +385,10 @@ impl Workload<'_> {
         name: &'static str,
         work: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<Phase> {
-        let processes = || self.system.processes.iter();
+        let processes = || self.processes.borrow();
         let cpu = || {
             processes()
+                .iter()
                 .map(Process::cpu_nanos)
                 .collect::<anyhow::Result<Vec<u64>>>()
         };
@@ -373,7 +409,12 @@ impl Workload<'_> {
             cpu_nanos,
             // A killed leader has no memory.
             resident_bytes: processes()
+                .iter()
                 .map(|it| it.resident_bytes().unwrap_or(0))
+                .collect(),
+            peak_resident_bytes: processes()
+                .iter()
+                .map(|it| it.peak_resident_bytes().unwrap_or(0))
                 .collect(),
             bystander_p99,
         };
