@@ -14,10 +14,13 @@ const LARGE_STORE_BUFFER_FACTOR: u64 = 3;
 const VERY_LARGE_BUFFER_FACTOR: u64 = 8;
 const VERY_LARGE_COMPACTION_TRIGGER: u64 = 16;
 const VERY_LARGE_BASE_LEVEL_BYTES: u64 = 256 << 20;
-/// Numbers of uncompacted flushes at which RocksDB slows down and stops writes to the state. They leave time to finish
-/// a compaction that starts at `VERY_LARGE_COMPACTION_TRIGGER`.
-const STATE_SLOWDOWN_TRIGGER: i32 = 32;
-const STATE_STOP_TRIGGER: i32 = 48;
+/// Under sustained writes, each flush of the log holds the newest entries and a purge of the oldest, so each compaction
+/// rewrites the whole log. With this many flushes for each compaction, an entry is rewritten about once.
+const VERY_LARGE_LOG_COMPACTION_TRIGGER: u64 = 24;
+/// Numbers of uncompacted flushes at which RocksDB slows down and stops writes. They leave time to finish a compaction
+/// that starts at the largest trigger.
+const SLOWDOWN_TRIGGER: i32 = 40;
+const STOP_TRIGGER: i32 = 56;
 /// Number of write buffers per column family. When all buffers are full, writes stall and block the calling task. Such
 /// a stall should happen only if the disk cannot keep up with the writes for a long time.
 const WRITE_BUFFERS: i32 = 4;
@@ -94,6 +97,8 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     options.set_target_file_size_base(FILE_BYTES);
     options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
     options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_TRIGGER);
+    options.set_level_zero_stop_writes_trigger(STOP_TRIGGER);
     let mut table = BlockBasedOptions::default();
     if let Ok(cache) = Cache::new_lru_cache(BLOCK_CACHE_BYTES) {
         table.set_block_cache(CACHE.get_or_init(|| cache));
@@ -106,8 +111,6 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     // and again after a purge.
     if column == Column::State {
         options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
-        options.set_level_zero_slowdown_writes_trigger(STATE_SLOWDOWN_TRIGGER);
-        options.set_level_zero_stop_writes_trigger(STATE_STOP_TRIGGER);
         // Use Bloom filters, because most writes create a new key, so most lookups are for keys that do not exist.
         options.set_memtable_prefix_bloom_ratio(0.05);
         options.set_memtable_whole_key_filtering(true);
@@ -139,6 +142,12 @@ pub(super) fn compaction_options(
             VERY_LARGE_BASE_LEVEL_BYTES,
             25 * FILE_BYTES,
             VERY_LARGE_COMPACTION_TRIGGER,
+        ),
+        (Tuning::VeryLargeStore, Column::Log) => (
+            FILE_BYTES,
+            VERY_LARGE_BASE_LEVEL_BYTES,
+            25 * FILE_BYTES,
+            VERY_LARGE_LOG_COMPACTION_TRIGGER,
         ),
         (_, Column::State) => (
             FILE_BYTES,
