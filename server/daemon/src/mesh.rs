@@ -38,9 +38,19 @@ const UNUSED_POD_FIELDS: Skip<'static> = Skip(&[
     Skip::MANAGED_FIELDS,
     (
         "spec",
-        Skip(&[("volumes", Skip::FIELD), ("tolerations", Skip::FIELD)]),
+        Skip(&[
+            ("containers", UNUSED_CONTAINER_FIELDS),
+            ("initContainers", UNUSED_CONTAINER_FIELDS),
+            ("tolerations", Skip::FIELD),
+            ("volumes", Skip::FIELD),
+        ]),
     ),
     ("status", Skip(&[("containerStatuses", Skip::FIELD)])),
+]);
+const UNUSED_CONTAINER_FIELDS: Skip<'static> = Skip(&[
+    ("env", Skip::FIELD),
+    ("resources", Skip::FIELD),
+    ("volumeMounts", Skip::FIELD),
 ]);
 
 /// Lists and watches the service mesh's objects in this server's replica, and feeds them to `source`, from which proxy

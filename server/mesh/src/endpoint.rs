@@ -1,6 +1,7 @@
 //! Resolves the endpoints of a service from EndpointSlices, ServiceEntries and WorkloadEntries.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use trireme_model::istio::WorkloadEntrySpec;
 use trireme_xds::metadata;
@@ -17,7 +18,7 @@ pub struct Endpoint {
     /// An IP address, or a hostname if the service uses DNS resolution.
     pub address: String,
     pub port: u32,
-    pub labels: BTreeMap<String, String>,
+    pub labels: Arc<BTreeMap<String, String>>,
     pub locality: Locality,
     pub weight: u32,
     pub workload: metadata::Workload,
@@ -95,7 +96,7 @@ fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint>
                 workload: workload_of(
                     pod.map_or("", |pod| &pod.workload),
                     &service.namespace,
-                    pod.map(|pod| &pod.labels),
+                    pod.map(|pod| &*pod.labels),
                 ),
                 node: endpoint.node.clone(),
                 identity: pod.and_then(|pod| identity_of(view, pod, *number)),
@@ -127,7 +128,7 @@ fn service_entry_endpoints(view: &View, service: &Service, port: &Port) -> Vec<E
         found.push(Endpoint {
             address: service.host.clone(),
             port: target,
-            labels: BTreeMap::new(),
+            labels: Arc::default(),
             locality: Locality::default(),
             weight: 1,
             workload: workload_of("", &service.namespace, None),
@@ -149,7 +150,7 @@ fn service_entry_endpoints(view: &View, service: &Service, port: &Port) -> Vec<E
                 labels: pod.labels.clone(),
                 locality: locality_of(view, pod),
                 weight: 1,
-                workload: workload_of(&pod.workload, &pod.namespace, Some(&pod.labels)),
+                workload: workload_of(&pod.workload, &pod.namespace, Some(&*pod.labels)),
                 node: pod.node.clone(),
                 identity: identity_of(view, pod, target),
             });
@@ -200,7 +201,7 @@ fn from_workload_entry(
     Some(Endpoint {
         address: entry.address.clone(),
         port: *entry.ports.get(&port.name).unwrap_or(&target),
-        labels: entry.labels.clone(),
+        labels: Arc::new(entry.labels.clone()),
         locality: Locality::parse(&locality),
         weight: entry.weight.max(1),
         workload: workload_of(name, &service.namespace, Some(&entry.labels)),

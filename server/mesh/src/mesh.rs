@@ -154,7 +154,7 @@ impl Mesh {
             address: pod.address.clone(),
             name: pod.name.clone(),
             namespace: pod.namespace.clone(),
-            labels: pod.labels.clone(),
+            labels: (*pod.labels).clone(),
             service_account: pod.service_account.clone(),
             node_name: pod.node.clone(),
             cluster_id: CLUSTER_ID.to_owned(),

@@ -325,8 +325,21 @@ impl View {
         invalidation
     }
 
+    /// Replaces a pod's labels with those of an adjacent pod if they are equal. A workload's pods have adjacent keys.
+    fn share_labels(&self, key: &ObjectKey, mut pod: Pod) -> Pod {
+        let adjacent = [
+            self.pods.range::<ObjectKey, _>(key..).next(),
+            self.pods.range::<ObjectKey, _>(..key).next_back(),
+        ];
+        let mut labels = adjacent.into_iter().flatten().map(|(_, it)| &it.labels);
+        if let Some(equal) = labels.find(|it| **it == pod.labels) {
+            pod.labels = equal.clone();
+        }
+        pod
+    }
+
     fn update_pod(&mut self, key: &ObjectKey, pod: Option<core::Pod>) -> Invalidation {
-        let after = pod.as_ref().map(Pod::read).map(Arc::new);
+        let after = pod.map(|pod| Arc::new(self.share_labels(key, Pod::read(&pod))));
         let before = self.pods.get(key).cloned();
         if before == after {
             return Invalidation::default();

@@ -3,10 +3,11 @@
 
 use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Error, Map, Value};
 
-/// The fields of a JSON object to skip while decoding. Each entry names a field and the nested fields to skip in it.
+/// The fields of a JSON object to skip while decoding. Each entry names a field and the nested fields to skip in it, or
+/// in each of its items if it is a list.
 #[derive(Clone, Copy)]
 pub struct Skip<'a>(pub &'a [(&'a str, Skip<'a>)]);
 
@@ -21,7 +22,7 @@ impl<'de> DeserializeSeed<'de> for Skip<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
-        input.deserialize_map(self)
+        input.deserialize_any(self)
     }
 }
 
@@ -30,6 +31,14 @@ impl<'de> Visitor<'de> for Skip<'_> {
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("a map")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        std::iter::from_fn(|| items.next_element_seed(self).transpose()).collect()
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
@@ -56,7 +65,7 @@ pub fn read_unmanaged(json: &[u8]) -> Result<Value, Error> {
 
 /// Decodes an object from JSON, skipping some of its fields.
 pub fn read_without(json: &[u8], skip: Skip<'_>) -> Result<Value, Error> {
-    skip.deserialize(&mut serde_json::Deserializer::from_str(as_text(json)?))
+    serde_json::Deserializer::from_str(as_text(json)?).deserialize_map(skip)
 }
 
 /// Decodes a whole object from JSON.
@@ -86,5 +95,19 @@ mod tests {
             expected
         );
         assert!(read_unmanaged(b"[]").is_err());
+    }
+
+    #[test]
+    fn fields_are_skipped_in_each_item_of_a_list() {
+        let item = Skip(&[("env", Skip::FIELD)]);
+        let object = json!({"a": [{"name": "x", "env": [1]}, {"name": "y"}], "b": null, "env": 1});
+        assert_eq!(
+            read_without(
+                object.to_string().as_bytes(),
+                Skip(&[("a", item), ("b", item)])
+            )
+            .unwrap(),
+            json!({"a": [{"name": "x"}, {"name": "y"}], "b": null, "env": 1})
+        );
     }
 }

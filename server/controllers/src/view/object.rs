@@ -316,20 +316,46 @@ fn keys_in<T>(map: &BTreeMap<ObjectKey, T>, namespace: Option<&str>) -> Vec<Obje
 impl Object {
     /// Returns the fields of this JSON object that no controller reads, and that therefore need not be decoded or cached.
     ///
-    /// The controllers read only the volumes that involve a claim or a CSI driver. They write a cached pod back only
-    /// through its `status` subresource, which ignores the spec.
+    /// The controllers read only the volumes that involve a claim or a CSI driver, and nothing about how a container
+    /// runs. They write a cached pod back only through its `status` subresource, which ignores the spec.
     pub fn unused_fields(kind: &Kind, json: &[u8]) -> Skip<'static> {
+        const CONTAINER: Skip<'static> = Skip(&[
+            ("args", Skip::FIELD),
+            ("command", Skip::FIELD),
+            ("env", Skip::FIELD),
+            ("envFrom", Skip::FIELD),
+            ("imagePullPolicy", Skip::FIELD),
+            ("lifecycle", Skip::FIELD),
+            ("livenessProbe", Skip::FIELD),
+            ("readinessProbe", Skip::FIELD),
+            ("securityContext", Skip::FIELD),
+            ("startupProbe", Skip::FIELD),
+            ("terminationMessagePath", Skip::FIELD),
+            ("terminationMessagePolicy", Skip::FIELD),
+            ("volumeMounts", Skip::FIELD),
+        ]);
+        const CONTAINERS: (&str, Skip<'static>) = ("containers", CONTAINER);
+        const INIT_CONTAINERS: (&str, Skip<'static>) = ("initContainers", CONTAINER);
         let lacks_storage = |text: &str| {
             ["\"persistentVolumeClaim\"", "\"ephemeral\"", "\"csi\""]
                 .iter()
                 .all(|it| !text.contains(it))
         };
-        match kind == kinds::POD && std::str::from_utf8(json).is_ok_and(lacks_storage) {
-            true => Skip(&[
+        if kind != kinds::POD {
+            Skip(&[Skip::MANAGED_FIELDS])
+        } else if std::str::from_utf8(json).is_ok_and(lacks_storage) {
+            Skip(&[
                 Skip::MANAGED_FIELDS,
-                ("spec", Skip(&[("volumes", Skip::FIELD)])),
-            ]),
-            false => Skip(&[Skip::MANAGED_FIELDS]),
+                (
+                    "spec",
+                    Skip(&[CONTAINERS, INIT_CONTAINERS, ("volumes", Skip::FIELD)]),
+                ),
+            ])
+        } else {
+            Skip(&[
+                Skip::MANAGED_FIELDS,
+                ("spec", Skip(&[CONTAINERS, INIT_CONTAINERS])),
+            ])
         }
     }
 

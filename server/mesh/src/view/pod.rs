@@ -1,6 +1,7 @@
 //! The subset of a pod's fields that the mesh uses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 use trireme_model::ambient::{self, PROXY_CONTAINER};
@@ -11,7 +12,8 @@ use crate::locality::{LOCALITY_LABEL, Locality};
 pub struct Pod {
     pub name: String,
     pub namespace: String,
-    pub labels: BTreeMap<String, String>,
+    /// Shared between the replicas of a workload. The map is larger than the rest of this struct.
+    pub labels: Arc<BTreeMap<String, String>>,
     pub address: String,
     /// The pod's IP in the secondary family, if it is dual-stack.
     pub second_address: Option<String>,
@@ -98,7 +100,7 @@ impl Pod {
             address,
             second_address: status.and_then(|it| Some(it.pod_ips.as_ref()?.get(1)?.ip.clone())),
             ports,
-            labels,
+            labels: Arc::new(labels),
         }
     }
 
