@@ -101,7 +101,7 @@ pub async fn run(
         }
         // Write the status updates. The objects are evaluated again after a delay, when the mesh's cache includes these
         // writes. A write that was based on stale data fails its precondition, and is recomputed then.
-        let outcome = executor.execute(&kinds, plan).await;
+        let outcome = executor.execute(&kinds, plan, 1).await;
         if let Some(rejection) = outcome.rejection {
             tracing::warn!(rejection, "failed to update the status of mesh objects");
             shutdown

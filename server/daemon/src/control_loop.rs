@@ -363,8 +363,12 @@ impl ControlLoop {
 
     fn spawn(&mut self, item: Option<WorkItem>, plan: Plan) {
         let (executor, kinds) = (self.executor.clone(), self.view.kinds().clone());
+        let plans = match &item {
+            Some((controller, _)) => self.queue.running_plans(*controller),
+            None => self.running_binding_plans,
+        };
         self.running
-            .spawn(async move { (item, executor.execute(&kinds, plan).await) });
+            .spawn(async move { (item, executor.execute(&kinds, plan, plans).await) });
     }
 
     /// Runs one scheduling pass and starts its bindings. Returns the other writes of the pass.

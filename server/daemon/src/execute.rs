@@ -17,6 +17,14 @@ pub(crate) use time_slice::TimeSlice;
 /// Maximum number of concurrent writes from one reconciliation. This is enough to fill a batch of Raft log entries, but
 /// low enough that users' writes are not starved.
 const MAX_CONCURRENT_WRITES: usize = 64;
+/// Number of concurrent writes that the running plans of one controller share. A user's write waits behind all of them.
+const WRITES_PER_CONTROLLER: usize = 2 * MAX_CONCURRENT_WRITES;
+
+/// Returns the number of concurrent writes of a plan that starts while its controller runs this many, including itself.
+/// The share is fixed rather than drawn from a pool, so that a plan whose writes hang does not block the others.
+fn concurrency(running_plans: usize) -> usize {
+    (WRITES_PER_CONTROLLER / running_plans.max(1)).clamp(1, MAX_CONCURRENT_WRITES)
+}
 
 type WrittenRevision = Option<Revision>;
 
@@ -61,12 +69,13 @@ pub struct Executor {
 
 impl Executor {
     /// Executes the writes that a reconciliation planned. The writes are grouped into numbered stages, called waves. A
-    /// wave starts only after all writes of the previous wave have succeeded.
-    pub async fn execute(&self, kinds: &Kinds, plan: Plan) -> Outcome {
+    /// wave starts only after all writes of the previous wave have succeeded. `running_plans` is the number of plans
+    /// that the same controller is executing, including this one.
+    pub async fn execute(&self, kinds: &Kinds, plan: Plan, running_plans: usize) -> Outcome {
         // A plan with many writes must not block the other tasks of its runtime.
         let slice = TimeSlice::new();
         slice
-            .run(self.execute_waves(kinds, plan.intents, &slice))
+            .run(self.execute_waves(kinds, plan.intents, concurrency(running_plans), &slice))
             .await
     }
 
@@ -74,6 +83,7 @@ impl Executor {
         &self,
         kinds: &Kinds,
         mut intents: Vec<Intent>,
+        concurrency: usize,
         slice: &TimeSlice,
     ) -> Outcome {
         let mut outcome = Outcome::default();
@@ -86,7 +96,7 @@ impl Executor {
             }
             let mut results = futures_util::stream::iter(batch)
                 .map(|intent| slice.limit(self.execute_intent(kinds, intent)))
-                .buffer_unordered(MAX_CONCURRENT_WRITES);
+                .buffer_unordered(concurrency);
             let mut failed = false;
             while let Some(result) = results.next().await {
                 match result {
@@ -184,5 +194,17 @@ fn binding_of(action: &Action) -> Option<(String, String)> {
             namespace, name, ..
         } => Some((namespace.clone(), name.clone())),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_plans_of_a_controller_share_its_concurrent_writes() {
+        assert_eq!(concurrency(1), MAX_CONCURRENT_WRITES);
+        assert_eq!(16 * concurrency(16), WRITES_PER_CONTROLLER);
+        assert_eq!(concurrency(usize::MAX), 1);
     }
 }

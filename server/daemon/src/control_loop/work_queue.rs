@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trireme_state::Revision;
 
-use super::fair_queue::{FairQueue, WorkItem};
+use super::fair_queue::{FairQueue, Stage, WorkItem};
 
 /// Maximum number of plans that one controller executes concurrently. Each plan sends several writes at a time, so this
 /// fills a batch of Raft entries. A controller whose writes hang does not hold up the others.
@@ -28,6 +28,8 @@ const TIMER_TICK: Duration = Duration::from_millis(100);
 /// Changes are batched once this many different items have written within `LOAD_WINDOW`. One rollout has about five.
 const BUSY_ITEMS: usize = 100;
 const LOAD_WINDOW: Duration = Duration::from_secs(3);
+/// An item is in progress for one to two of these periods after a write. That covers the wait for a pod to become ready.
+const PROGRESS_PERIOD: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
@@ -66,6 +68,9 @@ pub struct WorkQueue {
     recent_writers: HashSet<WorkItem>,
     window_start: Instant,
     busy_until: Instant,
+    /// The items that have written in the current `PROGRESS_PERIOD` and in the previous one.
+    in_progress: [HashSet<WorkItem>; 2],
+    period_start: Instant,
 }
 
 impl WorkQueue {
@@ -84,11 +89,17 @@ impl WorkQueue {
             recent_writers: HashSet::new(),
             window_start: now,
             busy_until: now,
+            in_progress: Default::default(),
+            period_start: now,
         }
     }
 
     pub fn set_now(&mut self, now: Instant) {
         self.now = now;
+        if now >= self.period_start + PROGRESS_PERIOD {
+            self.in_progress = [HashSet::new(), std::mem::take(&mut self.in_progress[0])];
+            self.period_start = now;
+        }
     }
 
     pub fn is_busy(&self) -> bool {
@@ -97,6 +108,10 @@ impl WorkQueue {
 
     pub fn has_failed(&self, item: &WorkItem) -> bool {
         self.failures.contains_key(item)
+    }
+
+    pub fn running_plans(&self, controller: usize) -> usize {
+        self.running.get(&controller).copied().unwrap_or(0)
     }
 
     pub fn add(&mut self, item: WorkItem, urgency: Urgency) {
@@ -115,7 +130,11 @@ impl WorkQueue {
             self.batched.push_back((until, item));
         } else {
             self.states.insert(item.clone(), State::Ready);
-            self.ready.push(item);
+            let stage = match self.in_progress.iter().any(|it| it.contains(&item)) {
+                true => Stage::InProgress,
+                false => Stage::New,
+            };
+            self.ready.push(item, stage);
         }
     }
 
@@ -211,6 +230,7 @@ impl WorkQueue {
         }
         if written.is_some() {
             self.record_load(&item);
+            self.in_progress[0].insert(item.clone());
         }
         self.unobserved.insert((written.unwrap_or(0), item));
     }
@@ -274,6 +294,23 @@ mod tests {
         assert_eq!(queue.pop(|_| true), None);
         queue.finished(item(0, 1), None, false);
         assert_eq!(queue.pop(|_| true), Some(item(0, 0)));
+    }
+
+    #[test]
+    fn items_overtake_only_for_a_while_after_they_have_written() {
+        let mut queue = WorkQueue::new(Instant::now());
+        let writers = || (1..=MAX_PLANS_PER_CONTROLLER).map(|name| item(0, name));
+        for writer in writers() {
+            queue.started(&writer);
+            queue.finished(writer, Some(1), false);
+        }
+        queue.release(1);
+        for first in [item(0, 1), item(0, 0)] {
+            queue.add(item(0, 0), Urgency::Immediate);
+            writers().for_each(|writer| queue.add(writer, Urgency::Immediate));
+            assert_eq!(queue.pop(|_| true), Some(first));
+            while next(&mut queue, PROGRESS_PERIOD, 1).is_some() {}
+        }
     }
 
     #[test]
