@@ -3,6 +3,7 @@
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
+use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Number of file descriptors that this process and the servers need in addition to the client connections.
@@ -101,6 +102,22 @@ impl Process {
             .map(proportional_bytes)
             .sum()
     }
+}
+
+/// Gives all threads of a process, and those that they start, the highest scheduling priority. Requires root.
+pub fn raise_priority(id: u32) -> anyhow::Result<()> {
+    const HIGHEST: libc::c_int = -20;
+    for thread in std::fs::read_dir(format!("/proc/{id}/task"))? {
+        let thread = thread?.file_name().to_string_lossy().parse()?;
+        // SAFETY: the call takes no pointers.
+        let result =
+            Errno::result(unsafe { libc::setpriority(libc::PRIO_PROCESS, thread, HIGHEST) });
+        // The thread may have exited.
+        if result != Err(Errno::ESRCH) {
+            result.with_context(|| format!("failed to raise the priority of process {id}"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the RSS of a process in bytes.

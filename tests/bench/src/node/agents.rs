@@ -72,9 +72,14 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 async fn measure(options: &Options, nodes: u8) -> anyhow::Result<[f64; 3]> {
     let cluster = Cluster::up(1, nodes).await?;
     let pods = usize::from(nodes) * usize::from(options.pods_per_node);
-    create_services(&cluster.client, options.services.into()).await?;
+    // Every agent updates its rules for each batch of Service changes, and all agents share this machine's cores. The
+    // batches are large only if the Services and their endpoints appear at once, from a server that is not kept waiting.
+    for server in &cluster.servers {
+        process::raise_priority(*server)?;
+    }
     start_pods(&cluster, pods).await?;
-    eprintln!("bench: started {pods} pods on {nodes} nodes");
+    create_services(&cluster.client, options.services.into()).await?;
+    eprintln!("bench: started {pods} pods on {nodes} nodes, and created the Services");
     tokio::time::sleep(Duration::from_secs(options.settle_seconds)).await;
 
     let mean = |read: fn(u32) -> anyhow::Result<u64>| {
@@ -131,8 +136,6 @@ async fn start_pods(cluster: &Cluster, count: usize) -> anyhow::Result<()> {
         let mut pod = pod(&name);
         pod["metadata"]["labels"] = json!({"app": name});
         pod["spec"]["nodeName"] = node.name.as_str().into();
-        // The variables of thousands of Services would be most of each pod's state.
-        pod["spec"]["enableServiceLinks"] = false.into();
         cluster.client.create(kinds::POD, NAMESPACE, &pod).await?;
         let created = number + 1;
         if created == count || created.is_multiple_of(START_BATCH) {

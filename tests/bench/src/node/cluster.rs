@@ -17,6 +17,8 @@ const API_PORT: u16 = 6443;
 
 pub struct Cluster {
     pub client: Client,
+    /// PID of each server.
+    pub servers: Vec<u32>,
     pub nodes: Vec<Node>,
     _up: ClusterGuard,
 }
@@ -84,22 +86,27 @@ impl Cluster {
             of_role("server").map(|it| anyhow::Ok(format!("{}:{API_PORT}", text(it, "address")?)));
         let servers = servers.collect::<anyhow::Result<Vec<String>>>()?;
         let node = |machine: &Value| {
-            let agent = machine["process"]["pid"]
-                .as_u64()
-                .context("up.json has no PID for the node agent")?;
             anyhow::Ok(Node {
                 name: text(machine, "name")?.to_owned(),
                 address: text(machine, "address")?.parse()?,
                 data: text(machine, "data")?.into(),
-                agent: u32::try_from(agent)?,
+                agent: pid(machine)?,
             })
         };
         Ok(Cluster {
             client: control_plane::client(&up.data.join("kubeconfig"), servers)?,
+            servers: of_role("server").map(pid).collect::<anyhow::Result<_>>()?,
             nodes: of_role("node").map(node).collect::<anyhow::Result<_>>()?,
             _up: up,
         })
     }
+}
+
+fn pid(machine: &Value) -> anyhow::Result<u32> {
+    let found = machine["process"]["pid"].as_u64();
+    Ok(found
+        .with_context(|| format!("machine has no PID: {machine}"))?
+        .try_into()?)
 }
 
 fn text<'a>(machine: &'a Value, field: &str) -> anyhow::Result<&'a str> {
