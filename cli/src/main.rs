@@ -208,7 +208,7 @@ fn run(command: Command) -> Result<()> {
             .then(|| output::cancel_on_signal(shutdown.clone()))
             .transpose()?;
         let is_daemon = matches!(command, Command::Server(_) | Command::Node(_));
-        let memory_release = is_daemon.then(|| tokio::spawn(memory::release_periodically()));
+        let memory_release = is_daemon.then(|| tokio::spawn(memory::manage()));
         let result = match command {
             Command::Server(options) => server::run(options, shutdown).await,
             Command::Node(options) => node::run(options, shutdown).await,

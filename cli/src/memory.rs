@@ -1,7 +1,9 @@
-//! Selects the global allocator, and periodically returns unused memory to the kernel.
+//! Memory management of the process: selects the global allocator, loads a server's code into the page cache, and
+//! periodically returns unused memory to the kernel.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::{c_char, c_int};
+use std::io::BufReader;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -12,8 +14,25 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 /// process's code pages. A server immediately faults most of those pages back in, which stalls its datastore, so the
 /// interval is long.
 const SERVER_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
+const PREFETCH_CHUNK_BYTES: usize = 256 << 10;
 
-pub async fn release_periodically() {
+/// Reads the binary into the page cache. Otherwise the first use of each feature, such as the first rollout after a
+/// reboot, makes all requests wait while the API server's thread reads its code from the disk.
+fn prefetch_binary() -> std::io::Result<u64> {
+    let file = std::fs::File::open("/proc/self/exe")?;
+    std::io::copy(
+        &mut BufReader::with_capacity(PREFETCH_CHUNK_BYTES, file),
+        &mut std::io::sink(),
+    )
+}
+
+/// Runs for the lifetime of a server or node agent.
+pub async fn manage() {
+    if IS_SERVER.load(Ordering::Relaxed)
+        && let Ok(Err(error)) = tokio::task::spawn_blocking(prefetch_binary).await
+    {
+        tracing::debug!(%error, "failed to read the binary into the page cache");
+    }
     let mut pause = RELEASE_INTERVAL;
     loop {
         tokio::time::sleep(pause).await;

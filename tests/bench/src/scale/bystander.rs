@@ -16,6 +16,8 @@ use super::client::Client;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The bystander takes turns with this many ConfigMaps, so that a slow write does not conflict with the next one.
 const OBJECTS: u32 = 50;
+/// Slower writes are printed among the progress lines, to show when a stall happened. This is half of Kubernetes' SLO.
+const SLOW_WRITE: Duration = Duration::from_millis(500);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 pub struct Bystander {
@@ -88,7 +90,12 @@ async fn write(
         writes.spawn(async move {
             let start = Instant::now();
             let path = format!("{CONFIG_MAPS}/bystander-{number}");
-            client.patch(&path, &patch).await.map(|()| start.elapsed())
+            client.patch(&path, &patch).await?;
+            let latency = start.elapsed();
+            if latency > SLOW_WRITE {
+                eprintln!("bystander: a write took {latency:.1?}");
+            }
+            anyhow::Ok(latency)
         });
     }
     writes.join_all().await.into_iter().collect()
