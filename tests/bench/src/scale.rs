@@ -49,6 +49,9 @@ pub struct Options {
     /// Skip the rolling update and the deletion.
     #[arg(long)]
     rollout_only: bool,
+    /// Skip the rolling update, which is the longest phase.
+    #[arg(long, conflicts_with = "rollout_only")]
+    skip_update: bool,
     /// Unmeasured time between the rollout and the idle phase. The history of the rollout takes minutes to compact.
     #[arg(long, default_value_t = 0)]
     settle_seconds: u64,

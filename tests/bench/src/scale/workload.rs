@@ -197,10 +197,12 @@ impl Workload<'_> {
         };
         let mut phases = vec![rollout, self.measure("idle", idle).await?];
         let mut needed_pods = self.options.pods;
-        if !self.options.rollout_only {
+        if !self.options.rollout_only && !self.options.skip_update {
             phases.push(self.measure("rolling update", self.update()).await?);
-            phases.push(self.measure("deletion", self.delete()).await?);
             needed_pods *= 2;
+        }
+        if !self.options.rollout_only {
+            phases.push(self.measure("deletion", self.delete(needed_pods)).await?);
         }
         let extra_pods = self.counts.bound.load(Ordering::Relaxed) - needed_pods;
         let leaders = first_leader.zip(self.system.leader().await?);
@@ -255,14 +257,14 @@ impl Workload<'_> {
         self.wait_for_generation(2).await
     }
 
-    async fn delete(&self) -> anyhow::Result<()> {
+    async fn delete(&self, created_pods: u32) -> anyhow::Result<()> {
         for_each(self.namespaces(), async |first| {
             self.admin
                 .delete(&format!("/api/v1/namespaces/{}", namespace_of(first)))
                 .await
         })
         .await?;
-        wait_for_count(&self.counts.deleted, 2 * self.options.pods).await;
+        wait_for_count(&self.counts.deleted, created_pods).await;
         self.wait_for_list(
             "/api/v1/namespaces?labelSelector=bench",
             <[Value]>::is_empty,
