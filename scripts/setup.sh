@@ -21,6 +21,9 @@ test_packages='docker-registry|a real registry for the end-to-end tests
 umoci|builds test images
 skopeo|copies images into the registry
 busybox-static|content of the test images
+git|serves a repository for the Dockerfile tests
+bzip2|compresses archives for the Dockerfile tests
+xz-utils|compresses archives for the Dockerfile tests
 etcd-server|baseline for the store benchmark
 etcd-client|client for the etcd baseline
 zstd|unpacks released binaries and conda packages

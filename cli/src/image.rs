@@ -4,6 +4,7 @@
 mod build;
 mod build_network;
 mod build_sandbox;
+mod build_secrets;
 mod list;
 mod store;
 

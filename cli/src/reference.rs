@@ -21,6 +21,8 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     ("TRIREME_PLANTED_BUG", "`server`", "Plants a known bug to check that a test finds it. Never set it in a real cluster."),
     ("SUDO_UID", "`up`", "With `SUDO_GID`, the owner of the generated kubeconfig."),
     ("SOURCE_DATE_EPOCH", "`image build`", "Timestamp for reproducible image builds."),
+    ("SSH_AUTH_SOCK", "`image build`", "Socket of the SSH agent, if `--ssh` names none."),
+    ("PATH", "`image build`", "Directories in which `ADD` looks for `git`."),
     ("STATE_DIRECTORY", "`balance`, proxy", "Directory in which the list of servers is persisted."),
     ("XDG_STATE_HOME", "`balance`, proxy", "If `STATE_DIRECTORY` is unset, the list is persisted in `trireme/` below this directory."),
     ("HOME", "`balance`, proxy, client commands", "Base of `~/.kube/config` and `~/.local/state/trireme`."),

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use tokio_util::sync::CancellationToken;
 use trireme_image::BuildOptions;
 
 use super::build_sandbox::BuildSandbox;
+use super::build_secrets;
 use super::store::{LocalStores, short_id, short_name};
 use crate::output::format_megabytes;
 
@@ -35,6 +36,23 @@ pub struct Options {
     /// Do not use the build cache
     #[arg(long)]
     no_cache: bool,
+    /// Secret for `RUN --mount=type=secret`, as id=ID,src=FILE or id=ID,env=VARIABLE; can be repeated
+    #[arg(long = "secret", value_name = "SECRET")]
+    secrets: Vec<String>,
+    /// SSH agent for `RUN --mount=type=ssh`, as `default` or ID=SOCKET; can be repeated
+    #[arg(long = "ssh", value_name = "AGENT")]
+    ssh_agents: Vec<String>,
+    /// Allow `RUN --network=host` or `RUN --security=insecure`
+    #[arg(long, value_name = "ENTITLEMENT", value_delimiter = ',')]
+    allow: Vec<Entitlement>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Entitlement {
+    #[value(name = "network.host")]
+    HostNetwork,
+    #[value(name = "security.insecure")]
+    Privileged,
 }
 
 impl Options {
@@ -60,6 +78,11 @@ pub async fn run(
     stores: &LocalStores,
     shutdown: CancellationToken,
 ) -> Result<()> {
+    let secrets = options.secrets.iter().map(|it| build_secrets::secret(it));
+    let agents = options
+        .ssh_agents
+        .iter()
+        .map(|it| build_secrets::ssh_agent(it));
     let build_options = BuildOptions {
         arguments: options.arguments(),
         dockerfile: options.file.map(|file| match file == Path::new("-") {
@@ -70,6 +93,10 @@ pub async fn run(
         tags: options.tags,
         target: options.target,
         no_cache: options.no_cache,
+        secrets: secrets.collect::<Result<_>>()?,
+        ssh_agents: agents.collect::<Result<_>>()?,
+        allow_host_network: options.allow.contains(&Entitlement::HostNetwork),
+        allow_privileged: options.allow.contains(&Entitlement::Privileged),
     };
     let sandbox = BuildSandbox::new(&stores.directory, shutdown.clone());
     let mut building = stores.store.build(&build_options, &sandbox);

@@ -56,6 +56,8 @@ impl NetworkRecord {
 
 pub struct BuildNetwork {
     pub namespace: PathBuf,
+    /// The namespace of `RUN --network=none`, which has only a loopback interface.
+    pub isolated_namespace: PathBuf,
     /// Contents of the build containers' `/etc/resolv.conf`.
     pub resolv_conf: String,
     /// DNS forwarder for the build's containers. It runs only if all of the host's nameservers have loopback addresses,
@@ -65,6 +67,10 @@ pub struct BuildNetwork {
 
 fn namespace(directory: &Path) -> PathBuf {
     directory.join("netns")
+}
+
+fn isolated_namespace(directory: &Path) -> PathBuf {
+    directory.join("netns-none")
 }
 
 fn cidr(address: Ipv4Addr) -> Result<Cidr> {
@@ -77,6 +83,7 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     let mut network = allocate_subnet(directory)?;
     let gateway = network.address(1);
     topology::create_namespace(&namespace)?;
+    topology::create_namespace(&isolated_namespace(directory))?;
     topology::connect(
         &network.bridge(),
         &namespace,
@@ -106,6 +113,7 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     };
     Ok(BuildNetwork {
         namespace,
+        isolated_namespace: isolated_namespace(directory),
         resolv_conf,
         _resolver: resolver,
     })
@@ -144,6 +152,7 @@ pub fn remove(directory: &Path) -> Result<()> {
         return Ok(());
     };
     topology::delete_namespace(&namespace(directory))?;
+    topology::delete_namespace(&isolated_namespace(directory))?;
     topology::delete_link(&network.bridge())?;
     firewall::withdraw_as(&network.comment())?;
     if let Some(was_on) = network.forwarding_was_on {

@@ -4,6 +4,7 @@
 //! build cleans up the processes, mounts and network that were left behind.
 
 use std::io::{Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Mutex;
@@ -17,7 +18,10 @@ use trireme_container::{
     ContainerError, ContainerSpec, Limits, LogSpec, Mount, MountSource, PodSandbox, Qos, Runtime,
     RuntimeConfig, SandboxSpec, Seccomp, User,
 };
-use trireme_image::{BuildExecutor, Progress, RunError, RunRequest, RunResult, StagingDir};
+use trireme_image::{
+    BuildExecutor, Progress, RunError, RunMount, RunMountSource, RunNetwork, RunRequest, RunResult,
+    StagingDir,
+};
 
 use super::build_network::{self, BuildNetwork};
 use crate::down::remove_empty_parents;
@@ -125,6 +129,8 @@ impl BuildSandbox {
             }
             clean_up_abandoned(&self.directory).await?;
             let staging_dir = StagingDir::new(&self.directory)?;
+            // The runtime stores each step's environment, which can contain secrets.
+            std::fs::set_permissions(staging_dir.path(), PermissionsExt::from_mode(0o700))?;
             let runtime = runtime(staging_dir.path()).await?;
             match prepare(&runtime, staging_dir.path()).await {
                 Ok((sandbox, uplink)) => Ok(SandboxResources {
@@ -201,19 +207,45 @@ fn id(number: u64) -> String {
     format!("run-{number}")
 }
 
-impl SandboxResources {
-    fn spec(&self, id: &str, request: RunRequest) -> ContainerSpec {
-        let mount = |destination: &str, path: PathBuf| Mount {
-            destination: destination.into(),
-            source: MountSource::Bind {
+fn container_mount(mount: RunMount) -> Mount {
+    Mount {
+        destination: mount.target,
+        source: match mount.source {
+            RunMountSource::Bind(path) => MountSource::Bind {
                 path,
                 sub_path: None,
             },
+            RunMountSource::Tmpfs { size_bytes } => MountSource::Tmpfs {
+                size_bytes,
+                mode: 0o1777,
+            },
+        },
+        read_only: mount.read_only,
+        recursive_read_only: false,
+        propagation: Default::default(),
+    }
+}
+
+impl SandboxResources {
+    fn spec(&self, id: &str, request: RunRequest) -> ContainerSpec {
+        let mount = |target: &str, path: PathBuf| RunMount {
+            source: RunMountSource::Bind(path),
+            target: target.into(),
             read_only: false,
-            recursive_read_only: false,
-            propagation: Default::default(),
         };
         let file = |name: &str| mount(&format!("/etc/{name}"), self.staging_dir.path().join(name));
+        let standard = [
+            file("hosts"),
+            file("hostname"),
+            file("resolv.conf"),
+            mount("/dev/shm", self.sandbox.shm.clone()),
+        ];
+        let mounts = standard.into_iter().chain(request.mounts);
+        let network = match request.network {
+            RunNetwork::Default => Some(&*self.network.namespace),
+            RunNetwork::None => Some(&*self.network.isolated_namespace),
+            RunNetwork::Host => None,
+        };
         let mut env = request.env;
         let mut set = |name: &str, value: &str| {
             if !env.iter().any(|(known, _)| known == name) {
@@ -226,7 +258,7 @@ impl SandboxResources {
             id: id.to_owned(),
             labels: Default::default(),
             layers: request.layers,
-            namespaces: self.sandbox.namespaces(Some(&self.network.namespace)),
+            namespaces: self.sandbox.namespaces(network),
             cgroup_parent: self.sandbox.cgroup_parent.clone(),
             args: request.args,
             env,
@@ -237,15 +269,10 @@ impl SandboxResources {
                 supplemental_gids: request.user.supplemental_gids,
             },
             capabilities: Default::default(),
-            privileged: false,
+            privileged: request.privileged,
             read_only_rootfs: false,
             no_new_privileges: false,
-            mounts: vec![
-                file("hosts"),
-                file("hostname"),
-                file("resolv.conf"),
-                mount("/dev/shm", self.sandbox.shm.clone()),
-            ],
+            mounts: mounts.map(container_mount).collect(),
             devices: Vec::new(),
             hooks: Vec::new(),
             limits: Limits::default(),
@@ -254,7 +281,10 @@ impl SandboxResources {
             stdin: false,
             stdin_once: false,
             unmasked_proc: false,
-            seccomp: Seccomp::RuntimeDefault,
+            seccomp: match request.privileged {
+                true => Seccomp::Unconfined,
+                false => Seccomp::RuntimeDefault,
+            },
             app_armor: None,
             selinux: Default::default(),
             sysctls: Default::default(),

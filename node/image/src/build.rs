@@ -7,40 +7,52 @@
 //! Every instruction that changes files creates a layer. The build cache is keyed by the instruction, its parent layers
 //! and its input files. Builds are reproducible: the same input yields the same digests.
 //!
-//! This module does not run containers; the [`BuildExecutor`] does. `RUN --mount`, `ONBUILD` and URLs in `ADD` are
-//! unsupported and rejected with a specific error.
+//! This module does not run containers; the [`BuildExecutor`] does. Instructions have the semantics of BuildKit.
 
 mod cache;
+mod cache_mount;
 mod changes;
+mod context;
+mod copy_job;
 mod copying;
 mod draft;
+pub(crate) mod executor;
+mod mounts;
 mod pack;
+mod remote;
 mod root;
+mod scratch;
+mod sources;
+mod ssh_agent;
 mod stage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
 use crate::blobs::Blobs;
 use crate::credentials::PullSecrets;
-use crate::dockerfile::pattern::IgnoreRules;
 use crate::dockerfile::{self, DockerfileError, Instruction, InstructionKind, words};
 use crate::error::ImageError;
 use crate::index::Record;
 use crate::manifest;
 use crate::reference::Reference;
 use crate::store::{Image, ImageStore, key};
-use crate::user::ResolvedUser;
 pub(crate) use cache::sweep as sweep_cache;
+pub(crate) use cache_mount::prune as prune_cache_mounts;
 use draft::{Draft, Layer};
+use executor::{BuildExecutor, Progress};
 use root::Root;
+use sources::SourceTree;
+use stage::StageBuilder;
+
+/// The value of `$PATH` in an instruction if the image does not set it. Containers have the same default.
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Options for an image build.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct BuildOptions {
     /// The build context directory.
     pub context: PathBuf,
@@ -54,59 +66,14 @@ pub struct BuildOptions {
     pub target: Option<String>,
     /// Ignores the build cache.
     pub no_cache: bool,
-}
-
-/// A `RUN` command to execute in an image's rootfs.
-#[derive(Debug, Clone)]
-pub struct RunRequest {
-    /// Layer directories, base layer first.
-    pub layers: Vec<PathBuf>,
-    pub args: Vec<String>,
-    pub env: Vec<(String, String)>,
-    pub cwd: PathBuf,
-    pub user: ResolvedUser,
-}
-
-/// The result of a `RUN` command.
-#[derive(Debug, Clone)]
-pub struct RunResult {
-    pub exit_code: i32,
-    /// The OverlayFS upper directory with the files that the `RUN` command changed. The directory is valid until the
-    /// next `RUN` command starts.
-    pub changes: PathBuf,
-    /// Mount points that the container runtime created for the `RUN` command, relative to the rootfs. They are excluded
-    /// from the new layer.
-    pub mounted: Vec<PathBuf>,
-}
-
-/// A build progress event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Progress<'a> {
-    StepStarted {
-        step: usize,
-        steps: usize,
-        instruction: &'a str,
-    },
-    Pulling {
-        image: &'a str,
-    },
-    StepFinished {
-        /// True if the result came from the build cache.
-        cached: bool,
-    },
-    Warning(&'a str),
-}
-
-/// The container for a `RUN` instruction could not be started.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct RunError(pub String);
-
-/// Runs a build's `RUN` commands and receives its progress events.
-pub trait BuildExecutor: Send + Sync {
-    /// Runs a command to completion. An error means that it could not be started.
-    fn run(&self, request: RunRequest) -> BoxFuture<'_, Result<RunResult, RunError>>;
-    fn on_progress(&self, progress: Progress<'_>);
+    /// The values of the build secrets, by ID.
+    pub secrets: BTreeMap<String, Vec<u8>>,
+    /// The sockets of the SSH agents, by ID.
+    pub ssh_agents: BTreeMap<String, PathBuf>,
+    /// Permits `RUN --network=host`.
+    pub allow_host_network: bool,
+    /// Permits `RUN --security=insecure`.
+    pub allow_privileged: bool,
 }
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -139,15 +106,14 @@ struct Builder<'a> {
     options: &'a BuildOptions,
     executor: &'a dyn BuildExecutor,
     escape: char,
-    context: Root,
-    ignore_rules: Arc<IgnoreRules>,
+    context: SourceTree,
     stages: Vec<Stage<'a>>,
     /// Values of the predefined `ARG`s and of the `ARG`s declared before the first `FROM`.
     globals: BTreeMap<String, String>,
     /// The names of the `--build-arg` options that have been used by an `ARG` instruction.
     used_args: BTreeSet<String>,
-    /// The image that each completed build stage produced, keyed by the stage's index in the Dockerfile.
-    built: BTreeMap<usize, Draft>,
+    /// The completed build stages, keyed by their index in the Dockerfile.
+    built: BTreeMap<usize, StageBuilder>,
     /// The value of `SOURCE_DATE_EPOCH`. File modification times that are later than this value are clamped to it.
     source_date_epoch: Option<u64>,
 }
@@ -181,8 +147,9 @@ impl ImageStore {
                 })
                 .collect::<Result<Vec<_>, _>>()?;
             let _store_lock = blobs.lock_shared()?;
-            let context = context(&options.context)?;
-            let (dockerfile_path, bytes) = dockerfile(&context, options.dockerfile.as_deref())?;
+            let context = context::directory(&options.context)?;
+            let (dockerfile_path, bytes) =
+                context::dockerfile(&context, options.dockerfile.as_deref())?;
             let display_path = dockerfile_path
                 .strip_prefix(&context)
                 .unwrap_or(&dockerfile_path);
@@ -193,15 +160,18 @@ impl ImageStore {
                 message: it.message,
             };
             let parsed = dockerfile::parse(&bytes).map_err(line_error)?;
-            let ignored = load_ignore_rules(&context, &dockerfile_path)?;
+            let ignored = context::load_ignore_rules(&context, &dockerfile_path)?;
             let mut builder = Builder {
                 store: self,
                 blobs,
                 options,
                 executor,
                 escape: parsed.escape,
-                context: Root::context(context),
-                ignore_rules: Arc::new(ignored),
+                context: SourceTree {
+                    root: Root::context(context),
+                    ignore_rules: Arc::new(ignored),
+                    owner: copying::Owner::ROOT,
+                },
                 stages: stages(&parsed.instructions),
                 globals: platform_args(),
                 used_args: BTreeSet::new(),
@@ -249,81 +219,6 @@ impl ImageStore {
     }
 }
 
-/// Returns the canonical path of the build context directory.
-fn context(directory: &Path) -> Result<PathBuf, BuildError> {
-    let failed = |cause: String| BuildError::Context(format!("{}: {cause}", directory.display()));
-    let found = directory
-        .canonicalize()
-        .map_err(|e| failed(e.to_string()))?;
-    match found.is_dir() {
-        true => Ok(found),
-        false => Err(failed(
-            "the build context must be a directory; use -f to specify the Dockerfile".to_owned(),
-        )),
-    }
-}
-
-/// Locates the Dockerfile and returns its path and contents.
-fn dockerfile(
-    context: &Path,
-    explicit_path: Option<&Path>,
-) -> Result<(PathBuf, Vec<u8>), BuildError> {
-    let read = |path: &Path| {
-        fs::read(path).map_err(|e| BuildError::Context(format!("{}: {e}", path.display())))
-    };
-    if let Some(path) = explicit_path {
-        // Look for the explicitly specified Dockerfile at the given path first, and then relative to the build context.
-        let inside = context.join(path);
-        let path = match path.exists() {
-            true => path.to_path_buf(),
-            false if inside.exists() => inside,
-            false => path.to_path_buf(),
-        };
-        let bytes = read(&path)?;
-        return Ok((path, bytes));
-    }
-    for name in ["Dockerfile", "dockerfile"] {
-        let path = context.join(name);
-        if path.exists() {
-            let bytes = read(&path)?;
-            return Ok((path, bytes));
-        }
-    }
-    // No Dockerfile was found. Suggest a file with a similar name, because editors often add a file extension.
-    let names = fs::read_dir(context).into_iter().flatten().flatten();
-    let similar = names
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|name| name.to_lowercase().contains("dockerfile"))
-        .min();
-    let hint = match similar {
-        Some(name) => format!("rename {name} to Dockerfile, or pass -f {name}"),
-        None => "create a Dockerfile, or specify its path with -f".to_owned(),
-    };
-    Err(BuildError::Context(format!(
-        "there is no Dockerfile in {}: {hint}",
-        context.display()
-    )))
-}
-
-/// Loads `<Dockerfile name>.dockerignore` next to the Dockerfile, or else `.dockerignore` in the build context.
-fn load_ignore_rules(context: &Path, dockerfile: &Path) -> Result<IgnoreRules, BuildError> {
-    let mut sibling = dockerfile.as_os_str().to_owned();
-    sibling.push(".dockerignore");
-    for path in [PathBuf::from(sibling), context.join(".dockerignore")] {
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(BuildError::Context(format!("{}: {e}", path.display()))),
-        };
-        return IgnoreRules::parse(&bytes).map_err(|it| BuildError::Line {
-            file: path.display().to_string(),
-            line: it.line,
-            message: it.message,
-        });
-    }
-    Ok(IgnoreRules::default())
-}
-
 fn stages(instructions: &[Instruction]) -> Vec<Stage<'_>> {
     let is_from = |it: &Instruction| matches!(it.kind, InstructionKind::From { .. });
     let mut found = Vec::new();
@@ -356,6 +251,30 @@ fn platform_args() -> BTreeMap<String, String> {
         variables.insert(format!("{side}VARIANT"), String::new());
     }
     variables
+}
+
+/// Returns true if `platform` names this machine in any of Docker's spellings, such as `amd64` or `linux/x86_64`.
+fn is_host_platform(platform: &str) -> bool {
+    let accepted = [
+        "",
+        "linux",
+        crate::config::architecture(),
+        std::env::consts::ARCH,
+        "v1",
+        "v8",
+    ];
+    platform
+        .to_lowercase()
+        .split('/')
+        .all(|part| accepted.contains(&part))
+}
+
+/// Runs `work` on a blocking thread, so that the async runtime can still handle signals in the meantime.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|e| Err(e.to_string()))
 }
 
 impl<'a> Builder<'a> {
@@ -404,33 +323,54 @@ impl<'a> Builder<'a> {
                     })?
             }
         };
-        let needed = self.required_stages(target);
-        let steps = needed
-            .iter()
-            .map(|number| 1 + self.stages[*number].rest.len())
-            .sum();
-        let mut step = 0;
-        for number in needed {
+        let target_name = self.stages[target].name.unwrap_or("default");
+        self.globals
+            .entry("TARGETSTAGE".to_owned())
+            .or_insert(target_name.to_owned());
+        let (mut pending, mut step) = (self.required_stages(vec![target]), 0);
+        let mut steps = self.count_steps(&pending);
+        while let Some(number) = pending.pop_first() {
             let (from, rest) = (self.stages[number].from, self.stages[number].rest);
             self.report_step(&mut step, steps, from);
-            let base = self.base(number).await.map_err(|it| at(from, it))?;
+            let mut stage_builder = self.base(number).await.map_err(|it| at(from, it))?;
             self.executor
                 .on_progress(Progress::StepFinished { cached: false });
-            let mut stage_builder = stage::StageBuilder::new(base);
-            for instruction in rest {
+            let triggers = stage_builder.draft.begin_stage();
+            let triggers = triggers
+                .iter()
+                .map(|text| dockerfile::parse_trigger(text, from.line, self.escape))
+                .collect::<Result<Vec<_>, _>>()
+                .map_err(|it| at(from, format!("invalid ONBUILD trigger: {it}")))?;
+            // The triggers were unknown until now. If they read stages that were skipped, build those first.
+            let mut missing = self.required_stages(self.source_stages(&triggers, number));
+            if !missing.is_empty() {
+                steps += 1 + self.count_steps(&missing);
+                pending.append(&mut missing);
+                pending.insert(number);
+                continue;
+            }
+            steps += triggers.len();
+            for instruction in triggers.iter().chain(rest) {
                 self.report_step(&mut step, steps, instruction);
                 let found = stage_builder.execute(self, number, instruction).await;
                 let found = found.map_err(|it| at(instruction, it))?;
                 self.executor
                     .on_progress(Progress::StepFinished { cached: found });
             }
-            self.built.insert(number, stage_builder.draft);
+            self.built.insert(number, stage_builder);
         }
-        // Return the image of the target stage, which was built last.
-        self.built.remove(&target).ok_or_else(|| DockerfileError {
+        let built = self.built.remove(&target).map(|stage| stage.draft);
+        built.ok_or_else(|| DockerfileError {
             line: 1,
             message: "nothing was built".to_owned(),
         })
+    }
+
+    fn count_steps(&self, stages: &BTreeSet<usize>) -> usize {
+        stages
+            .iter()
+            .map(|number| 1 + self.stages[*number].rest.len())
+            .sum()
     }
 
     fn report_step(&self, step: &mut usize, steps: usize, instruction: &Instruction) {
@@ -461,7 +401,10 @@ impl<'a> Builder<'a> {
     }
 
     fn expand(&self, word: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
-        words::expand(word, self.escape, &|name| variables.get(name).cloned())
+        words::expand(word, self.escape, &|name| {
+            let default = || (name == "PATH").then(|| DEFAULT_PATH.to_owned());
+            variables.get(name).cloned().or_else(default)
+        })
     }
 
     /// Finds a stage by name or index among the first `before` stages.
@@ -485,32 +428,42 @@ impl<'a> Builder<'a> {
             .rposition(|it| it.name == Some(stage_name.as_str()))
     }
 
-    /// Returns the target stage and all stages that it depends on, in file order.
-    fn required_stages(&self, target: usize) -> BTreeSet<usize> {
-        let mut needed = BTreeSet::from([target]);
-        let mut pending = vec![target];
+    /// Returns the stages from which `instructions`, which run in stage `number`, copy or mount files.
+    fn source_stages(&self, instructions: &[Instruction], number: usize) -> Vec<usize> {
+        let names = instructions.iter().flat_map(Instruction::source_images);
+        names
+            .filter_map(|name| self.find_stage(name, number))
+            .collect()
+    }
+
+    /// Returns the given stages and all stages that they depend on, except those that are already built.
+    fn required_stages(&self, mut pending: Vec<usize>) -> BTreeSet<usize> {
+        let mut needed = BTreeSet::new();
         while let Some(number) = pending.pop() {
-            let copied = self.stages[number]
-                .rest
-                .iter()
-                .filter_map(|it| match &it.kind {
-                    InstructionKind::Copy(copying) => {
-                        self.find_stage(copying.from.as_deref()?, number)
-                    }
-                    _ => None,
-                });
-            for other in copied.chain(self.base_stage(number)) {
-                if needed.insert(other) {
-                    pending.push(other);
-                }
+            if !self.built.contains_key(&number) && needed.insert(number) {
+                pending.extend(self.source_stages(self.stages[number].rest, number));
+                pending.extend(self.base_stage(number));
             }
         }
         needed
     }
 
-    async fn base(&self, number: usize) -> Result<Draft, String> {
-        if let Some(draft) = self.base_stage(number).and_then(|it| self.built.get(&it)) {
-            return Ok(draft.clone());
+    /// Returns the files of an image, or of a stage before stage `number`.
+    async fn source_tree(&self, name: &str, number: usize) -> Result<SourceTree, String> {
+        let layers = match self
+            .find_stage(name, number)
+            .and_then(|it| self.built.get(&it))
+        {
+            Some(stage) => self.directories(&stage.draft),
+            None => self.directories(&self.image(name).await?),
+        };
+        Ok(SourceTree::image(layers))
+    }
+
+    /// Returns the initial state of a stage. It inherits the `ARG`s of the stage that it is based on.
+    async fn base(&self, number: usize) -> Result<StageBuilder, String> {
+        if let Some(stage) = self.base_stage(number).and_then(|it| self.built.get(&it)) {
+            return Ok(stage.clone());
         }
         let stage = &self.stages[number];
         let image = self.expand(stage.image, &self.globals)?;
@@ -524,15 +477,15 @@ impl<'a> Builder<'a> {
         {
             let platform = self.expand(platform, &self.globals)?;
             let host_platform = &self.globals["BUILDPLATFORM"];
-            if platform != *host_platform && !platform.is_empty() {
+            if !is_host_platform(&platform) {
                 return Err(format!(
                     "cannot build for platform {platform}: the host platform is {host_platform}"
                 ));
             }
         }
         match image.as_str() {
-            "scratch" => Ok(Draft::scratch()),
-            name => self.image(name).await,
+            "scratch" => Ok(StageBuilder::new(Draft::scratch())),
+            name => self.image(name).await.map(StageBuilder::new),
         }
     }
 

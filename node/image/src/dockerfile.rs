@@ -7,13 +7,19 @@
 //! Parsing returns either the instructions or one [`DockerfileError`]. The error has the line number and a suggested
 //! fix.
 
+mod flags;
 mod instruction;
 mod lines;
+pub(crate) mod mode;
+pub(crate) mod mount;
 pub(crate) mod pattern;
 mod text;
 pub(crate) mod words;
 
-pub(crate) use instruction::{Command, CopyArgs, Instruction, InstructionKind, Source};
+pub use instruction::RunNetwork;
+pub(crate) use instruction::{
+    Command, CopyArgs, Instruction, InstructionKind, RunArgs, SCRIPT_PATH, Source, parse_trigger,
+};
 
 /// An error in a Dockerfile, with its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]

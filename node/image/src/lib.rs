@@ -42,11 +42,13 @@ mod store;
 mod unpack;
 mod user;
 
-pub use build::{
-    BuildError, BuildExecutor, BuildOptions, Progress, RunError, RunRequest, RunResult,
+pub use build::executor::{
+    BuildExecutor, Progress, RunError, RunMount, RunMountSource, RunRequest, RunResult,
 };
+pub use build::{BuildError, BuildOptions};
 pub use config::ImageConfig;
 pub use credentials::{Credential, PullSecrets};
+pub use dockerfile::RunNetwork;
 pub use error::ImageError;
 pub use program::{ProgramLayer, program_layer};
 pub use pull::PullProgress;

@@ -23,9 +23,9 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
 const MAX_MANIFEST_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_ERROR_BODY_BYTES: u64 = 64 * 1024;
 const MAX_TOKEN_BYTES: u64 = 1024 * 1024;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A transfer fails if no bytes arrive within this timeout.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum attempts for a download that is interrupted or gets a server error.
 const MAX_ATTEMPTS: u32 = 3;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
@@ -475,7 +475,7 @@ fn error_messages(body: &[u8]) -> String {
 }
 
 /// Formats an error with its source chain, omitting duplicates.
-fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {

@@ -387,6 +387,7 @@ impl ImageStore {
             if let Some(blobs) = &self.inner.blobs {
                 freed += blobs.sweep(&self.blobs_needed(blobs)?)?;
                 crate::build::sweep_cache(&self.inner)?;
+                freed += crate::build::prune_cache_mounts(&self.inner)?;
             }
             Ok(freed)
         })

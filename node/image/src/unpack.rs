@@ -21,7 +21,7 @@ use crate::padding::Padded;
 /// Maximum number of entries in a layer. The largest known images have about 300,000.
 const MAX_ENTRIES: u64 = 4_000_000;
 /// Maximum unpacked size of a layer. It exceeds any real layer but stops decompression bombs.
-const MAX_LAYER_BYTES: u64 = 64 * 1024 * 1024 * 1024;
+pub(crate) const MAX_LAYER_BYTES: u64 = 64 * 1024 * 1024 * 1024;
 
 const WHITEOUT_PREFIX: &str = ".wh.";
 const OPAQUE_MARKER: &str = ".wh..wh..opq";

@@ -11,7 +11,7 @@ use crate::error::ImageError;
 use crate::store::Inner;
 
 /// Cache key: a digest of an instruction, its parent layers and its input files.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key(String);
 
 impl Key {
@@ -20,13 +20,14 @@ impl Key {
         // Serializing strings and lists to JSON cannot fail.
         Key(digest::of(&serde_json::to_vec(inputs).unwrap_or_default()))
     }
+
+    pub fn file_name(&self) -> &str {
+        self.0.trim_start_matches("sha256:")
+    }
 }
 
 fn entry_path(store: &Inner, key: &Key) -> PathBuf {
-    store
-        .root
-        .join("cache")
-        .join(key.0.trim_start_matches("sha256:"))
+    store.root.join("cache").join(key.file_name())
 }
 
 /// Returns the layer that the build cache holds for `key`, if both its unpacked files and its compressed blob still

@@ -1,14 +1,14 @@
-//! `COPY` and `ADD`: source matching and destination resolution with Docker's semantics.
+//! `COPY` and `ADD`: destination resolution and file attributes with Docker's semantics.
 
-use std::ffi::OsString;
-use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use super::pack::{Content, Entry, Files};
 use super::root::{FileInfo, Root};
-use crate::dockerfile::pattern::{self, IgnoreRules};
+use super::sources::{MatchedSource, SourceTree, is_excluded};
+use crate::dockerfile::mode::Mode;
+use crate::dockerfile::pattern::IgnoreRules;
 
 /// Modification time of implicitly created directories. It is 1980-01-01, the earliest time that the ZIP format
 /// supports, so that tools do not fail when they add these directories to a ZIP archive.
@@ -25,11 +25,17 @@ pub(crate) enum Owner {
     },
 }
 
+impl Owner {
+    pub const ROOT: Owner = Owner::Set { uid: 0, gid: 0 };
+}
+
 /// Accumulates the files of a new layer on top of an image.
-pub(crate) struct Copier<'a> {
-    pub base_rootfs: &'a Root,
+pub(super) struct Copier<'a> {
+    base_rootfs: &'a Root,
     pub owner: Owner,
-    pub mode: Option<u32>,
+    pub mode: Option<Mode>,
+    /// The patterns of `--exclude`, which are relative to each source.
+    pub exclude: IgnoreRules,
     pub files: Files,
 }
 
@@ -41,108 +47,26 @@ pub(crate) struct Target {
     is_directory: bool,
 }
 
-/// A file or directory that matches a source argument of `COPY` or `ADD`. `name` is its file name before symlinks are
-/// resolved.
-pub(crate) struct MatchedSource {
-    pub name: OsString,
-    /// Path within the source tree, with symlinks resolved.
-    pub path: PathBuf,
-    pub found: FileInfo,
+fn not_a_directory(path: &Path) -> String {
+    format!(
+        "/{} is a file in the image, not a directory",
+        path.display()
+    )
 }
 
-/// Maximum number of paths that a pattern may match. The limit is needed because, in a tree with symlinks to a parent
-/// directory, every `*/` in the pattern multiplies the number of matches.
-const MAX_MATCHES: usize = 200_000;
-
-/// Returns the files in `from` that match `source`, which may be a glob. Files excluded by `.dockerignore` are skipped.
-pub(crate) fn match_sources(
-    source: &str,
-    from: &Root,
-    ignore_rules: &IgnoreRules,
-) -> Result<Vec<MatchedSource>, String> {
-    let mut candidates = vec![PathBuf::new()];
-    let is_pattern = pattern::has_wildcards(source);
-    for part in source.split('/').filter(|part| !matches!(*part, "" | ".")) {
-        if !pattern::has_wildcards(part) {
-            candidates
-                .iter_mut()
-                .for_each(|candidate| candidate.push(part));
-            continue;
+impl<'a> Copier<'a> {
+    pub fn new(base_rootfs: &'a Root, owner: Owner) -> Self {
+        Copier {
+            base_rootfs,
+            owner,
+            mode: None,
+            exclude: IgnoreRules::default(),
+            files: Files::new(),
         }
-        let name_pattern = pattern::name(part)?;
-        let mut next = Vec::new();
-        for candidate in candidates {
-            let directory = from.resolve(&candidate)?;
-            let names = from
-                .list(&directory.path)
-                .map_err(|e| format!("/{}: {e}", candidate.display()))?;
-            let matching = names
-                .iter()
-                .filter(|name| name_pattern.is_match(&name.to_string_lossy()));
-            next.extend(matching.map(|name| candidate.join(name)));
-            if next.len() > MAX_MATCHES {
-                return Err(format!(
-                    "{source} matches more than the limit of {MAX_MATCHES} paths; copy their directory instead"
-                ));
-            }
-        }
-        candidates = next;
     }
-    let mut matched = Vec::new();
-    let mut excluded = false;
-    for candidate in candidates {
-        let resolved = from.resolve(&candidate)?;
-        let Some(found) = resolved.found else {
-            continue;
-        };
-        if is_excluded(&resolved.path, &found, ignore_rules) {
-            excluded = true;
-            continue;
-        }
-        matched.push(MatchedSource {
-            name: candidate.file_name().unwrap_or_default().to_owned(),
-            path: resolved.path,
-            found,
-        });
-    }
-    if matched.is_empty() {
-        return Err(match (excluded, is_pattern) {
-            (true, _) => format!("{source} is excluded by .dockerignore"),
-            (false, true) => format!("no files match {source}"),
-            (false, false) => format!("{source} not found{}", suggest_name(source, from)),
-        });
-    }
-    Ok(matched)
-}
 
-/// Returns true if `.dockerignore` excludes the path. A directory is kept if a `!` rule might re-include something in
-/// it.
-fn is_excluded(path: &Path, found: &FileInfo, ignore_rules: &IgnoreRules) -> bool {
-    ignore_rules.excludes(&path.to_string_lossy())
-        && !(found.metadata.is_dir() && ignore_rules.has_exceptions())
-}
-
-/// Suggests a name in the same directory that differs from `source` only in case. Using the wrong case is a common
-/// mistake in Dockerfiles written on case-insensitive file systems.
-fn suggest_name(source: &str, from: &Root) -> String {
-    let path = Path::new(source.trim_matches('/'));
-    let directory = path.parent().unwrap_or(Path::new(""));
-    let expected_name = path.file_name().unwrap_or_default().to_string_lossy();
-    let names = from.resolve(directory).map(|it| from.list(&it.path));
-    let names = names.ok().and_then(Result::ok).unwrap_or_default();
-    let found = names
-        .iter()
-        .map(|name| name.to_string_lossy())
-        .find(|name| name.eq_ignore_ascii_case(&expected_name));
-    match found {
-        Some(name) => format!("; did you mean {}?", directory.join(&*name).display()),
-        None => String::new(),
-    }
-}
-
-impl Copier<'_> {
     /// Resolves the destination argument `text` of a `COPY` or `ADD` in the image. If `multiple_sources` is true, the
-    /// destination must be a directory and end with a slash.
+    /// destination must be an existing directory or end with a slash.
     pub fn target(
         &self,
         text: &str,
@@ -151,11 +75,6 @@ impl Copier<'_> {
     ) -> Result<Target, String> {
         let has_directory_suffix =
             text.ends_with('/') || matches!(text, "." | "..") || text.ends_with("/.");
-        if multiple_sources && !has_directory_suffix {
-            return Err(format!(
-                "with multiple sources, the destination {text} must be a directory that ends with a slash: {text}/"
-            ));
-        }
         let resolved = self
             .base_rootfs
             .resolve(&Path::new(working_dir).join(text))?;
@@ -163,9 +82,15 @@ impl Copier<'_> {
         if has_directory_suffix && found == Some(false) {
             return Err(format!("{text} is a file in the image, not a directory"));
         }
+        let is_directory = has_directory_suffix || found == Some(true);
+        if multiple_sources && !is_directory {
+            return Err(format!(
+                "with multiple sources, the destination {text} must be a directory that ends with a slash: {text}/"
+            ));
+        }
         Ok(Target {
             path: resolved.path,
-            is_directory: has_directory_suffix || found == Some(true),
+            is_directory,
         })
     }
 
@@ -173,29 +98,66 @@ impl Copier<'_> {
     pub fn copy(
         &mut self,
         matched: &MatchedSource,
-        from: &Root,
-        ignore_rules: &IgnoreRules,
+        from: &SourceTree,
         target: &Target,
     ) -> Result<(), String> {
         if matched.found.metadata.is_dir() {
             self.create_directories(&target.path)?;
-            return self.directory(from, &matched.path, ignore_rules, &target.path);
+            return self.directory(from, &matched.path, Path::new(""), &target.path);
         }
-        let path = match target.is_directory {
-            true => target.path.join(&matched.name),
-            false => target.path.clone(),
-        };
-        self.file(&matched.found, &path)
+        match matched.name.file_name() {
+            Some(name) if is_excluded(Path::new(name), &matched.found, &self.exclude) => Ok(()),
+            _ if !target.is_directory => self.file(&matched.found, &target.path),
+            Some(name) => self.file(&matched.found, &target.path.join(name)),
+            None => Err("the source has no file name; add one to the destination".to_owned()),
+        }
     }
 
-    /// Copies the contents of an extracted archive to the destination.
-    pub fn copy_extracted(&mut self, archive: &Root, target: &Target) -> Result<(), String> {
-        self.create_directories(&target.path)?;
-        self.directory(
-            archive,
-            Path::new(""),
-            &IgnoreRules::default(),
-            &target.path,
+    /// Copies a file, or a directory with its contents, to `path`.
+    pub fn copy_as(
+        &mut self,
+        matched: &MatchedSource,
+        from: &SourceTree,
+        path: &Path,
+    ) -> Result<(), String> {
+        self.tree(from, &matched.path, &matched.found, Path::new(""), path)
+    }
+
+    /// Implements `COPY --parents`. The first `dropped` components of the source's path are not preserved.
+    pub fn copy_with_parents(
+        &mut self,
+        matched: &MatchedSource,
+        from: &SourceTree,
+        dropped: usize,
+        target: &Target,
+    ) -> Result<(), String> {
+        let relative: PathBuf = matched.name.iter().skip(dropped).collect();
+        let (Some(parent), Some(name)) = (relative.parent(), relative.file_name()) else {
+            return self.copy(matched, from, target);
+        };
+        if is_excluded(&relative, &matched.found, &self.exclude) {
+            return Ok(());
+        }
+        let mut source: PathBuf = matched.name.iter().take(dropped).collect();
+        let mut directory = target.path.clone();
+        for part in parent {
+            source.push(part);
+            let resolved = self.base_rootfs.resolve(&directory.join(part))?;
+            directory = resolved.path;
+            match (resolved.found, from.root.resolve(&source)?.found) {
+                (Some(existing), _) if !existing.metadata.is_dir() => {
+                    return Err(not_a_directory(&directory));
+                }
+                (None, Some(found)) => self.file(&found, &directory)?,
+                _ => {}
+            }
+        }
+        self.tree(
+            from,
+            &matched.path,
+            &matched.found,
+            &relative,
+            &directory.join(name),
         )
     }
 
@@ -213,50 +175,56 @@ impl Copier<'_> {
         self.put(path, entry)
     }
 
+    /// Copies the contents of the directory `source`. The `--exclude` patterns see that directory as `relative`.
     fn directory(
         &mut self,
-        from: &Root,
+        from: &SourceTree,
         source: &Path,
-        ignore_rules: &IgnoreRules,
+        relative: &Path,
         target: &Path,
     ) -> Result<(), String> {
         let message = |e: io::Error| format!("/{}: {e}", source.display());
-        for name in from.list(source).map_err(message)? {
-            let path = source.join(&name);
-            let Some(found) = from.lookup(&path).map_err(message)? else {
-                continue;
-            };
-            if is_excluded(&path, &found, ignore_rules) {
-                continue;
+        for name in from.root.list(source).map_err(message)? {
+            let (path, relative) = (source.join(&name), relative.join(&name));
+            // Skip sockets that running processes have created in the build context.
+            if let Some(found) = from.root.lookup(&path).map_err(message)?
+                && !found.metadata.file_type().is_socket()
+                && !is_excluded(&path, &found, &from.ignore_rules)
+                && !is_excluded(&relative, &found, &self.exclude)
+            {
+                self.tree(from, &path, &found, &relative, &target.join(&name))?;
             }
-            let destination = target.join(&name);
-            if !found.metadata.is_dir() {
-                // Skip sockets that running processes have created in the build context.
-                if !found.metadata.file_type().is_socket() {
-                    self.file(&found, &destination)?;
-                }
-                continue;
-            }
-            let resolved = self.base_rootfs.resolve(&destination)?;
-            match &resolved.found {
-                Some(existing) if !existing.metadata.is_dir() => {
-                    return Err(format!(
-                        "/{} is a file in the image, not a directory",
-                        destination.display()
-                    ));
-                }
-                // If the image has a symlink to a directory at the destination, such as `/lib` in many images, keep the
-                // symlink and copy into its target.
-                Some(_) if resolved.path != destination => {
-                    self.create_directories(&resolved.path)?
-                }
-                // A directory that `.dockerignore` excludes is created only if a `!` rule re-includes a file in it.
-                _ if ignore_rules.excludes(&path.to_string_lossy()) => {}
-                _ => self.file(&found, &destination)?,
-            }
-            self.directory(from, &path, ignore_rules, &resolved.path)?;
         }
         Ok(())
+    }
+
+    /// Copies the entry `source` and, if it is a directory, its contents.
+    fn tree(
+        &mut self,
+        from: &SourceTree,
+        source: &Path,
+        found: &FileInfo,
+        relative: &Path,
+        destination: &Path,
+    ) -> Result<(), String> {
+        if !found.metadata.is_dir() {
+            return self.file(found, destination);
+        }
+        let resolved = self.base_rootfs.resolve(destination)?;
+        let is_ignored = from.ignore_rules.excludes(&source.to_string_lossy())
+            || self.exclude.excludes(&relative.to_string_lossy());
+        match &resolved.found {
+            Some(existing) if !existing.metadata.is_dir() => {
+                return Err(not_a_directory(destination));
+            }
+            // If the image has a symlink to a directory at the destination, such as `/lib` in many images, keep the
+            // symlink and copy into its target.
+            Some(_) if resolved.path != destination => self.create_directories(&resolved.path)?,
+            // An excluded subdirectory is created only if a `!` rule re-includes a file in it.
+            _ if is_ignored && !relative.as_os_str().is_empty() => {}
+            _ => self.file(found, destination)?,
+        }
+        self.directory(from, source, relative, &resolved.path)
     }
 
     /// Adds one file system entry to the new layer at `path`. If the entry is a directory, its contents are not added.
@@ -291,9 +259,10 @@ impl Copier<'_> {
         }
         if let Some(mode) = self
             .mode
+            .as_ref()
             .filter(|_| !matches!(entry.content, Content::Symlink(_)))
         {
-            entry.mode = mode;
+            entry.mode = mode.apply(entry.mode, entry.is_directory());
         }
         if let Some(parent) = path.parent() {
             self.create_directories(parent)?;
@@ -328,34 +297,9 @@ impl Copier<'_> {
     }
 }
 
-/// Rejects xz and bzip2 archives. This builder cannot extract them, so without this check `ADD` would silently copy
-/// them unchanged.
-pub(crate) fn reject_unsupported_compression(file: &Path) -> Result<(), String> {
-    let message = |e: io::Error| format!("{}: {e}", file.display());
-    let mut start = Vec::new();
-    let opened = fs::File::open(file).map_err(message)?;
-    opened.take(8).read_to_end(&mut start).map_err(message)?;
-    let (compression, unpack) = match start.as_slice() {
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ("xz", "xz -d"),
-        [b'B', b'Z', b'h', b'1'..=b'9', b'1', b'A', b'Y', ..] => ("bzip2", "bzip2 -d"),
-        _ => return Ok(()),
-    };
-    Err(format!(
-        "{0} is compressed with {compression}, which ADD does not support: run `{unpack} {0}` first, or use COPY",
-        file.file_name().unwrap_or_default().display()
-    ))
-}
-
-/// Returns true if the file is a tar archive that `ADD` extracts. Detection uses the content, not the file name.
-pub(crate) fn is_archive(file: &Path) -> io::Result<bool> {
-    let plain = crate::layer::decompress(fs::File::open(file)?)?;
-    let mut archive = tar::Archive::new(plain);
-    let first = archive.entries()?.next();
-    Ok(matches!(first, Some(Ok(_))))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -399,20 +343,21 @@ mod tests {
 
     fn copy(sources: &[&str], target: &str, ignore_rules: &str) -> Result<Vec<String>, String> {
         let fixture_dirs = fixture();
-        let ignore_rules = IgnoreRules::parse(ignore_rules.as_bytes()).expect("patterns");
-        let mut copier = Copier {
-            base_rootfs: &fixture_dirs.image,
-            owner: Owner::Set { uid: 0, gid: 0 },
-            mode: None,
-            files: Files::new(),
+        let tree = SourceTree {
+            root: fixture_dirs.context.clone(),
+            ignore_rules: IgnoreRules::parse(ignore_rules.as_bytes())
+                .expect("patterns")
+                .into(),
+            owner: Owner::ROOT,
         };
+        let mut copier = Copier::new(&fixture_dirs.image, tree.owner);
         let mut matched = Vec::new();
         for source in sources {
-            matched.extend(match_sources(source, &fixture_dirs.context, &ignore_rules)?);
+            matched.extend(tree.matching(source, false)?);
         }
         let target = copier.target(target, "/app", matched.len() > 1)?;
         for one in &matched {
-            copier.copy(one, &fixture_dirs.context, &ignore_rules, &target)?;
+            copier.copy(one, &tree, &target)?;
         }
         let files = copier
             .files
@@ -433,6 +378,15 @@ mod tests {
             (&["/src"], "/app", &["app/c", "app/d/e"]),
             (&["s?c/d"], "/new", &["new/e"]),
             (&["./src/../src/c"], "x/y", &["app/x/y"]),
+            (&["*.txt"], "/app", &["app/a.txt", "app/b.txt"]),
+            (
+                &["a.txt", "yarn.lock*", "src/d/*.log"],
+                "./",
+                &["app/a.txt"],
+            ),
+            (&["absen[t]"], "/new/", &[]),
+            (&["*/c"], "/new/", &["new/c"]),
+            (&["../a.txt"], "/new", &["new"]),
             (&["lib"], "/lib", &["usr/lib/g"]),
         ] {
             let seen = copy(sources, target, "**/*.log").expect(target);
@@ -449,7 +403,6 @@ mod tests {
         for (sources, target, message) in [
             (&["nosuch"][..], "/app", "nosuch not found"),
             (&["README"], "/app", "did you mean Readme?"),
-            (&["*.md"], "/app", "no files match"),
             (&["../x"], "/app", "outside the build context"),
             (&["a.txt", "b.txt"], "/new", "/new/"),
             (&["src/d/f.log"], "/app", ".dockerignore"),

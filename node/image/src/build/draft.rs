@@ -29,7 +29,7 @@ pub(crate) struct Draft {
     pub layers: Vec<Layer>,
     /// Number of layers inherited from the base image.
     base_layers: usize,
-    /// True if this Dockerfile has set `CMD`. A later `ENTRYPOINT` instruction resets `CMD` only if `CMD` was inherited
+    /// True if this stage has set `CMD`. A later `ENTRYPOINT` instruction resets `CMD` only if `CMD` was inherited
     /// from the base image.
     has_own_command: bool,
 }
@@ -57,13 +57,6 @@ impl Draft {
             layers,
             has_own_command: false,
         };
-        if !draft.list("OnBuild").is_empty() {
-            return Err(
-                "the base image has ONBUILD instructions, which are not supported; use the base image's own parent \
-                 image instead"
-                    .to_owned(),
-            );
-        }
         // Discard the base image's history if the number of history entries that created a layer differs from the
         // number of layers. The entries would otherwise describe the wrong layers.
         let history_layers = draft
@@ -76,6 +69,16 @@ impl Draft {
             *draft.history() = missing;
         }
         Ok(draft)
+    }
+
+    /// Starts a new stage on this image. Returns the image's `ONBUILD` triggers, which later images do not inherit.
+    pub fn begin_stage(&mut self) -> Vec<String> {
+        self.has_own_command = false;
+        let triggers = self.list("OnBuild");
+        if !triggers.is_empty() {
+            self.config().remove("OnBuild");
+        }
+        triggers
     }
 
     fn history(&mut self) -> &mut Vec<Value> {
@@ -157,7 +160,10 @@ impl Draft {
         match kind {
             InstructionKind::Env(pairs) => {
                 for (name, value) in pairs {
-                    let value = expand(value)?;
+                    let (name, value) = (expand(name)?, expand(value)?);
+                    if name.is_empty() || name.contains('=') {
+                        return Err(format!("invalid variable name {name:?}"));
+                    }
                     let mut list = self.list("Env");
                     let prefix = format!("{name}=");
                     let entry = format!("{prefix}{value}");
@@ -248,6 +254,9 @@ impl Draft {
                 }
                 self.config().insert("Healthcheck".into(), check);
             }
+            InstructionKind::OnBuild(trigger) => {
+                array(self.config(), "OnBuild").push(trigger.as_str().into());
+            }
             InstructionKind::Maintainer(name) => {
                 self.image_config
                     .insert("author".into(), name.as_str().into());
@@ -310,6 +319,8 @@ fn ports(word: &str) -> Result<Vec<String>, String> {
         format!("invalid port {word:?}; expected a container port such as 80, 53/udp or 8000-8010")
     };
     let (range, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
+    // As in Docker, the host's part of `8080:80` has no effect.
+    let range = range.rsplit(':').next().unwrap_or(range);
     let protocol = protocol.to_lowercase();
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let number = |text: &str| text.parse::<u16>().ok().filter(|it| *it > 0);
@@ -348,7 +359,7 @@ mod tests {
     fn image_config_matches_docker() {
         let built = configured(
             r#"{"architecture":"amd64","config":{"Cmd":["bash"],"Env":["PATH=/bin","A=1"]},"variant":"v8"}"#,
-            "ENV A=2 B=\"$A $PATH\"\nLABEL who=me why=\"a b\"\nEXPOSE 80 53/udp 90-91\nVOLUME /data\nUSER web\n\
+            "ENV A=2 B=\"$A $PATH\"\nLABEL who=me why=\"a b\"\nEXPOSE 8080:80 53/udp 90-91\nVOLUME /data\nUSER web\n\
              STOPSIGNAL SIGQUIT\nENTRYPOINT [\"/run\"]\nHEALTHCHECK --interval=1m30s CMD check it\nSHELL [\"/bin/bash\", \
              \"-c\"]",
         );
@@ -380,7 +391,7 @@ mod tests {
     #[test]
     fn invalid_values_are_rejected() {
         for (line, words) in [
-            ("EXPOSE 8080:80", "invalid port"),
+            ("ENV $UNSET=a", "invalid variable name"),
             ("EXPOSE 99999", "invalid port"),
             ("STOPSIGNAL NEVER", "SIGTERM"),
             ("USER $NOBODY", "is empty"),
@@ -388,11 +399,5 @@ mod tests {
             let error = configured("{}", line).expect_err(line);
             assert!(error.contains(words), "{error}");
         }
-        let onbuild = configured(r#"{"config":{"OnBuild":["RUN x"]}}"#, "USER a");
-        assert!(
-            onbuild
-                .expect_err("ONBUILD must be rejected")
-                .contains("ONBUILD")
-        );
     }
 }

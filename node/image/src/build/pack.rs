@@ -16,6 +16,9 @@ use tar::{EntryType, Header};
 use crate::blobs::GZIP_LEVEL;
 use crate::digest::{self, Hashing};
 
+pub(crate) const SOURCE_CHANGED: &str =
+    "a source file changed while it was being read; run the build again";
+
 /// The files of an image layer, keyed by path relative to the rootfs. They are written to the layer's tar archive in
 /// key order.
 pub(crate) type Files = BTreeMap<PathBuf, Entry>;
@@ -164,15 +167,38 @@ pub(crate) fn pack(
 ) -> io::Result<LayerDigests> {
     let file = Hashing::new(BufWriter::new(File::create(target)?));
     let packed = GzEncoder::new(file, Compression::new(GZIP_LEVEL));
-    let mut archive = tar::Builder::new(Hashing::new(packed));
+    let (packed, diff_id) = write_tar(files, Hashing::new(packed), max_mtime)?.finish();
+    let (mut file, digest) = packed.finish()?.finish();
+    file.flush()?;
+    Ok(LayerDigests { diff_id, digest })
+}
+
+/// Creates the files in the empty directory `target`, exactly as they would be in a layer.
+pub(crate) fn extract(files: &Files, target: &Path) -> Result<(), String> {
+    let failed = |error| format!("failed to copy the files: {error}");
+    let (reader, writer) = io::pipe().map_err(failed)?;
+    let mut written = Ok(());
+    let unpacked = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            written =
+                write_tar(files, BufWriter::new(writer), None).and_then(|mut pipe| pipe.flush())
+        });
+        crate::unpack::unpack(io::BufReader::new(reader), target, "of a mount")
+    });
+    match written {
+        // The pipe breaks if the reader has failed, or has not read the archive's trailer.
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(error)),
+        _ => unpacked.map(drop).map_err(|error| error.to_string()),
+    }
+}
+
+fn write_tar<W: Write>(files: &Files, output: W, max_mtime: Option<u64>) -> io::Result<W> {
+    let mut archive = tar::Builder::new(output);
     for (path, entry) in files {
         append(&mut archive, path, entry, max_mtime)
             .map_err(|e| io::Error::new(e.kind(), format!("/{}: {e}", path.display())))?;
     }
-    let (packed, diff_id) = archive.into_inner()?.finish();
-    let (mut file, digest) = packed.finish()?.finish();
-    file.flush()?;
-    Ok(LayerDigests { diff_id, digest })
+    archive.into_inner()
 }
 
 fn append<W: Write>(

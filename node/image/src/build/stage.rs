@@ -1,17 +1,23 @@
 //! Executes one build stage, applying each instruction to the result of the previous ones.
 
 use std::collections::BTreeMap;
-use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 
 use super::cache::{self, Key};
-use super::copying::{self, Copier, DEFAULT_MTIME, Owner};
+use super::copy_job::{CopyJob, Input};
+use super::copying::{Copier, DEFAULT_MTIME, Owner};
 use super::draft::{Draft, Layer};
+use super::executor::RunRequest;
+use super::mounts::{Mounts, PlannedMount};
 use super::pack::{self, Files};
-use super::root::Root;
-use super::{Builder, RunRequest};
+use super::sources::clean;
+use super::{Builder, run_blocking};
+use crate::dockerfile::mode::Mode;
+use crate::dockerfile::mount::MountType;
 use crate::dockerfile::pattern::IgnoreRules;
-use crate::dockerfile::{Command, CopyArgs, Instruction, InstructionKind, Source, words};
+use crate::dockerfile::{
+    CopyArgs, Instruction, InstructionKind, RunArgs, RunNetwork, Source, words,
+};
 use crate::store::Inner;
 use crate::user::{ResolvedUser, resolve_user};
 
@@ -30,6 +36,7 @@ pub(super) fn is_predefined_arg(name: &str) -> bool {
     PROXY_ARGS.contains(&name.to_uppercase().as_str()) || name == "SOURCE_DATE_EPOCH"
 }
 
+#[derive(Clone)]
 pub(super) struct StageBuilder {
     pub draft: Draft,
     arguments: BTreeMap<String, String>,
@@ -73,8 +80,8 @@ impl StageBuilder {
                 let text = builder.expand(text, &vars)?;
                 return self.work_dir(builder, &text, &instruction.text).await;
             }
-            InstructionKind::Run(command) => {
-                return self.run(builder, command, &instruction.text).await;
+            InstructionKind::Run(run) => {
+                return self.run(builder, stage, run, &instruction.text).await;
             }
             InstructionKind::Copy(copying) => {
                 return self.copy(builder, stage, copying, &instruction.text).await;
@@ -111,7 +118,7 @@ impl StageBuilder {
         if text.trim().is_empty() {
             return Err("the directory name is empty".to_owned());
         }
-        let path = clean(&Path::new(self.draft.working_dir()).join(text));
+        let path = Path::new("/").join(clean(&Path::new(self.draft.working_dir()).join(text)));
         self.draft.set_working_dir(&path.to_string_lossy());
         let base_rootfs = builder.root_of(&self.draft);
         match base_rootfs.resolve(&path)?.found {
@@ -136,15 +143,11 @@ impl StageBuilder {
             self.parent_diff_ids(),
         ));
         let collect_files = move || {
-            let mut copier = Copier {
-                base_rootfs: &base_rootfs,
-                owner: Owner::Set {
-                    uid: user.uid,
-                    gid: user.gid,
-                },
-                mode: None,
-                files: Files::new(),
+            let owner = Owner::Set {
+                uid: user.uid,
+                gid: user.gid,
             };
+            let mut copier = Copier::new(&base_rootfs, owner);
             let resolved_path = base_rootfs.resolve(&path)?.path;
             copier.create_directories(&resolved_path)?;
             Ok(copier.files)
@@ -156,15 +159,33 @@ impl StageBuilder {
     async fn run(
         &mut self,
         builder: &Builder<'_>,
-        command: &Command,
+        stage: usize,
+        run: &RunArgs,
         instruction_text: &str,
     ) -> Result<bool, String> {
+        if run.network == RunNetwork::Host && !builder.options.allow_host_network {
+            return Err("--network=host requires --allow network.host".to_owned());
+        }
+        if run.privileged && !builder.options.allow_privileged {
+            return Err("--security=insecure requires --allow security.insecure".to_owned());
+        }
         let user = self.user(builder)?;
         let env = self.variables();
-        let args = self.draft.command(command);
+        let args = self.draft.command(&run.command);
         let cwd = PathBuf::from(self.draft.working_dir());
+        let lower = builder.root_of(&self.draft);
+        let mut planned = Vec::new();
+        for flag in &run.mounts {
+            let mount = flag.resolve(&|word| builder.expand(word, &env))?;
+            let source = match mount.from.as_str() {
+                "" => (mount.kind == MountType::Bind).then(|| builder.context.clone()),
+                name => Some(builder.source_tree(name, stage).await?),
+            };
+            planned.push(PlannedMount::new(mount, source, &lower, &cwd).await?);
+        }
         let key = Key::of(&(
             "run",
+            (&planned, &run.script, run.network, run.privileged),
             &args,
             &env,
             &cwd,
@@ -185,15 +206,21 @@ impl StageBuilder {
         let proxies = builder.options.arguments.iter();
         let proxies =
             proxies.filter(|(name, _)| PROXY_ARGS.contains(&name.to_uppercase().as_str()));
-        let env = proxies
+        let mut mounts = Mounts::prepare(builder, planned, run.script.as_deref()).await?;
+        let env: BTreeMap<String, String> = proxies
             .map(|(name, value)| (name.clone(), value.clone()))
-            .chain(env);
+            .chain(env)
+            .chain(std::mem::take(&mut mounts.env))
+            .collect();
         let request = RunRequest {
             layers,
             args,
-            env: env.collect(),
+            env: env.into_iter().collect(),
             cwd,
             user,
+            mounts: std::mem::take(&mut mounts.list),
+            network: run.network,
+            privileged: run.privileged,
         };
         let result = builder
             .executor
@@ -214,7 +241,7 @@ impl StageBuilder {
                 result.exit_code
             ));
         }
-        let lower = builder.root_of(&self.draft);
+        drop(mounts);
         let read = move || super::changes::changes(&result.changes, &lower, &result.mounted);
         self.layer(builder, key, instruction_text, read)
             .await
@@ -234,57 +261,55 @@ impl StageBuilder {
             Some(text) => Some(self.owner(builder, &expand(text)?)?),
             None => None,
         };
-        let (from, ignored, preserve_owner) = match &copying.from {
-            None => (builder.context.clone(), builder.ignore_rules.clone(), false),
-            Some(name) => {
-                let name = expand(name)?;
-                let other = builder
-                    .find_stage(&name, stage)
-                    .and_then(|it| builder.built.get(&it));
-                let root = match other {
-                    Some(draft) => builder.root_of(draft),
-                    None => builder.root_of(&builder.image(&name).await?),
-                };
-                (root, Arc::default(), true)
-            }
+        let mode = copying.mode.as_deref().map(expand).transpose()?;
+        let exclude: Result<Vec<_>, _> = copying.exclude.iter().map(|it| expand(it)).collect();
+        let checksum = copying.checksum.as_deref().map(expand).transpose()?;
+        if checksum.as_deref() == Some("") {
+            return Err("--checksum is empty".to_owned());
+        }
+        let mut job = CopyJob {
+            store: builder.store.inner.clone(),
+            base_rootfs: builder.root_of(&self.draft),
+            owner,
+            mode: mode
+                .filter(|it| !it.is_empty())
+                .as_deref()
+                .map(Mode::parse)
+                .transpose()?,
+            exclude: IgnoreRules::from_patterns(exclude?)?,
+            parents: copying.parents,
+            inputs: Vec::new(),
+            texts: Vec::new(),
+            target: expand(&copying.target)?,
+            working_dir: self.draft.working_dir().to_owned(),
         };
-        let mut sources = Vec::new();
+        let from = match &copying.from {
+            Some(name) => builder.source_tree(&expand(name)?, stage).await?,
+            None => builder.context.clone(),
+        };
         for source in &copying.sources {
-            sources.push(match source {
-                Source::Path(path) => Source::Path(expand(path)?),
+            match source {
+                Source::Path(path) => {
+                    let input =
+                        Input::fetch(builder, &from, &expand(path)?, copying, checksum.as_deref())
+                            .await;
+                    job.inputs.push(input?);
+                }
                 Source::Text {
                     name,
                     content,
                     expands,
-                } => Source::Text {
-                    name: name.clone(),
-                    content: match expands {
+                } => {
+                    let content = match expands {
                         true => words::expand_text(content, builder.escape, &|name| {
                             vars.get(name).cloned()
                         })?,
                         false => content.clone(),
-                    },
-                    expands: false,
-                },
-            });
+                    };
+                    job.texts.push((name.clone(), content));
+                }
+            }
         }
-        let job = CopyJob {
-            store: builder.store.inner.clone(),
-            from,
-            ignore_rules: ignored,
-            base_rootfs: builder.root_of(&self.draft),
-            owner: match (owner, preserve_owner) {
-                (Some(owner), _) => owner,
-                (None, true) => Owner::Preserve,
-                (None, false) => Owner::Set { uid: 0, gid: 0 },
-            },
-            unpacked_owner: owner.unwrap_or(Owner::Preserve),
-            mode: copying.mode,
-            unpacks: copying.unpacks,
-            sources,
-            target: expand(&copying.target)?,
-            working_dir: self.draft.working_dir().to_owned(),
-        };
         // Read the source files before the build cache lookup, because their content is part of the cache key.
         let (files, digest, scratch) = run_blocking(move || {
             let (files, scratch) = job.files()?;
@@ -302,13 +327,10 @@ impl StageBuilder {
         let expected_digest = digest.clone();
         let files = move || match pack::digest_of(&files) {
             Ok(now) if now == expected_digest => Ok(files),
-            _ => {
-                Err("a source file changed while it was being read; run the build again".to_owned())
-            }
+            _ => Err(pack::SOURCE_CHANGED.to_owned()),
         };
         let layered = self.layer(builder, key, instruction_text, files).await;
-        // Keep the directories of the extracted archives until this point, because writing the layer reads the files in
-        // them.
+        // Keep the downloads and extracted archives until this point, because writing the layer reads them.
         drop(scratch);
         layered
     }
@@ -392,109 +414,4 @@ fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<L
         diff_id: layer.diff_id,
         newest_s,
     })
-}
-
-/// A self-contained `COPY` or `ADD` operation that can run on a blocking thread.
-struct CopyJob {
-    store: Arc<Inner>,
-    from: Root,
-    ignore_rules: Arc<IgnoreRules>,
-    base_rootfs: Root,
-    owner: Owner,
-    /// Owner of the files that `ADD` extracts from archives.
-    unpacked_owner: Owner,
-    mode: Option<u32>,
-    unpacks: bool,
-    sources: Vec<Source>,
-    target: String,
-    working_dir: String,
-}
-
-/// Temporary directories into which `ADD` has extracted archives. They are removed on drop.
-struct Scratch(Vec<PathBuf>);
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        for directory in &self.0 {
-            // Ignore a failure to remove a temporary directory. Leftover directories are removed at the next startup.
-            let _ = std::fs::remove_dir_all(directory);
-        }
-    }
-}
-
-impl CopyJob {
-    fn files(self) -> Result<(Files, Scratch), String> {
-        let mut matched = Vec::new();
-        let mut texts = Vec::new();
-        for source in self.sources {
-            match source {
-                Source::Path(path) => {
-                    matched.extend(copying::match_sources(
-                        &path,
-                        &self.from,
-                        &self.ignore_rules,
-                    )?);
-                }
-                Source::Text { name, content, .. } => texts.push((name, content)),
-            }
-        }
-        let mut copier = Copier {
-            base_rootfs: &self.base_rootfs,
-            owner: self.owner,
-            mode: self.mode,
-            files: Files::new(),
-        };
-        let multiple_sources = matched.len() + texts.len() > 1;
-        let target = copier.target(&self.target, &self.working_dir, multiple_sources)?;
-        let mut scratch = Scratch(Vec::new());
-        for matched_source in &matched {
-            let host_path = &matched_source.found.host_path;
-            let is_archive = self.unpacks && matched_source.found.metadata.is_file() && {
-                let to_message = |e: std::io::Error| format!("{}: {e}", host_path.display());
-                copying::reject_unsupported_compression(host_path)?;
-                copying::is_archive(host_path).map_err(to_message)?
-            };
-            if !is_archive {
-                copier.copy(matched_source, &self.from, &self.ignore_rules, &target)?;
-                continue;
-            }
-            let directory = self.store.layers.temporary("added");
-            scratch.0.push(directory.clone());
-            let to_message = |e: crate::ImageError| e.to_string();
-            let packed = std::fs::create_dir_all(&directory)
-                .and_then(|()| std::fs::File::open(host_path))
-                .and_then(crate::layer::decompress)
-                .map_err(|e| format!("{}: {e}", host_path.display()))?;
-            let name = matched_source.name.to_string_lossy();
-            crate::unpack::unpack(packed, &directory, &name).map_err(to_message)?;
-            copier.owner = self.unpacked_owner;
-            copier.copy_extracted(&Root::image(vec![directory]), &target)?;
-            copier.owner = self.owner;
-        }
-        for (name, text) in texts {
-            copier.text(&name, text, &target)?;
-        }
-        Ok((copier.files, scratch))
-    }
-}
-
-/// Normalizes an absolute path by resolving `.` and `..` lexically.
-fn clean(path: &Path) -> PathBuf {
-    let mut out = PathBuf::from("/");
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => out.push(name),
-            Component::ParentDir => drop(out.pop()),
-            _ => {}
-        }
-    }
-    out
-}
-
-/// Runs `work` on a blocking thread, so that the async runtime can still handle signals in the meantime.
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|e| Err(e.to_string()))
 }

@@ -1,9 +1,14 @@
 //! Parses individual Dockerfile instructions.
 
-use std::collections::BTreeMap;
-
-use super::lines::{Heredoc, Line};
+use super::flags::Flags;
+use super::lines::{self, Line};
+use super::mount::MountFlag;
 use super::{DockerfileError, words};
+
+/// The path at which a heredoc script with a shebang line is mounted. Files in `/dev` never become part of a layer.
+pub(crate) const SCRIPT_PATH: &str = "/dev/pipes/script";
+/// Maximum number of mounts of one `RUN`. Each can hold an open file, and real Dockerfiles have at most a few dozen.
+pub(super) const MAX_MOUNTS: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Instruction {
@@ -16,6 +21,19 @@ pub(crate) struct Instruction {
 impl Instruction {
     pub fn keyword(&self) -> &str {
         self.text.split(' ').next().unwrap_or_default()
+    }
+
+    /// Returns the stages and images from which the instruction copies or mounts files.
+    pub fn source_images(&self) -> Vec<&str> {
+        match &self.kind {
+            InstructionKind::Copy(args) => args.from.as_deref().into_iter().collect(),
+            InstructionKind::Run(args) => args
+                .mounts
+                .iter()
+                .filter_map(MountFlag::source_image)
+                .collect(),
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -35,7 +53,7 @@ pub(crate) enum InstructionKind {
     StopSignal(String),
     Expose(Vec<String>),
     Volume(Vec<String>),
-    Run(Command),
+    Run(RunArgs),
     Cmd(Command),
     EntryPoint(Command),
     Shell(Vec<String>),
@@ -43,6 +61,28 @@ pub(crate) enum InstructionKind {
     HealthCheck(Option<HealthCheckArgs>),
     Copy(CopyArgs),
     Maintainer(String),
+    /// The text of a trigger, including its heredocs.
+    OnBuild(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RunArgs {
+    pub command: Command,
+    /// A heredoc with a shebang line, which `command` expects at [`SCRIPT_PATH`].
+    pub script: Option<String>,
+    pub mounts: Vec<MountFlag>,
+    pub network: RunNetwork,
+    /// True for `--security=insecure`.
+    pub privileged: bool,
+}
+
+/// The value of `RUN --network`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+pub enum RunNetwork {
+    Default,
+    /// Only a loopback interface.
+    None,
+    Host,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,14 +101,19 @@ pub(crate) struct HealthCheckArgs {
     pub retries: Option<i64>,
 }
 
-/// Arguments of `COPY`, or of `ADD`, which also extracts archives.
+/// Arguments of `COPY`, or of `ADD`, which also extracts archives and fetches URLs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CopyArgs {
-    pub unpacks: bool,
+    pub is_add: bool,
     /// `--from`: the stage or image to copy from instead of the build context.
     pub from: Option<String>,
     pub owner: Option<String>,
-    pub mode: Option<u32>,
+    pub mode: Option<String>,
+    pub exclude: Vec<String>,
+    pub parents: bool,
+    pub unpack: Option<bool>,
+    pub checksum: Option<String>,
+    pub keep_git_dir: bool,
     pub sources: Vec<Source>,
     pub target: String,
 }
@@ -187,13 +232,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
                 })
                 .collect::<Result<_, String>>()?,
         ),
-        "ENV" => {
-            let pairs = pairs(rest, escape)?;
-            for (name, _) in &pairs {
-                variable(name)?;
-            }
-            InstructionKind::Env(pairs)
-        }
+        "ENV" => InstructionKind::Env(pairs(rest, escape)?),
         "LABEL" => InstructionKind::Label(pairs(rest, escape)?),
         // As in Docker, the whole rest of a `WORKDIR` line is the path, including any spaces.
         "WORKDIR" => InstructionKind::WorkDir(rest.to_owned()),
@@ -215,16 +254,33 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
                 );
             }
         },
-        "HEALTHCHECK" => InstructionKind::HealthCheck(health(rest)?),
+        "HEALTHCHECK" => InstructionKind::HealthCheck(health(rest, escape)?),
         "COPY" | "ADD" => InstructionKind::Copy(parse_copy(line, escape)?),
         "MAINTAINER" => InstructionKind::Maintainer(rest.to_owned()),
         _ => {
-            return Err(
-                "ONBUILD triggers are not supported; move the instructions into the Dockerfiles of the derived images"
-                    .to_owned(),
-            );
+            let trigger = line.with_heredocs(rest);
+            parse_trigger(&trigger, line.number, escape)?;
+            InstructionKind::OnBuild(trigger)
         }
     })
+}
+
+/// Parses the trigger of an `ONBUILD` instruction. The result has the line number `number`.
+pub(crate) fn parse_trigger(
+    text: &str,
+    number: usize,
+    escape: char,
+) -> Result<Instruction, String> {
+    let lines = lines::split(text, escape).map_err(|error| error.message)?;
+    let [line]: [Line; 1] = lines
+        .try_into()
+        .map_err(|_| "expected one instruction as the trigger")?;
+    if matches!(line.keyword.as_str(), "ONBUILD" | "FROM" | "MAINTAINER") {
+        return Err(format!("{} cannot be a trigger", line.keyword));
+    }
+    let mut instruction = read(Line { number, ..line }, escape).map_err(|error| error.message)?;
+    instruction.text.insert_str(0, "ONBUILD ");
+    Ok(instruction)
 }
 
 fn variable(name: &str) -> Result<String, String> {
@@ -240,36 +296,8 @@ fn variable(name: &str) -> Result<String, String> {
     }
 }
 
-/// Parses the `--name=value` flags at the start of a Dockerfile instruction's arguments. Returns the flags and the text
-/// that follows them.
-fn flags<'a>(rest: &'a str, known: &[&str]) -> Result<(BTreeMap<String, String>, &'a str), String> {
-    let mut found = BTreeMap::new();
-    let mut rest = rest;
-    while rest.starts_with("--") {
-        let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
-        let (flag, after) = rest.split_at(end);
-        rest = after.trim_start();
-        if flag == "--" {
-            break;
-        }
-        let (name, value) = flag[2..].split_once('=').unwrap_or((&flag[2..], ""));
-        if !known.contains(&name) {
-            let known: Vec<String> = known.iter().map(|name| format!("--{name}")).collect();
-            return Err(match known.as_slice() {
-                [] => format!("--{name} is not supported; remove it"),
-                known => format!(
-                    "--{name} is not supported; supported flags: {}",
-                    known.join(", ")
-                ),
-            });
-        }
-        found.insert(name.to_owned(), value.to_owned());
-    }
-    Ok((found, rest))
-}
-
 fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
-    let (mut flags, rest) = flags(rest, &["platform"])?;
+    let (flags, rest) = Flags::parse(rest, escape, &["platform"])?;
     let words = words::split(rest, escape);
     let (image, name) = match words.as_slice() {
         [image] => (image, None),
@@ -292,7 +320,7 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
     Ok(InstructionKind::From {
         image: image.clone(),
         name,
-        platform: flags.remove("platform"),
+        platform: flags.get("platform"),
     })
 }
 
@@ -350,38 +378,51 @@ fn command(rest: &str) -> Result<Command, String> {
     }
 }
 
-fn run(line: &Line, escape: char) -> Result<Command, String> {
-    let (_, rest) = flags(&line.rest, &[])?;
-    if rest.is_empty() {
+fn run(line: &Line, escape: char) -> Result<RunArgs, String> {
+    let (flags, rest) = Flags::parse(&line.rest, escape, &["mount", "network", "security"])?;
+    let is_one_word = || lines::arguments(rest, escape).len() == 1;
+    let (command, script) = match line.heredocs.as_slice() {
+        [] => (command(rest)?, None),
+        // If the heredoc marker is the only argument, the heredoc is the script to run.
+        [only] if is_one_word() => match only.content.starts_with("#!") {
+            true => (
+                Command::Shell(SCRIPT_PATH.to_owned()),
+                Some(only.content.clone()),
+            ),
+            false => (Command::Shell(only.content.clone()), None),
+        },
+        _ => (Command::Shell(line.with_heredocs(rest) + "\n"), None),
+    };
+    if rest.is_empty() || command == Command::Exec(Vec::new()) {
         return Err("expected a command".to_owned());
     }
-    let [first, ..] = line.heredocs.as_slice() else {
-        return match command(rest)? {
-            Command::Exec(list) if list.is_empty() => Err("expected a command".to_owned()),
-            command => Ok(command),
-        };
-    };
-    // If the heredoc marker is the only argument of `RUN`, the heredoc's content is the script to run. If the
-    // instruction also has a command, the heredocs are passed to the shell together with that command.
-    if words::split(rest, escape).len() == 1 {
-        if first.content.starts_with("#!") {
-            let program = first.content.lines().next().unwrap_or_default();
-            let program = program.trim_start_matches("#!").trim();
-            return Err(format!(
-                "heredoc scripts with a shebang line are not supported; use RUN {program} <<{}",
-                first.name
-            ));
-        }
-        return Ok(Command::Shell(first.content.clone()));
+    if flags.all("mount").count() > MAX_MOUNTS {
+        return Err(format!(
+            "the number of mounts exceeds the limit of {MAX_MOUNTS}"
+        ));
     }
-    let mut text = format!("{rest}\n");
-    for Heredoc { name, content, .. } in &line.heredocs {
-        text.push_str(&format!("{content}{name}\n"));
-    }
-    Ok(Command::Shell(text))
+    let mounts = flags.all("mount").map(|text| MountFlag::parse(&text));
+    Ok(RunArgs {
+        command,
+        script,
+        mounts: mounts.collect::<Result<_, _>>()?,
+        network: match flags.get("network").as_deref() {
+            None | Some("default") => RunNetwork::Default,
+            Some("none") => RunNetwork::None,
+            Some("host") => RunNetwork::Host,
+            Some(other) => {
+                return Err(format!("--network={other}: expected default, none or host"));
+            }
+        },
+        privileged: match flags.get("security").as_deref() {
+            None | Some("sandbox") => false,
+            Some("insecure") => true,
+            Some(other) => return Err(format!("--security={other}: expected sandbox or insecure")),
+        },
+    })
 }
 
-fn health(rest: &str) -> Result<Option<HealthCheckArgs>, String> {
+fn health(rest: &str, escape: char) -> Result<Option<HealthCheckArgs>, String> {
     const TIMES: [(&str, &str); 4] = [
         ("interval", "Interval"),
         ("timeout", "Timeout"),
@@ -390,7 +431,7 @@ fn health(rest: &str) -> Result<Option<HealthCheckArgs>, String> {
     ];
     let mut known: Vec<&str> = TIMES.iter().map(|(name, _)| *name).collect();
     known.push("retries");
-    let (flags, rest) = flags(rest, &known)?;
+    let (flags, rest) = Flags::parse(rest, escape, &known)?;
     let (word, command_text) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     if word.eq_ignore_ascii_case("none") {
         return Ok(None);
@@ -403,7 +444,7 @@ fn health(rest: &str) -> Result<Option<HealthCheckArgs>, String> {
     let mut times_ns = Vec::new();
     for (name, field) in TIMES {
         if let Some(value) = flags.get(name) {
-            let time = duration_ns(value).ok_or_else(|| {
+            let time = duration_ns(&value).ok_or_else(|| {
                 format!("--{name}={value}: expected a duration such as 30s or 1m30s")
             })?;
             times_ns.push((field, time));
@@ -423,7 +464,7 @@ fn health(rest: &str) -> Result<Option<HealthCheckArgs>, String> {
 
 /// Parses a Go duration such as `1h2m3.5s` or `100ms` into nanoseconds.
 fn duration_ns(text: &str) -> Option<i64> {
-    let mut rest = text;
+    let mut rest = if text == "0" { "0s" } else { text };
     let mut total = 0.0;
     while !rest.is_empty() {
         let end = rest.find(|it: char| !it.is_ascii_digit() && it != '.')?;
@@ -448,21 +489,25 @@ fn duration_ns(text: &str) -> Option<i64> {
 }
 
 fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
-    let unpacks = line.keyword == "ADD";
-    let known: &[&str] = match unpacks {
-        true => &["chown", "chmod", "link"],
-        false => &["from", "chown", "chmod", "link"],
+    let is_add = line.keyword == "ADD";
+    let known: &[&str] = match is_add {
+        true => &[
+            "chown",
+            "chmod",
+            "link",
+            "exclude",
+            "checksum",
+            "unpack",
+            "keep-git-dir",
+        ],
+        false => &["from", "chown", "chmod", "link", "exclude", "parents"],
     };
-    let (mut flags, rest) = flags(&line.rest, known)?;
-    let mode = flags.remove("chmod").map(|text| {
-        u32::from_str_radix(&text, 8)
-            .ok()
-            .filter(|mode| *mode <= 0o7777)
-            .ok_or_else(|| format!("--chmod={text}: expected an octal mode such as 755"))
-    });
-    let mut words = match json(rest)? {
-        Some(list) => list,
-        None => words::split(rest, escape),
+    let (flags, rest) = Flags::parse(&line.rest, escape, known)?;
+    let mut words = match json(rest) {
+        Ok(Some(list)) => list,
+        Err(message) if rest.ends_with(']') => return Err(message),
+        // A pattern can start with a bracket too, as in `COPY [a-c]*.txt /`.
+        _ => lines::arguments(rest, escape),
     };
     let target = words.pop().unwrap_or_default();
     if words.is_empty() {
@@ -470,31 +515,28 @@ fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
     }
     let mut heredocs = line.heredocs.iter();
     let sources = words.into_iter().map(|word| {
-        let is_url = ["http://", "https://", "git@", "git://", "ssh://"]
-            .iter()
-            .any(|scheme| word.starts_with(scheme));
-        if is_url {
-            return Err(format!(
-                "{word}: URLs are not supported; add the file to the build context, or download it with RUN"
-            ));
-        }
         if word.starts_with("<<")
             && let Some(heredoc) = heredocs.next()
         {
-            return Ok(Source::Text {
+            return Source::Text {
                 name: heredoc.name.clone(),
                 content: heredoc.content.clone(),
                 expands: !heredoc.quoted,
-            });
+            };
         }
-        Ok(Source::Path(word))
+        Source::Path(word)
     });
     Ok(CopyArgs {
-        unpacks,
-        sources: sources.collect::<Result<_, String>>()?,
+        is_add,
+        sources: sources.collect(),
         target,
-        from: flags.remove("from"),
-        owner: flags.remove("chown"),
-        mode: mode.transpose()?,
+        from: flags.get("from"),
+        owner: flags.get("chown"),
+        mode: flags.get("chmod"),
+        exclude: flags.all("exclude").collect(),
+        parents: flags.boolean("parents")? == Some(true),
+        unpack: flags.boolean("unpack")?,
+        checksum: flags.get("checksum"),
+        keep_git_dir: flags.boolean("keep-git-dir")? == Some(true),
     })
 }

@@ -14,6 +14,14 @@ pub(super) struct Line {
     pub heredocs: Vec<Heredoc>,
 }
 
+impl Line {
+    /// Returns `text` followed by the line's heredocs and their terminators.
+    pub fn with_heredocs(&self, text: &str) -> String {
+        let append = |text: String, it: &Heredoc| text + "\n" + &it.content + &it.name;
+        self.heredocs.iter().fold(text.to_owned(), append)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Heredoc {
     pub name: String,
@@ -29,6 +37,10 @@ pub(super) struct Heredoc {
 /// escape=` directive can set.
 pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileError> {
     let escape = directives(text)?;
+    Ok((escape, split(text, escape)?))
+}
+
+pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileError> {
     let mut found = Vec::new();
     let mut lines = text
         .lines()
@@ -64,8 +76,8 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
         let keyword = keyword.to_uppercase();
         let rest = rest.trim_start().to_owned();
         let mut heredocs = Vec::new();
-        if matches!(keyword.as_str(), "RUN" | "COPY" | "ADD") && !rest.starts_with('[') {
-            for mut heredoc in words::split(&rest, escape)
+        if allows_heredocs(&keyword, &rest) {
+            for mut heredoc in arguments(&rest, escape)
                 .iter()
                 .filter_map(|word| parse_heredoc_marker(word))
             {
@@ -101,7 +113,32 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
             heredocs,
         });
     }
-    Ok((escape, found))
+    Ok(found)
+}
+
+fn allows_heredocs(keyword: &str, rest: &str) -> bool {
+    let keyword = match keyword {
+        "ONBUILD" => rest.split_whitespace().next().unwrap_or_default(),
+        _ => keyword,
+    };
+    matches!(keyword.to_uppercase().as_str(), "RUN" | "COPY" | "ADD")
+}
+
+/// Splits `text` into words, of which a heredoc marker is one even if it is written as `<< EOF`.
+pub(super) fn arguments(text: &str, escape: char) -> Vec<String> {
+    let (mut arguments, mut is_arithmetic) = (Vec::<String>::new(), false);
+    for word in words::split(text, escape) {
+        // Within `$(( a << b ))`, the operator is a shift.
+        let was_arithmetic = is_arithmetic;
+        is_arithmetic = (is_arithmetic || word.contains("((")) && !word.contains("))");
+        match arguments.last_mut() {
+            Some(last) if !was_arithmetic && matches!(last.as_str(), "<<" | "<<-") => {
+                last.push_str(&word)
+            }
+            _ => arguments.push(word),
+        }
+    }
+    arguments
 }
 
 fn is_skipped(line: &str) -> bool {
@@ -155,7 +192,8 @@ fn parse_heredoc_marker(word: &str) -> Option<Heredoc> {
     };
     let bare = ['"', '\'']
         .into_iter()
-        .find_map(|quote| rest.strip_prefix(quote)?.strip_suffix(quote));
+        .find_map(|quote| rest.strip_prefix(quote)?.strip_suffix(quote))
+        .or(rest.strip_prefix('\\'));
     let name = bare.unwrap_or(rest);
     let is_name = name
         .chars()

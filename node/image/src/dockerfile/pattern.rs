@@ -145,36 +145,51 @@ impl IgnoreRules {
     /// Parses a `.dockerignore` file. Errors include the line number.
     pub fn parse(bytes: &[u8]) -> Result<Self, super::DockerfileError> {
         let text = super::text::decode(bytes)?;
-        let mut rules = Vec::new();
-        for (index, line) in text.lines().enumerate() {
-            let line = line.trim();
-            if line.is_empty() || line.starts_with('#') {
-                continue;
+        let mut rules = IgnoreRules::default();
+        for (index, line) in text.lines().map(str::trim).enumerate() {
+            if !line.starts_with('#') {
+                rules
+                    .push(line)
+                    .map_err(|message| super::DockerfileError::new(index + 1, message))?;
             }
-            let (is_exception, pattern) = match line.strip_prefix('!') {
-                Some(rest) => (true, rest.trim()),
-                None => (false, line),
-            };
-            let parts: Vec<&str> = pattern
-                .split('/')
-                .filter(|part| !matches!(*part, "" | "."))
-                .collect();
-            if parts.is_empty() {
-                continue;
-            }
-            if rules.len() == MAX_IGNORE_RULES {
-                let message =
-                    format!("the number of ignore rules exceeds the limit of {MAX_IGNORE_RULES}");
-                return Err(super::DockerfileError::new(index + 1, message));
-            }
-            let pattern = parts.join("/");
-            // A rule that matches a directory also matches everything in it.
-            let rule = expression(&pattern, "[^/]")
-                .and_then(|it| compile(&format!("^{it}(?:/.*)?$"), &pattern))
-                .map_err(|message| super::DockerfileError::new(index + 1, message))?;
-            rules.push((is_exception, rule));
         }
-        Ok(IgnoreRules { rules })
+        Ok(rules)
+    }
+
+    /// Compiles the patterns of `COPY --exclude`.
+    pub fn from_patterns(
+        patterns: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Result<Self, String> {
+        let mut rules = IgnoreRules::default();
+        for pattern in patterns {
+            rules.push(pattern.as_ref())?;
+        }
+        Ok(rules)
+    }
+
+    fn push(&mut self, rule: &str) -> Result<(), String> {
+        let (is_exception, pattern) = match rule.strip_prefix('!') {
+            Some(rest) => (true, rest.trim()),
+            None => (false, rule),
+        };
+        let parts: Vec<&str> = pattern
+            .split('/')
+            .filter(|part| !matches!(*part, "" | "."))
+            .collect();
+        if parts.is_empty() {
+            return Ok(());
+        }
+        if self.rules.len() == MAX_IGNORE_RULES {
+            return Err(format!(
+                "the number of ignore rules exceeds the limit of {MAX_IGNORE_RULES}"
+            ));
+        }
+        let pattern = parts.join("/");
+        // A rule that matches a directory also matches everything in it.
+        let expression = format!("^{}(?:/.*)?$", expression(&pattern, "[^/]")?);
+        self.rules
+            .push((is_exception, compile(&expression, &pattern)?));
+        Ok(())
     }
 
     /// Returns true if the `.dockerignore` rules exclude `path`. The path is slash-separated and relative to the build

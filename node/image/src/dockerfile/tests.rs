@@ -18,6 +18,16 @@ fn list(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
+fn run(command: &str) -> InstructionKind {
+    InstructionKind::Run(RunArgs {
+        command: Command::Shell(command.into()),
+        script: None,
+        mounts: Vec::new(),
+        network: RunNetwork::Default,
+        privileged: false,
+    })
+}
+
 const SAMPLE: &str = r#"FROM ubuntu:18.04
 
 WORKDIR /app
@@ -76,16 +86,10 @@ fn continuations_skip_comments() {
         "FROM a\nRUN one \\\n  # not this\n\n  two \\\n  three\n  # nor this\nRUN last\\\\\n";
     assert_eq!(
         parse_kinds(text)[1..],
-        [
-            InstructionKind::Run(Command::Shell("one   two   three".into())),
-            InstructionKind::Run(Command::Shell("last\\\\".into()))
-        ]
+        [run("one   two   three"), run("last\\\\")]
     );
     let text = "# escape=`\nFROM a\nRUN one `\n two\\\n";
-    assert_eq!(
-        parse_kinds(text)[1],
-        InstructionKind::Run(Command::Shell("one  two\\".into()))
-    );
+    assert_eq!(parse_kinds(text)[1], run("one  two\\"));
 }
 
 #[test]
@@ -109,15 +113,37 @@ fn heredocs_in_run_and_copy() {
     );
     assert_eq!(
         parse_kinds(text)[1..3],
-        [
-            InstructionKind::Run(Command::Shell("a\n# b\n".into())),
-            InstructionKind::Run(Command::Shell("cat <<-X > /y\nz\nX\n".into()))
-        ]
+        [run("a\n# b\n"), run("cat <<-X > /y\nz\nX\n")]
     );
     assert!(
         parse_error("FROM a\nRUN <<EOF\nb\n")
             .1
             .contains("unterminated heredoc <<EOF")
+    );
+}
+
+#[test]
+fn a_heredoc_marker_can_have_a_space_but_a_shift_is_no_marker() {
+    let text =
+        "FROM a\nRUN cat << X\nb\nX\nRUN echo $(( a << b )) '<< X'\nONBUILD RUN <<\\X\nc\nX\n";
+    assert_eq!(
+        parse_kinds(text)[1..],
+        [
+            run("cat << X\nb\nX\n"),
+            run("echo $(( a << b )) '<< X'"),
+            InstructionKind::OnBuild("RUN <<\\X\nc\nX".into())
+        ]
+    );
+}
+
+#[test]
+fn mounts_are_limited() {
+    let text = |count| format!("FROM a\nRUN {} b", "--mount=\"dst=/a b\" ".repeat(count));
+    assert_eq!(parse_kinds(&text(instruction::MAX_MOUNTS)).len(), 2);
+    assert!(
+        parse_error(&text(instruction::MAX_MOUNTS + 1))
+            .1
+            .contains("limit of 256")
     );
 }
 
@@ -132,17 +158,16 @@ fn errors_report_line_and_fix() {
         ("FROM a\nRUN a &&\napt-get b", 3, "end it with a backslash"),
         ("FROM a\nCOPY b", 2, "two paths"),
         ("FROM a\nCOPY --form=b c d", 2, "--from, --chown"),
-        ("FROM a\nCOPY --chmod=u+x c d", 2, "octal"),
-        (
-            "FROM a\nADD https://a.example/b /b",
-            2,
-            "download it with RUN",
-        ),
-        ("FROM a\nONBUILD RUN b", 2, "not supported"),
+        ("FROM a\nCOPY --parents=yes c d", 2, "true or false"),
+        ("FROM a\nONBUILD ONBUILD RUN b", 2, "cannot be a trigger"),
+        ("FROM a\nONBUILD RNU b", 2, "did you mean RUN?"),
+        ("FROM a\nRUN --network=lan b", 2, "default, none or host"),
+        ("FROM a\nRUN --device=gpu b", 2, "--device is not supported"),
+        ("FROM a\nRUN --mount dst=a b", 2, "--mount=VALUE"),
         ("FROM a\nCMD [“./b”]", 2, "typographic quotes"),
         ("FROM a\nCMD ['./b']", 2, "double quotes"),
         ("FROM a\nCMD [\"b\",]", 2, "double quotes"),
-        ("FROM a\nRUN --mount=type=cache,target=/c b", 2, "--mount"),
+        ("FROM a\nRUN --mount=type=cache b", 2, "target is required"),
         ("FROM a\nENV B", 2, "B=value"),
         ("FROM a\nHEALTHCHECK --interval=soon CMD b", 2, "30s"),
         ("FROM a as", 1, "AS NAME"),
@@ -172,7 +197,7 @@ fn errors_report_line_and_fix() {
 fn shell_test_bracket_is_not_exec_form() {
     assert_eq!(
         parse_kinds("FROM a\nRUN [ \"$B\" = \"c\" ]")[1],
-        InstructionKind::Run(Command::Shell("[ \"$B\" = \"c\" ]".into()))
+        run("[ \"$B\" = \"c\" ]")
     );
 }
 
@@ -271,7 +296,7 @@ proptest! {
 
     #[test]
     fn dockerfile_like_input_parses_or_fails_cleanly(
-        lines in prop::collection::vec("(FROM a|RUN|COPY|ENV|ARG|LABEL|HEALTHCHECK|# escape=`)?[ \t]?[\\[\\]\"'`\\\\$<>{}:=*?a-c\u{a0}-]{0,16}", 0..8)
+        lines in prop::collection::vec("(FROM a|RUN|RUN --mount=|ONBUILD RUN|COPY|ENV|ARG|LABEL|HEALTHCHECK|# escape=`)?[ \t]?[\\[\\]\"'`\\\\$<>{}:=*?a-c\u{a0}-]{0,16}", 0..8)
     ) {
         let text = lines.join("\n");
         match parse(text.as_bytes()) {

@@ -1,6 +1,10 @@
 //! Tests of Dockerfile builds with a fake `RUN` executor, and of exporting, pushing and sharing the built images.
 
+mod mounts;
+mod remote;
+#[path = "../support/mod.rs"]
 mod support;
+mod syntax;
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -95,6 +99,20 @@ impl Fixture {
     async fn build(&self, tag: &str, executor: &FakeExecutor) -> Result<Image, String> {
         let built = self.store.build(&self.options(tag), executor).await;
         built.map_err(|error| error.to_string())
+    }
+
+    /// Builds `instructions` on an empty image, and returns its regular files as sorted `path:mode` words.
+    async fn files(&self, instructions: &str) -> Result<String, String> {
+        self.write("Dockerfile", format!("FROM scratch\n{instructions}"));
+        let image = self.build("x", &FakeExecutor::default()).await?;
+        assert!(!image.layers.is_empty(), "{instructions} added nothing");
+        let mut find = Command::new("find");
+        find.args(&image.layers)
+            .args(["-type", "f", "-printf", "%P:%m\n"]);
+        let output = String::from_utf8(find.output().expect("find").stdout).expect("UTF-8");
+        let mut files: Vec<&str> = output.lines().collect();
+        files.sort_unstable();
+        Ok(files.join(" "))
     }
 }
 

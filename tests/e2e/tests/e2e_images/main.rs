@@ -1,6 +1,8 @@
 //! Tests `trireme image` by building a Dockerfile from a training workshop and running the resulting image. The
 //! Dockerfile is unchanged, except for the steps that need internet access.
 
+mod run_flags;
+
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -162,8 +164,9 @@ fn image_is_built_pushed_pulled_and_run() -> Result<()> {
     let cluster = Cluster::up(&arguments)?;
     let kubectl = cluster.kubectl("1.37")?;
     let fixture = Fixture { cluster, registry };
-    let result =
-        check_build_and_run(&fixture, &kubectl).and_then(|()| check_failed_builds(&fixture));
+    let result = check_build_and_run(&fixture, &kubectl)
+        .and_then(|()| run_flags::check(&fixture))
+        .and_then(|()| check_failed_builds(&fixture));
     result.with_context(|| fixture.cluster.logs())?;
     fixture.cluster.down()
 }

@@ -1,0 +1,104 @@
+//! The `--secret` and `--ssh` flags of `trireme image build`, in the syntax of `docker build`.
+
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::FileTypeExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+
+/// Maximum size of a secret, the same as in BuildKit.
+const MAX_SECRET_BYTES: usize = 500 << 10;
+const SECRET_USAGE: &str = "invalid --secret: expected id=ID,src=FILE or id=ID,env=VARIABLE";
+
+/// Returns the ID and the value of a secret. With only an ID, the value is that of the environment variable of this name,
+/// or else the content of the file of this name.
+pub fn secret(flag: &str) -> Result<(String, Vec<u8>)> {
+    let (mut id, mut source, mut is_variable) = (None, None, None);
+    for field in flag.split(',') {
+        match field.split_once('=') {
+            Some(("id", value)) => id = Some(value),
+            Some(("src" | "source", value)) => source = Some(value),
+            Some(("env", value)) => (source, is_variable) = (Some(value), Some(true)),
+            Some(("type", value @ ("env" | "file"))) => is_variable = Some(value == "env"),
+            // Do not repeat the field, because it may be the secret itself.
+            _ => bail!(SECRET_USAGE),
+        }
+    }
+    let id = id.filter(|id| !id.is_empty()).context(SECRET_USAGE)?;
+    let name = source.unwrap_or(id);
+    let variable = std::env::var_os(name);
+    let mut value = Vec::new();
+    if is_variable.unwrap_or(source.is_none() && variable.is_some()) {
+        let unset =
+            || format!("secret {id}: {name} is not set; with sudo, add --preserve-env={name}");
+        value = variable.with_context(unset)?.into_vec();
+    } else {
+        File::open(name)
+            .and_then(|file| {
+                file.take(MAX_SECRET_BYTES as u64 + 1)
+                    .read_to_end(&mut value)
+            })
+            .with_context(|| format!("secret {id}: failed to read the file {name}"))?;
+    }
+    ensure!(
+        value.len() <= MAX_SECRET_BYTES,
+        "secret {id} exceeds the limit of {} KiB",
+        MAX_SECRET_BYTES >> 10
+    );
+    Ok((id.to_owned(), value))
+}
+
+/// Returns the ID and the socket of an SSH agent.
+pub fn ssh_agent(flag: &str) -> Result<(String, PathBuf)> {
+    let (id, socket) = match flag.split_once('=') {
+        Some((id, socket)) => (id, Some(socket.into())),
+        None => (flag, std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from)),
+    };
+    let socket = socket
+        .with_context(|| format!("--ssh {id}: SSH_AUTH_SOCK is not set; use --ssh {id}=SOCKET"))?;
+    ensure!(
+        socket.metadata().is_ok_and(|it| it.file_type().is_socket()),
+        "--ssh {id}: {} is not a socket; start ssh-agent, and load the key with ssh-add",
+        socket.display()
+    );
+    Ok((id.to_owned(), std::path::absolute(socket)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_comes_from_a_variable_or_a_file() {
+        let path = std::env::var_os("PATH").unwrap().into_vec();
+        for flag in ["id=PATH", "id=a,env=PATH", "type=env,id=a,src=PATH"] {
+            assert_eq!(secret(flag).unwrap().1, path);
+        }
+        assert_eq!(
+            secret("id=PATH,src=/dev/null").unwrap(),
+            ("PATH".to_owned(), Vec::new())
+        );
+    }
+
+    #[test]
+    fn errors_name_the_cause() {
+        for (flag, message) in [
+            ("src=/dev/null", "expected id=ID"),
+            ("id=a,value=b", "expected id=ID"),
+            ("id=a,env=NO_SUCH_VARIABLE", "is not set"),
+            ("id=a,src=/no/such", "failed to read"),
+            ("id=a,src=/dev/zero", "limit of 500 KiB"),
+        ] {
+            let error = secret(flag).unwrap_err().to_string();
+            assert!(error.contains(message), "{error}");
+        }
+        assert!(
+            ssh_agent("a=/dev/null")
+                .unwrap_err()
+                .to_string()
+                .contains("ssh-add")
+        );
+    }
+}

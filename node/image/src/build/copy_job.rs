@@ -1,0 +1,188 @@
+//! Execution of `COPY` and `ADD`: fetches the sources of an instruction, and collects the files of its layer.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use super::Builder;
+use super::copying::{Copier, Owner};
+use super::pack::Files;
+use super::remote::{self, Remote};
+use super::root::Root;
+use super::scratch::{CONTENT, Scratch};
+use super::sources::{MatchedSource, SourceTree, clean};
+use crate::dockerfile::CopyArgs;
+use crate::dockerfile::mode::Mode;
+use crate::dockerfile::pattern::IgnoreRules;
+use crate::store::Inner;
+
+/// A self-contained `COPY` or `ADD` operation that can run on a blocking thread. All variables are expanded.
+pub(super) struct CopyJob {
+    pub store: Arc<Inner>,
+    pub base_rootfs: Root,
+    pub owner: Option<Owner>,
+    pub mode: Option<Mode>,
+    pub exclude: IgnoreRules,
+    pub parents: bool,
+    pub inputs: Vec<Input>,
+    /// The name and content of each heredoc.
+    pub texts: Vec<(String, String)>,
+    pub target: String,
+    pub working_dir: String,
+}
+
+/// A source argument whose files are on this machine.
+pub(super) struct Input {
+    tree: SourceTree,
+    pattern: String,
+    unpacks: bool,
+    /// The file name in the URL of a download.
+    name: Option<String>,
+    scratch: Option<Scratch>,
+}
+
+impl Input {
+    /// Fetches `source` if it is remote. Otherwise it is a path or pattern in `local`.
+    pub async fn fetch(
+        builder: &Builder<'_>,
+        local: &SourceTree,
+        source: &str,
+        args: &CopyArgs,
+        checksum: Option<&str>,
+    ) -> Result<Input, String> {
+        let remote = match Remote::parse(source) {
+            Some(_) if !args.is_add => {
+                return Err("COPY cannot read from a URL; use ADD".to_owned());
+            }
+            Some(remote) => remote,
+            None if checksum.is_some() => {
+                return Err("--checksum requires a URL as the source".to_owned());
+            }
+            None => {
+                return Ok(Input {
+                    tree: local.clone(),
+                    pattern: source.to_owned(),
+                    unpacks: args.unpack.unwrap_or(args.is_add),
+                    name: None,
+                    scratch: None,
+                });
+            }
+        };
+        let (scratch, options) = (Scratch::new(&builder.store.inner)?, builder.options);
+        let mut tree = SourceTree {
+            owner: Owner::ROOT,
+            ..SourceTree::image(vec![scratch.path().to_owned()])
+        };
+        let (pattern, name) = match remote {
+            Remote::File(url) => {
+                let name =
+                    remote::download(url, &scratch.content(), checksum, &options.secrets).await?;
+                (CONTENT, Some(name))
+            }
+            Remote::Git(repository) => {
+                repository
+                    .check_out(scratch.path(), checksum, options.ssh_agents.get("default"))
+                    .await?;
+                if !args.keep_git_dir {
+                    tree.ignore_rules = Arc::new(IgnoreRules::from_patterns(["**/.git"])?);
+                }
+                (repository.directory, None)
+            }
+        };
+        Ok(Input {
+            tree,
+            pattern: pattern.to_owned(),
+            unpacks: args.unpack == Some(true),
+            name,
+            scratch: Some(scratch),
+        })
+    }
+}
+
+impl CopyJob {
+    /// Returns the files of the layer, and the directories that must exist until the layer is written.
+    pub fn files(mut self) -> Result<(Files, Vec<Scratch>), String> {
+        let mut scratch: Vec<Scratch> = self
+            .inputs
+            .iter_mut()
+            .filter_map(|it| it.scratch.take())
+            .collect();
+        let mut sources = Vec::new();
+        for input in &self.inputs {
+            for mut matched in input.tree.matching(&input.pattern, self.parents)? {
+                if let Some(name) = &input.name {
+                    matched.name = name.into();
+                }
+                if input.unpacks
+                    && let Some(directory) = extract(&self.store, &matched)?
+                {
+                    let tree = SourceTree::image(vec![directory.content()]);
+                    sources.push((input, tree.find("")?, tree));
+                    scratch.push(directory);
+                } else {
+                    sources.push((input, matched, input.tree.clone()));
+                }
+            }
+        }
+        let mut copier = Copier::new(&self.base_rootfs, Owner::ROOT);
+        (copier.mode, copier.exclude) = (self.mode, self.exclude);
+        let has_file =
+            !self.texts.is_empty() || sources.iter().any(|(_, it, _)| !it.found.metadata.is_dir());
+        let needs_directory = has_file && !self.parents && sources.len() + self.texts.len() > 1;
+        let target = copier.target(&self.target, &self.working_dir, needs_directory)?;
+        for (input, matched, tree) in &sources {
+            copier.owner = self.owner.unwrap_or(tree.owner);
+            if self.parents {
+                let (dropped, _) = input.pattern.split_once("/./").unwrap_or_default();
+                copier.copy_with_parents(
+                    matched,
+                    tree,
+                    clean(Path::new(dropped)).iter().count(),
+                    &target,
+                )?;
+            } else {
+                copier.copy(matched, tree, &target)?;
+            }
+        }
+        copier.owner = self.owner.unwrap_or(Owner::ROOT);
+        for (name, text) in self.texts {
+            copier.text(&name, text, &target)?;
+        }
+        Ok((copier.files, scratch))
+    }
+}
+
+/// Extracts the file if it is a tar archive. Detection uses the content, not the file name.
+fn extract(store: &Inner, source: &MatchedSource) -> Result<Option<Scratch>, String> {
+    if !source.found.metadata.is_file() {
+        return Ok(None);
+    }
+    let name = source.name.to_string_lossy();
+    let failed = |error| format!("failed to extract {name}: {error}");
+    let open = || decompress(&source.found.host_path).map_err(failed);
+    if !matches!(
+        tar::Archive::new(open()?).entries().map_err(failed)?.next(),
+        Some(Ok(_))
+    ) {
+        return Ok(None);
+    }
+    let scratch = Scratch::new(store)?;
+    std::fs::create_dir(scratch.content()).map_err(failed)?;
+    crate::unpack::unpack(open()?, &scratch.content(), &name).map_err(|error| error.to_string())?;
+    Ok(Some(scratch))
+}
+
+/// Opens a file in any compression that `ADD` supports: xz, bzip2, and those of image layers.
+fn decompress(path: &Path) -> io::Result<Box<dyn Read>> {
+    let mut file = BufReader::new(File::open(path)?);
+    match file.fill_buf()? {
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
+            Ok(Box::new(lzma_rust2::XzReader::new(file, true)))
+        }
+        [b'B', b'Z', b'h', b'1'..=b'9', b'1', b'A', b'Y', ..] => {
+            Ok(Box::new(bzip2::bufread::MultiBzDecoder::new(file)))
+        }
+        _ => crate::layer::decompress(file),
+    }
+}
