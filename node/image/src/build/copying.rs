@@ -334,6 +334,11 @@ mod tests {
         ] {
             write(&format!("context/{path}"));
         }
+        symlink(
+            "../../../image",
+            scratch.path().join("context/src/d/out.log"),
+        )
+        .expect("link");
         Fixture {
             context: Root::context(scratch.path().join("context")),
             image: Root::image(vec![scratch.path().join("image")]),
@@ -396,6 +401,12 @@ mod tests {
         // `src/d` again.
         let all = copy(&["."], "/", "*\n!src\nsrc/d").expect("copied");
         assert_eq!(all, ["src/c"]);
+    }
+
+    #[test]
+    fn a_pattern_behind_a_symlink_that_leaves_the_context_is_rejected() {
+        let error = copy(&["src/d/out.log/*"], "/app", "").expect_err("the link escapes");
+        assert!(error.contains("outside the build context"), "{error}");
     }
 
     #[test]

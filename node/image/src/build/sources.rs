@@ -99,12 +99,9 @@ impl SourceTree {
         Ok(matched)
     }
 
-    /// Returns the entries of a directory without following their symlinks, or none if `name` is not a directory in this
-    /// tree.
+    /// Returns the entries of a directory without following their symlinks, or none if `name` is not a directory.
     fn children(&self, name: &Path) -> Result<Vec<MatchedSource>, String> {
-        let Ok(directory) = self.root.resolve(name) else {
-            return Ok(Vec::new());
-        };
+        let directory = self.root.resolve(name)?;
         let failed = |error| format!("/{}: {error}", name.display());
         let mut children = Vec::new();
         for entry in self.root.list(&directory.path).map_err(failed)? {
