@@ -23,12 +23,22 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
 const MAX_MANIFEST_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_ERROR_BODY_BYTES: u64 = 64 * 1024;
 const MAX_TOKEN_BYTES: u64 = 1024 * 1024;
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A transfer fails if no bytes arrive within this timeout.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum attempts for a download that is interrupted or gets a server error.
 const MAX_ATTEMPTS: u32 = 3;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+
+/// Returns the builder of an HTTP client with the user agent and timeouts of all downloads.
+pub(crate) fn client_builder() -> reqwest::ClientBuilder {
+    // Install `ring` as the default rustls crypto provider, unless the process already has a default provider.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    reqwest::Client::builder()
+        .user_agent(concat!("trireme/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(IDLE_TIMEOUT)
+}
 
 /// An error response from a registry, or a failure to reach the registry.
 #[derive(Debug, Clone)]
@@ -94,16 +104,11 @@ impl Session {
         host: &HostConfig,
         credential: Option<Credential>,
     ) -> Result<Self, RegistryError> {
-        // Install `ring` as the default rustls crypto provider, unless the process already has a default provider.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let failed = |e: reqwest::Error| RegistryError {
             kind: RegistryErrorKind::Other,
             message: format!("{}: {}", endpoint.url, chain(&e)),
         };
-        let mut builder = reqwest::Client::builder()
-            .user_agent(concat!("trireme/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(IDLE_TIMEOUT);
+        let mut builder = client_builder();
         if endpoint.url.starts_with("http://") {
             // Do not load the system CA bundle, so that plain HTTP registries also work on hosts that have no CA
             // bundle.

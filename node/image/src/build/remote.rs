@@ -13,7 +13,7 @@ use reqwest::header::{AUTHORIZATION, LAST_MODIFIED};
 
 use super::copying::DEFAULT_MTIME;
 use crate::digest::Hashing;
-use crate::registry::{CONNECT_TIMEOUT, IDLE_TIMEOUT, chain};
+use crate::registry::{chain, client_builder};
 use crate::unpack::MAX_LAYER_BYTES;
 
 /// Timeout of one Git command. It allows for a shallow clone of a large repository over a slow link.
@@ -125,17 +125,9 @@ async fn request(
     url: &Url,
     secrets: &BTreeMap<String, Vec<u8>>,
 ) -> reqwest::Result<reqwest::Response> {
-    // This fails only if the process already has a provider.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = || {
-        reqwest::Client::builder()
-            .user_agent(concat!("trireme/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(IDLE_TIMEOUT)
-    };
-    let client = match builder().build() {
+    let client = match client_builder().build() {
         // Plain HTTP also works on a host without a CA bundle.
-        Err(_) if url.scheme() == "http" => builder().tls_certs_only([]).build(),
+        Err(_) if url.scheme() == "http" => client_builder().tls_certs_only([]).build(),
         built => built,
     };
     let secret = |kind| secrets.get(&format!("HTTP_AUTH_{kind}_{}", url.host_str()?));
