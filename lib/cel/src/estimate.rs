@@ -70,6 +70,15 @@ pub fn cost(root: &Expression, types: &Types, shape: &Arc<Shape>) -> Range {
     estimate.cost(root)
 }
 
+/// Returns true if an expression names a value by variable, field or index instead of computing it.
+fn has_path(expression: &Expression) -> bool {
+    match &expression.node {
+        Node::Ident(_) | Node::Field { .. } => true,
+        Node::Call(call) => call.name == "_[_]",
+        _ => false,
+    }
+}
+
 impl CostEstimator<'_> {
     fn node(&self, of: &Expression) -> &NodeSizes {
         &self.nodes[of.id as usize]
@@ -232,6 +241,11 @@ impl CostEstimator<'_> {
                 }
                 _ => {}
             }
+        }
+        // Kubernetes finds a value's schema by its path, and skips the first element, which it assumes to be `self`. A
+        // computed list has no path, so its items get the size of `self`. Istio's CRDs depend on this.
+        if entry.is_none() && !has_path(&fold.range) {
+            (keys, values) = (Some(self.root.clone()), Some(self.root.clone()));
         }
         let key = Local {
             name: fold.iter_var.clone(),

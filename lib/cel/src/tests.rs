@@ -274,3 +274,10 @@ fn constant_arguments_are_validated_at_compile_time() {
         assert!(message.contains(expected), "{message}");
     }
 }
+
+#[test]
+fn items_of_a_computed_list_have_a_bounded_cost() {
+    let rule = "(has(self.tags) ? self.tags : []).exists(t, t.contains('#'))";
+    let cost = |text: &str| compiled(text).expect(text).max_cost();
+    assert!(cost(rule) <= cost("has(self.tags) && self.tags.exists(t, t.contains('#'))"));
+}
