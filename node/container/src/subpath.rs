@@ -1,14 +1,45 @@
 //! Safe resolution of a volume's `subPath`. The container may have created symlinks in the volume, so resolution never
-//! follows a symlink out of the volume (CVE-2017-1002101).
+//! follows a symlink out of the volume (CVE-2017-1002101). As in the kubelet, such a `subPath` is rejected. In an image,
+//! symlinks resolve against the image's root instead.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, ResolveFlags, Uid};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
 use crate::error::ContainerError;
+
+/// Returns a detached mount of a volume's `subPath`, and creates missing directories. Fails if a symlink leads out of
+/// the volume.
+pub(crate) fn clone_sub_path(volume: &Path, sub_path: &Path) -> Result<OwnedFd, ContainerError> {
+    let resolved =
+        resolve_symlinks(volume, sub_path).map_err(|e| subpath_error(volume, sub_path, &e))?;
+    // A symlink that has changed since the check still cannot escape, because the path is opened within the volume.
+    // Prefer the unresolved path: an update of a ConfigMap volume may just have deleted the resolved one.
+    clone_existing(volume, sub_path).or_else(|_| clone_or_create(volume, &resolved, None))
+}
+
+/// Resolves the symlinks in the existing part of `sub_path` as the host does. Returns a path relative to `volume`.
+fn resolve_symlinks(volume: &Path, sub_path: &Path) -> io::Result<PathBuf> {
+    reject_parent_components(sub_path)?;
+    let volume = volume.canonicalize()?;
+    let mut resolved = PathBuf::new();
+    for component in sub_path.components().filter(|it| *it != Component::RootDir) {
+        resolved.push(component);
+        let path = volume.join(&resolved);
+        if path.is_symlink() {
+            // One error for both causes, so that it does not reveal which files the host has.
+            let target = path.canonicalize().unwrap_or_default();
+            let inside = target.strip_prefix(&volume).map_err(|_| {
+                io::Error::other("a symlink is dangling or points outside the volume")
+            })?;
+            resolved = inside.to_owned();
+        }
+    }
+    Ok(resolved)
+}
 
 /// Resolves `sub_path` within `volume` and returns a detached mount of it. Missing directories are created, owned by
 /// `owner` if set.
@@ -93,9 +124,7 @@ pub(crate) fn create_directories(root: &Path, path: &Path, owner: Option<u32>) -
 
 /// Opens `path` within `root`. Missing directories are created with exactly `mode`.
 fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Result<OwnedFd> {
-    if path.components().any(|c| c == Component::ParentDir) {
-        return Err(io::Error::other("must not contain '..'"));
-    }
+    reject_parent_components(path)?;
     let root = rustix::fs::open(
         root,
         OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -105,7 +134,7 @@ fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Resu
         Err(e) if e == rustix::io::Errno::NOENT => {}
         other => return Ok(other?),
     }
-    let mut created = std::path::PathBuf::new();
+    let mut created = PathBuf::new();
     for component in path.components() {
         let Component::Normal(name) = component else {
             continue;
@@ -131,6 +160,13 @@ fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Resu
         created.push(name);
     }
     Ok(open_in_root(&root, path)?)
+}
+
+fn reject_parent_components(path: &Path) -> io::Result<()> {
+    if path.components().any(|c| c == Component::ParentDir) {
+        return Err(io::Error::other("must not contain '..'"));
+    }
+    Ok(())
 }
 
 fn open_in_root(root: &OwnedFd, path: &Path) -> Result<OwnedFd, rustix::io::Errno> {
@@ -214,5 +250,23 @@ mod tests {
         assert_eq!(mode("old"), old.permissions().mode() & 0o7777);
         assert_eq!(mode("old/new"), 0o2777);
         assert_eq!(mode("old/new/deep"), 0o2777);
+    }
+
+    #[test]
+    fn only_symlinks_within_the_volume_are_accepted() {
+        let volume = tempfile::tempdir().expect("directory");
+        let root = volume.path();
+        std::fs::create_dir(root.join("etc")).expect("directory");
+        let resolve_link = |target: &Path| {
+            let _ = std::fs::remove_file(root.join("link"));
+            std::os::unix::fs::symlink(target, root.join("link")).expect("link");
+            resolve_symlinks(root, Path::new("link/new")).ok()
+        };
+        for target in [Path::new("etc"), &root.join("etc")] {
+            assert_eq!(resolve_link(target), Some("etc/new".into()));
+        }
+        for target in ["/etc", "..", "../../../../etc", "/missing", "link"] {
+            assert_eq!(resolve_link(Path::new(target)), None, "{target}");
+        }
     }
 }

@@ -181,7 +181,7 @@ fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, Contai
             }
             mounts::require_shared(path)?;
             let tree = match sub_path {
-                Some(sub_path) => subpath::clone_or_create(path, sub_path, None)?,
+                Some(sub_path) => subpath::clone_sub_path(path, sub_path)?,
                 None => subpath::clone_mount(path)?,
             };
             trees.insert(index, tree);
@@ -238,7 +238,7 @@ fn prepare_binds(
         };
         fs::metadata(path).map_err(|e| failed(&e))?;
         let tree = match sub_path {
-            Some(sub_path) => subpath::clone_or_create(path, sub_path, None)?,
+            Some(sub_path) => subpath::clone_sub_path(path, sub_path)?,
             None if staging.owner().is_some() => subpath::clone_mount(path)?,
             None => {
                 binds.push(Some(path.clone()));

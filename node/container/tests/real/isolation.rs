@@ -178,9 +178,9 @@ async fn sub_paths_stay_inside() {
     let volume = fixture.directory.join("volume");
     std::fs::create_dir_all(volume.join("etc")).expect("volume");
     std::fs::write(volume.join("etc/name"), "inside\n").expect("file");
-    std::os::unix::fs::symlink("/etc", volume.join("evil")).expect("link");
+    std::os::unix::fs::symlink("etc", volume.join("link")).expect("link");
     let mut spec = fixture.spec("sub", "cat /data/name; ls -d /new");
-    for (sub_path, destination) in [("evil", "/data"), ("made/new", "/new")] {
+    for (sub_path, destination) in [("link", "/data"), ("made/new", "/new")] {
         spec.mounts.push(Mount {
             destination: destination.into(),
             source: MountSource::Bind {
@@ -198,6 +198,17 @@ async fn sub_paths_stay_inside() {
         (0, &["inside".to_string(), "/new".to_string()][..])
     );
     assert!(volume.join("made/new").is_dir());
+
+    std::fs::remove_file(volume.join("link")).expect("unlink");
+    std::os::unix::fs::symlink("/etc", volume.join("link")).expect("link");
+    let mut escaping = fixture.spec("escaping", "true");
+    escaping.mounts = spec.mounts;
+    let error = fixture
+        .runtime
+        .create_and_start(&escaping)
+        .await
+        .expect_err("the start must fail");
+    assert!(error.to_string().contains("outside the volume"), "{error}");
     fixture.finish().await;
 }
 
