@@ -2,8 +2,14 @@
 
 use crate::host::container_id::container_id;
 use crate::pod::execute::Context;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Container;
-use trireme_container::ContainerError;
+use std::time::Duration;
+use trireme_container::{ContainerError, ContainerState, Runtime};
+
+/// Time after its start within which a container is expected to install its signal handlers, even on a busy node.
+const STARTUP_PERIOD: SignedDuration = SignedDuration::from_secs(10);
+const HANDLER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Parses a signal name or number.
 pub(crate) fn signal_number(name: &str) -> Option<i32> {
@@ -63,12 +69,47 @@ pub(crate) async fn send(
         }
     }
     let number = signal_number(&name).unwrap_or(libc::SIGTERM);
-    match runtime.signal(&id, number) {
+    match deliver(runtime, &id, number).await {
         Ok(()) | Err(ContainerError::NotRunning { .. } | ContainerError::NotFound { .. }) => {}
         Err(error) => {
             tracing::warn!(id, signal = name, %error, "failed to signal a container")
         }
     }
+}
+
+/// Signals a container's init process. The kernel discards a signal for which PID 1 has no handler, so a container that
+/// has only just started would miss it and wait out its grace period. In that case, the signal is sent again once the
+/// handler exists.
+async fn deliver(runtime: &Runtime, id: &str, signal: i32) -> Result<(), ContainerError> {
+    let state = runtime.status(id).ok().flatten().map(|status| status.state);
+    let Some(ContainerState::Running {
+        pid, started_at, ..
+    }) = state
+    else {
+        return runtime.signal(id, signal);
+    };
+    let may_be_lost = in_signal_masks(pid, &["SigCgt", "SigBlk"], signal) == Some(false);
+    runtime.signal(id, signal)?;
+    while may_be_lost && Timestamp::now().duration_since(started_at) < STARTUP_PERIOD {
+        tokio::time::sleep(HANDLER_POLL_INTERVAL).await;
+        match in_signal_masks(pid, &["SigCgt"], signal) {
+            Some(true) => return runtime.signal(id, signal),
+            Some(false) => {}
+            None => break,
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether one of the named masks in `/proc/PID/status` contains the signal, or `None` if the process is gone.
+fn in_signal_masks(pid: u32, masks: &[&str], signal: i32) -> Option<bool> {
+    let bit = 1u64.checked_shl(u32::try_from(signal - 1).ok()?)?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let mut fields = status.lines().filter_map(|line| line.split_once(':'));
+    Some(fields.any(|(name, value)| {
+        masks.contains(&name)
+            && u64::from_str_radix(value.trim(), 16).is_ok_and(|mask| mask & bit != 0)
+    }))
 }
 
 #[cfg(test)]

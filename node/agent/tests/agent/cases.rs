@@ -23,6 +23,7 @@ macro_rules! cases {
 
 cases![
     pod_runs_and_is_deleted,
+    a_starting_container_does_not_miss_its_stop_signal,
     containers_get_environment_and_volumes,
     late_and_updated_configuration_is_applied,
     crashes_are_counted_and_previous_logs_kept,
@@ -569,5 +570,23 @@ async fn pod_start_latency() {
         times[times.len() - 1],
         times.len()
     );
+    fixture.finish().await;
+}
+
+async fn a_starting_container_does_not_miss_its_stop_signal() {
+    let fixture = Fixture::new().await;
+    let script = "sleep 2; trap 'exit 0' TERM; while true; do sleep 0.1; done";
+    fixture.pod(
+        "slow",
+        json!({"containers": [{"name": "app", "command": ["sh", "-c", script]}]}),
+    );
+    fixture.running("slow").await;
+    fixture.api.delete(kinds::POD, "default", "slow", 600);
+    fixture
+        .api
+        .wait("deleted", kinds::POD, "default", "slow", |pod| {
+            pod.is_none()
+        })
+        .await;
     fixture.finish().await;
 }
