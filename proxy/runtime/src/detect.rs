@@ -2,8 +2,7 @@
 
 /// The first bytes of HTTP/2 with prior knowledge (RFC 9113 §3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Maximum length of an HTTP/1 request line. If a connection's first line is longer, protocol detection treats the
-/// connection as non-HTTP.
+/// Maximum number of bytes that protocol detection examines. A longer first line is classified by its beginning.
 pub const MAX_LINE_BYTES: usize = 8 * 1024;
 /// Maximum length of a method name. The longest registered method has 17 characters.
 const MAX_METHOD_BYTES: usize = 20;
@@ -48,6 +47,24 @@ fn request_line(line: &[u8]) -> Detected {
     }
 }
 
+/// Classifies a line whose end is beyond [`MAX_LINE_BYTES`]. `rest` is the examined part after the method. A long URL
+/// must be detected as HTTP, because the request would otherwise bypass the routes.
+fn truncated_request_line(rest: &[u8]) -> Detected {
+    let is_url = [&b"/"[..], b"http://", b"https://"]
+        .iter()
+        .any(|start| rest.starts_with(start));
+    let version = rest.iter().skip_while(|byte| **byte != b' ');
+    if is_url
+        && version
+            .zip(b" HTTP/1.")
+            .all(|(found, expected)| found == expected)
+    {
+        Detected::Http1
+    } else {
+        Detected::Other
+    }
+}
+
 /// Detects plaintext HTTP/1 or HTTP/2.
 #[must_use]
 pub fn http(bytes: &[u8]) -> Detected {
@@ -71,16 +88,18 @@ pub fn http(bytes: &[u8]) -> Detected {
         Some(b' ') if method > 0 => {}
         Some(_) => return Detected::Other,
     }
+    let bytes = &bytes[..bytes.len().min(MAX_LINE_BYTES)];
     let end = bytes.iter().position(|byte| *byte == b'\n');
     // Apply the same checks to complete and incomplete lines, so that the result does not depend on how the bytes are
     // split across reads.
     let line = &bytes[..end.unwrap_or(bytes.len())];
     let control = |byte: &u8| *byte < 0x20 && *byte != b'\r' && *byte != b'\t';
-    if line.len() >= MAX_LINE_BYTES || line.iter().any(control) {
+    if line.iter().any(control) {
         return Detected::Other;
     }
     match end {
         Some(_) => request_line(line),
+        None if line.len() == MAX_LINE_BYTES => truncated_request_line(&line[method + 1..]),
         None => Detected::Undecided,
     }
 }
@@ -108,21 +127,23 @@ mod tests {
     }
 
     #[test]
-    fn control_byte_or_long_line_is_not_http_even_when_complete() {
-        for (prefix, complete) in [
-            (&b"GET /\x04"[..], b"GET /\x04 HTTP/1.1\r\n".to_vec()),
-            (
-                &[b"GET /".as_slice(), &[b'x'; MAX_LINE_BYTES]].concat(),
-                [
-                    b"GET /".as_slice(),
-                    &[b'x'; MAX_LINE_BYTES],
-                    b" HTTP/1.1\r\n",
-                ]
-                .concat(),
-            ),
-        ] {
-            assert_eq!(http(prefix), Detected::Other);
-            assert_eq!(http(&complete), Detected::Other);
+    fn control_byte_is_not_http_even_when_complete() {
+        assert_eq!(http(b"GET /\x04"), Detected::Other);
+        assert_eq!(http(b"GET /\x04 HTTP/1.1\r\n"), Detected::Other);
+    }
+
+    #[test]
+    fn long_urls_are_http_and_other_long_commands_are_not() {
+        for length in (MAX_LINE_BYTES - 32..MAX_LINE_BYTES).chain([9_000, 100_000]) {
+            let filler = "x".repeat(length);
+            for start in ["GET /", "GET http://a/"] {
+                let line = format!("{start}{filler} HTTP/1.1\r\n");
+                assert_eq!(http(line.as_bytes()), Detected::Http1, "{length}");
+            }
+            for start in ["GET key", "SET /key "] {
+                let line = format!("{start}{filler}\r\n");
+                assert_eq!(http(line.as_bytes()), Detected::Other, "{length}");
+            }
         }
     }
 

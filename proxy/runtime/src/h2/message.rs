@@ -44,6 +44,8 @@ pub struct Block {
     status: Option<StatusCode>,
     headers: Headers,
     bytes: usize,
+    /// Number of `cookie` fields. They count as one header, because browsers send each cookie in its own field.
+    cookie_crumbs: usize,
     limits: Limits,
     malformed: Option<&'static str>,
     too_large: bool,
@@ -124,6 +126,7 @@ impl Block {
             status: None,
             headers: Headers::new(),
             bytes: 0,
+            cookie_crumbs: 0,
             limits,
             malformed: None,
             too_large: false,
@@ -133,7 +136,10 @@ impl Block {
     /// Adds a field whose size, including overhead, is `bytes`.
     pub fn add(&mut self, field: Field, bytes: usize) {
         self.bytes += bytes;
-        if self.bytes > self.limits.bytes || self.headers.len() >= self.limits.headers {
+        self.cookie_crumbs +=
+            usize::from(matches!(&field, Field::Header(name, _) if *name == COOKIE));
+        let max_fields = self.limits.headers + self.cookie_crumbs.saturating_sub(1);
+        if self.bytes > self.limits.bytes || self.headers.len() >= max_fields {
             self.too_large = true;
         }
         if self.too_large || self.malformed.is_some() {
@@ -320,5 +326,27 @@ fn join_cookies(headers: &mut Headers) {
     if let Ok(mut value) = HeaderValue::from_bytes(&joined) {
         value.set_sensitive(sensitive);
         headers.insert(COOKIE, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cookie_crumbs_count_as_one_header() {
+        let check = |crumbs, others| {
+            let mut block = Block::new(Limits {
+                bytes: 10_000,
+                headers: 3,
+            });
+            for name in [vec![COOKIE; crumbs], vec![http::header::ACCEPT; others]].concat() {
+                block.add(Field::Header(name, HeaderValue::from_static("a=b")), 41);
+            }
+            block.checked()
+        };
+        assert_eq!(check(200, 2), Ok(()));
+        assert_eq!(check(200, 3), Err(MessageError::TooLarge));
+        assert_eq!(check(250, 0), Err(MessageError::TooLarge));
     }
 }
