@@ -226,9 +226,15 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         if let (Role::Server, Some(audit)) = (machine.role, &audit) {
             arguments.extend(audit.arguments(name));
         }
+        if machine.role == Role::Node {
+            let logs = machine.data.join(trireme_node::PRIVATE_LOG_DIR);
+            trireme_server::Directory::open(&machine.data)?;
+            std::fs::create_dir_all(&logs)
+                .with_context(|| format!("failed to create {}", logs.display()))?;
+        }
         machine.process = Some(process::start(
             &arguments,
-            Some(&machine.namespace),
+            Some((name, &machine.namespace)),
             &machine.log,
         )?);
         started.insert(name.clone());

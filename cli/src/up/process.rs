@@ -98,8 +98,13 @@ impl ProcessId {
     }
 }
 
-/// Starts this binary with `arguments` in a network namespace and a new session, with its output appended to `log`.
-pub fn start(arguments: &[String], namespace: Option<&Path>, log: &Path) -> Result<ProcessId> {
+/// Starts this binary with `arguments` in a new session, with its output appended to `log`. `machine` is the hostname
+/// and the network namespace of the simulated machine on which the process runs, if any.
+pub fn start(
+    arguments: &[String],
+    machine: Option<(&str, &Path)>,
+    log: &Path,
+) -> Result<ProcessId> {
     let program =
         std::env::current_exe().context("failed to get the path of the current executable")?;
     if let Some(parent) = log.parent() {
@@ -121,15 +126,20 @@ pub fn start(arguments: &[String], namespace: Option<&Path>, log: &Path) -> Resu
         .stdout(output)
         .stderr(errors)
         .current_dir("/");
-    // SAFETY: `setsid` is async-signal-safe, so it can be called between fork and exec.
+    let hostname = machine.map(|(name, _)| name.to_owned());
+    // SAFETY: the closure only makes system calls and does not allocate, so it can run between fork and exec.
     unsafe {
-        command.pre_exec(|| {
+        command.pre_exec(move || {
+            if let Some(name) = &hostname {
+                nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWUTS)?;
+                nix::unistd::sethostname(name)?;
+            }
             nix::unistd::setsid().map_err(std::io::Error::from)?;
             Ok(())
         });
     }
-    let child = match namespace {
-        Some(path) => trireme_network::spawn_in_netns(&mut command, path)?,
+    let child = match machine {
+        Some((_, path)) => trireme_network::spawn_in_netns(&mut command, path)?,
         None => command
             .spawn()
             .with_context(|| format!("failed to start {}", program.display()))?,

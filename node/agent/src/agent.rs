@@ -8,7 +8,7 @@ use crate::context::{NodeContext, events};
 use crate::devices::dra::{Claims, DraManager};
 use crate::devices::{self, DeviceManager, Devices};
 use crate::error::AgentError;
-use crate::host::checkpoint;
+use crate::host::{checkpoint, pod_logs};
 use crate::images::Images;
 use crate::kubelet_api;
 use crate::mesh::ambient::{self, Ambient};
@@ -113,6 +113,9 @@ pub(crate) async fn run(
         let directory = config.manifests.display();
         tracing::warn!(%directory, %error, "failed to create the static pod manifest directory");
     }
+    if let Err(error) = pod_logs::create_directories(&config.data) {
+        tracing::warn!(%error, "failed to create /var/log/pods and /var/log/containers");
+    }
     let tls = trireme_client::live_config(config.trust.clone(), config.identity.clone())
         .map_err(|error| AgentError::Tls(error.to_string()))?;
     let client = ClientConfig::new(config.servers.clone(), tls, "kubelet");
@@ -161,6 +164,7 @@ pub(crate) async fn run(
         events,
         node,
         node_changed: Notify::new(),
+        metrics: Default::default(),
     });
     let index_writer = PodIndexWriter::default();
     let pods = index_writer.index();

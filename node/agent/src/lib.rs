@@ -19,7 +19,7 @@
 //! - `host`: machine information, the kubelet directory, checkpoints, container logs
 //! - `http_response`: HTTP response builders
 //! - `plugin_client`: gRPC connections to CSI and DRA drivers
-//! - `context`: `NodeContext`, the pod index, events, cached API objects
+//! - `context`: `NodeContext`, the pod index, events, cached API objects, operation metrics
 //! - `network`: pod IPs, routes, Services, NetworkPolicy, load balancers
 //! - `images`: image pulls and built-in images
 //! - `mesh`: traffic interception and the ambient mode node proxy
@@ -64,6 +64,8 @@ mod volumes;
 
 pub use config::{AgentConfig, BuiltinImage};
 pub use error::AgentError;
+pub use host::kubelet_dir::PRIVATE_LOG_DIR;
+pub use host::pod_logs::remove_pod_logs;
 pub use images::builtin::proxy_image;
 pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
 use tokio_util::sync::CancellationToken;

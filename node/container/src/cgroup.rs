@@ -470,7 +470,7 @@ fn remove_tree(directory: &Path, depth: u32) -> std::io::Result<()> {
     }
 }
 
-fn key_value(text: &str, key: &str) -> Option<u64> {
+pub(crate) fn key_value(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let (name, value) = line.split_once(' ')?;
         (name == key).then(|| value.trim().parse().ok())?

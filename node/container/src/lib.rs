@@ -21,6 +21,7 @@
 mod attach;
 mod bundle;
 mod cgroup;
+mod cgroup_accounting;
 mod cgroup_migration;
 mod control;
 mod cpu_limit_resize;
@@ -48,6 +49,7 @@ mod watch;
 
 pub use attach::AttachHandle;
 pub use cgroup::{Cgroup, Limits, Qos, Stats};
+pub use cgroup_accounting::{Accounting, DeviceIo};
 pub use error::ContainerError;
 pub use exec::{
     ExecHandle, ExecOutput, ExecSpec, ExecStatus, Reader, Terminal, TerminalSize, Writer,

@@ -4,6 +4,7 @@
 pub(crate) mod downward_api;
 pub(crate) mod events;
 pub(crate) mod mailbox;
+pub(crate) mod metrics;
 pub(crate) mod object_cache;
 pub(crate) mod pod_index;
 pub(crate) mod token;
@@ -26,6 +27,7 @@ pub(crate) struct NodeContext {
     pub node: watch::Receiver<Option<Arc<Node>>>,
     /// Requests an immediate update of the node status.
     pub node_changed: Notify,
+    pub metrics: metrics::OperationMetrics,
 }
 
 impl NodeContext {

@@ -8,7 +8,8 @@
 //! pods/<uid>/mounts/<volume>.json    mount state of a CSI or network volume
 //! pods/<uid>/devices.json    device plugin allocations
 //! pods/<uid>/resourceclaims/<uid>.json    the DRA drivers called for a claim, and its prepared devices
-//! pods/<uid>/logs/<container>/<attempt>.log
+//! pods/<uid>/exclusive-claims/<uid>    marks a ReadWriteOncePod claim as used by this pod
+//! pods/<uid>/logs/<container>/<attempt>.log    see `pod_logs`
 //! pods/<uid>/containers/<container>/<attempt>/termination-log
 //! pods/<uid>/etc/{hosts,hostname,resolv.conf}
 //! pods/<uid>/users.json    first host UID of the pod's user namespace
@@ -22,6 +23,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use trireme_model::typed::{Typed, Written};
 use trireme_node_lifecycle::PodRuntime;
+
+/// Number of runs of a container whose logs are kept.
+pub(crate) const KEPT_ATTEMPTS: u32 = 2;
 
 /// The directories of one pod.
 #[derive(Clone, Debug)]
@@ -80,6 +84,14 @@ impl PodDirectory {
         self.root.join("resourceclaims")
     }
 
+    pub fn exclusive_claims(&self) -> PathBuf {
+        self.root.join("exclusive-claims")
+    }
+
+    pub fn logs(&self) -> PathBuf {
+        self.root.join("logs")
+    }
+
     pub fn etc(&self) -> PathBuf {
         self.root.join("etc")
     }
@@ -87,10 +99,7 @@ impl PodDirectory {
     /// Returns the path of the current log file for one run of a container. `attempt` numbers the runs, and increases
     /// with each restart.
     pub fn log(&self, container: &str, attempt: u32) -> PathBuf {
-        self.root
-            .join("logs")
-            .join(container)
-            .join(format!("{attempt}.log"))
+        self.logs().join(container).join(format!("{attempt}.log"))
     }
 
     /// Returns the file that is mounted at the container's `terminationMessagePath`.
@@ -105,7 +114,7 @@ impl PodDirectory {
     /// Removes the logs of an earlier run (attempt) of a restarted container. Only the logs of the current and the
     /// previous run are kept. The previous one is needed for `kubectl logs --previous`.
     pub fn prune(&self, container: &str, attempt: u32) {
-        let Some(old) = attempt.checked_sub(2) else {
+        let Some(old) = attempt.checked_sub(KEPT_ATTEMPTS) else {
             return;
         };
         let log = self.log(container, old);
@@ -137,6 +146,7 @@ impl PodDirectory {
     }
 
     pub fn remove(&self) -> io::Result<()> {
+        super::pod_logs::remove(self)?;
         trireme_container::remove_tree(&self.root)
     }
 }

@@ -3,15 +3,34 @@
 //! The manifests of plugins and drivers hard-code that path, but several nodes can share a machine, and each node has
 //! its own data directory. Paths below `/var/lib/kubelet` are therefore mapped to this node's data directory. Paths
 //! that the agent passes to a driver are mapped back to `/var/lib/kubelet`.
+//!
+//! Nodes that share a machine also need their own `/var/log`; see [`log_dir`].
 
 use std::path::{Path, PathBuf};
 
 /// The kubelet directory as it appears in the manifests of device plugins and CSI drivers.
 const KUBELET_DIR: &str = "/var/lib/kubelet";
+const LOG_DIR: &str = "/var/log";
+/// If a node's data directory has a subdirectory of this name, the node and its pods use it in place of `/var/log`.
+pub const PRIVATE_LOG_DIR: &str = "var-log";
+
+/// Returns the host path of this node's `/var/log`.
+pub(crate) fn log_dir(data: &Path) -> PathBuf {
+    let private = data.join(PRIVATE_LOG_DIR);
+    if private.is_dir() {
+        private
+    } else {
+        LOG_DIR.into()
+    }
+}
 
 /// Translates a path from a manifest or plugin to the host path. `data` is the node's data directory.
 pub(crate) fn host_path(data: &Path, path: &str) -> PathBuf {
-    replace_prefix(Path::new(path), Path::new(KUBELET_DIR), data)
+    let path = Path::new(path);
+    if path.starts_with(LOG_DIR) {
+        return replace_prefix(path, Path::new(LOG_DIR), &log_dir(data));
+    }
+    replace_prefix(path, Path::new(KUBELET_DIR), data)
 }
 
 /// Translates a host path to the path that a driver sees in its pod.

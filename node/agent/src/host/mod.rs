@@ -5,5 +5,6 @@ pub(crate) mod container_id;
 pub(crate) mod container_log;
 pub(crate) mod kubelet_dir;
 pub(crate) mod machine;
+pub(crate) mod pod_logs;
 pub(crate) mod safe_open;
 pub(crate) mod sync;

@@ -3,7 +3,7 @@
 use super::usage::{ContainerUsage, Interface, PodUsage, UsageSnapshot};
 use jiff::Timestamp;
 use std::time::UNIX_EPOCH;
-use trireme_container::Stats;
+use trireme_container::{Cgroup, Stats};
 use trireme_identity::Validity;
 use trireme_metrics::{Encoder, Labels, MetricType};
 
@@ -81,9 +81,9 @@ fn seconds(cpu_ns: u64) -> f64 {
     cpu_ns as f64 / 1e9
 }
 
-/// Renders `/metrics`, which holds the agent's own metrics and the resource usage of containers. Container usage is
-/// included for compatibility, because the first Trireme release served it only on this path.
-pub(crate) fn agent(usage: &UsageSnapshot, certificate: Validity) -> String {
+/// Renders the node's own gauges in `/metrics`. Container usage does not belong here: the usual scrape configuration
+/// also reads `/metrics/cadvisor`, and would count it twice.
+pub(crate) fn agent(node: &str, usage: &UsageSnapshot, certificate: Validity) -> String {
     let mut page = Page::new(usage.at);
     let containers = usage
         .pods
@@ -91,6 +91,12 @@ pub(crate) fn agent(usage: &UsageSnapshot, certificate: Validity) -> String {
         .map(|pod| pod.containers.len())
         .sum::<usize>();
     for (name, help, labels, value) in [
+        (
+            "kubelet_node_name",
+            "Always 1. The label `node` is the name of the node.",
+            labels(&[("node", node)]),
+            1,
+        ),
         (
             "kubelet_running_pods",
             "Number of running pods.",
@@ -125,7 +131,19 @@ pub(crate) fn agent(usage: &UsageSnapshot, certificate: Validity) -> String {
         );
         page.family(name, MetricType::Gauge, help, [sample]);
     }
-    page.containers(usage);
+    let expiry = certificate
+        .ends
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let remaining = expiry.as_secs() as f64 - usage.at.as_second() as f64;
+    // The node uses one certificate in both roles.
+    for name in [
+        "kubelet_certificate_manager_client_ttl_seconds",
+        "kubelet_certificate_manager_server_ttl_seconds",
+    ] {
+        let help = "Time until the node's certificate expires.";
+        page.family(name, MetricType::Gauge, help, [(Labels::new(), remaining)]);
+    }
     page.text
 }
 
@@ -292,6 +310,13 @@ pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
             .map(|(row, stats)| (row.labels(&[]), bytes(stats) as f64));
         page.family(name, MetricType::Gauge, help, samples);
     }
+    let cgroups: Vec<_> = rows
+        .iter()
+        .filter(|(row, _)| row.pod.is_some())
+        .map(|(row, _)| (row.labels(&[]), Cgroup::new(row.id).accounting()))
+        .collect();
+    let mut encoder = Encoder::new(&mut page.text).with_timestamp(page.at_ms);
+    super::cgroup_metrics::encode(&cgroups, &mut encoder);
     type Number = fn(&Interface) -> u64;
     let network: [(&str, Number); 6] = [
         ("container_network_receive_bytes_total", |it| {
@@ -377,24 +402,23 @@ mod tests {
     }
 
     #[test]
-    fn agent_page_has_the_certificate_and_keeps_first_release_metrics() {
+    fn agent_page_has_the_certificate_and_no_container_usage() {
         let certificate = Validity {
             begins: UNIX_EPOCH,
             ends: UNIX_EPOCH + std::time::Duration::from_secs(9000),
         };
-        let page = agent(&measured(), certificate);
+        let page = agent("n1", &measured(), certificate);
         has(
             &page,
             "trireme_certificate_expiration_timestamp_seconds{certificate=\"node\"} 9000 1000000",
         );
-        let container = "container=\"main\",namespace=\"default\",pod=\"web\"";
-        for line in [
-            "kubelet_running_pods 1 1000000".to_owned(),
-            format!("container_cpu_usage_seconds_total{{{container}}} 1.5 1000000"),
-            format!("container_memory_working_set_bytes{{{container}}} 20 1000000"),
-        ] {
-            has(&page, &line);
-        }
+        has(&page, "kubelet_running_pods 1 1000000");
+        has(&page, "kubelet_node_name{node=\"n1\"} 1 1000000");
+        has(
+            &page,
+            "kubelet_certificate_manager_client_ttl_seconds 8000 1000000",
+        );
+        assert!(!page.contains("\ncontainer_"), "{page}");
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! metrics and stats with a bearer token, if RBAC allows it.
 
 mod auth;
+mod cgroup_metrics;
 mod configz;
 mod logs;
 mod metrics;
@@ -11,11 +12,13 @@ mod node_logs;
 mod streams;
 mod summary;
 mod usage;
+mod volume_stats;
 
 use crate::config::AgentConfig;
 use crate::context::NodeContext;
 use crate::context::pod_index::{PodIndex, PodSnapshot};
 use crate::error::AgentError;
+use crate::host::kubelet_dir;
 use crate::http_response::{Body, json_response, text};
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -99,6 +102,7 @@ pub(crate) struct Server {
     pub pod_network: PodNetwork,
     pub sessions: Sessions,
     pub usage: usage::Usage,
+    pub volume_stats: volume_stats::VolumeStats,
     pub access: auth::TokenAuthorizer,
     pub shutdown: CancellationToken,
 }
@@ -120,6 +124,7 @@ pub(crate) async fn serve(
         pod_network,
         sessions: Sessions::new(),
         usage: usage::Usage::default(),
+        volume_stats: Default::default(),
         access: auth::TokenAuthorizer::default(),
         shutdown: shutdown.clone(),
     });
@@ -239,7 +244,7 @@ async fn handle_request(
         }
         ["configz"] if get => json_response(&configz::settings(&server.context.config)),
         ["logs", ref segments @ ..] if get => node_logs::serve(
-            node_logs::DIRECTORY.as_ref(),
+            &kubelet_dir::log_dir(&server.context.config.data),
             &segments.join("/"),
             request.uri().query(),
         ),
@@ -249,8 +254,15 @@ async fn handle_request(
         }
         ["metrics"] if get => {
             let usage = server.usage.measure(&server.pods, &server.runtime);
-            let certificate = server.context.config.identity.validity();
-            text(StatusCode::OK, metrics::agent(&usage, certificate))
+            let config = &server.context.config;
+            let mut page = metrics::agent(&config.name, &usage, config.identity.validity());
+            let mut encoder = trireme_metrics::Encoder::new(&mut page);
+            server.context.metrics.encode(&mut encoder);
+            server
+                .volume_stats
+                .encode(&config.data, &server.pods, &mut encoder)
+                .await;
+            text(StatusCode::OK, page)
         }
         ["metrics", "resource"] if get => {
             let usage = server.usage.measure(&server.pods, &server.runtime);

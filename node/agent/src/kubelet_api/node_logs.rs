@@ -11,7 +11,6 @@ use std::io;
 use std::path::Path;
 use tokio_util::io::ReaderStream;
 
-pub(super) const DIRECTORY: &str = "/var/log";
 /// Maximum number of entries in a directory listing.
 const MAX_ENTRIES: usize = 10_000;
 /// The characters to percent-encode in the file names of a directory listing. The characters that stay unencoded are

@@ -2,6 +2,7 @@
 
 use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::host::container_id::{self, container_id};
+use crate::host::pod_logs;
 use crate::network::ipv6;
 use crate::pod::dispatcher::{Inventory, is_live};
 use crate::pod::worker::Worker;
@@ -49,6 +50,7 @@ impl Worker {
                 Instance::None => continue,
             };
             current.push((name.clone(), attempt));
+            pod_logs::publish(&self.directory, &self.pod, &name, attempt);
             match found
                 .get(&(name.clone(), attempt))
                 .map(|status| &status.state)

@@ -6,7 +6,7 @@ use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::devices::dra;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
-use crate::host::machine;
+use crate::host::{machine, pod_logs};
 use crate::mesh::{ambient, intercept};
 use crate::pod::probe::{self, Target};
 use crate::pod::worker::Worker;
@@ -125,7 +125,11 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
         }
         Action::CreateSandbox => {
             worker.tasks.spawn(async move {
-                match create_sandbox(&context).await {
+                let metrics = &context.manager.context.metrics;
+                match metrics
+                    .time("run_podsandbox", create_sandbox(&context))
+                    .await
+                {
                     Ok(sandboxed) => {
                         let _ = context
                             .sender
@@ -179,6 +183,7 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                 return;
             };
             worker.directory.prune(&container, attempt);
+            pod_logs::publish(&worker.directory, &worker.pod, &container, attempt);
             worker.tasks.spawn(async move {
                 let intercepted = ambient::wait_until_intercepted(
                     &context.manager.ambient,
@@ -422,9 +427,11 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
 
 /// Removes a pod's sandbox and network, after its containers have been removed.
 pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<(), String> {
+    let removal = manager.runtime.remove_sandbox(uid);
     manager
-        .runtime
-        .remove_sandbox(uid)
+        .context
+        .metrics
+        .time("remove_podsandbox", removal)
         .await
         .map_err(|error| error.to_string())?;
     let (network, owner) = (manager.network.pod_network.clone(), uid.to_owned());

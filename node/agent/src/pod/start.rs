@@ -209,7 +209,8 @@ async fn try_start(
         return Err(create("the agent is shutting down".to_owned()));
     };
     let started_at_instant = std::time::Instant::now();
-    let mut started = manager.runtime.create_and_start(&runtime_spec).await;
+    let start = manager.runtime.create_and_start(&runtime_spec);
+    let mut started = manager.context.metrics.time("start_container", start).await;
     if let Err(ContainerError::Exists { .. }) = started {
         // A container with this ID remains from an earlier start that was interrupted. Delete it and start the
         // container again.

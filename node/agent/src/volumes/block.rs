@@ -130,6 +130,7 @@ mod tests {
         .unwrap();
         assert!(devices(&container, &pod).is_err());
         let mut found = claim::ResolvedVolume {
+            local_volume: None,
             path: publish_path(&pod, "pv"),
             read_only: true,
             block: true,

@@ -1,16 +1,17 @@
 //! PersistentVolumeClaim volumes. A claim is resolved once, during pod setup, and checkpointed with the pod, so that
 //! deleting the claim does not affect a pod that already uses it.
 
-use super::block;
 use super::local_path::{self, Records};
 use super::ownership::FsGroup;
 use super::remote::{self, Entry, Remote};
-use super::{blocking, check_host_path, translate_host_path};
+use super::{block, exclusive};
+use super::{blocking, check_host_path, is_mounted, translate_host_path};
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::volumes::VolumeManager;
 use k8s_openapi::api::core::v1::{
     HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
 };
+use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -31,6 +32,29 @@ pub(crate) struct ResolvedVolume {
     /// True if the volume's files must be given the pod's SELinux label.
     #[serde(default)]
     pub takes_labels: bool,
+    /// The name of the PersistentVolume, if it is a local directory.
+    #[serde(default)]
+    pub local_volume: Option<String>,
+}
+
+impl ResolvedVolume {
+    /// Bind-mounts a local volume at the kubelet's path, where backup agents look for it.
+    fn expose(&self, directory: &PodDirectory) -> io::Result<()> {
+        let Some(name) = self.local_volume.as_ref().filter(|_| self.path.is_dir()) else {
+            return Ok(());
+        };
+        let target = directory
+            .volumes()
+            .join("kubernetes.io~local-volume")
+            .join(name);
+        let none = None::<&str>;
+        if !is_mounted(&target)? {
+            std::fs::create_dir_all(&target)?;
+            mount(Some(&self.path), &target, none, MsFlags::MS_BIND, none)?;
+        }
+        // Unmounts below the pod's directory must not propagate to the volume's own directory.
+        Ok(mount(none, &target, none, MsFlags::MS_SLAVE, none)?)
+    }
 }
 
 fn record(directory: &PodDirectory, volume: &str) -> PathBuf {
@@ -73,7 +97,14 @@ pub(super) async fn prepare(
                 let mounted = remote::mount(manager, directory, pod, &volume.name, remote).await;
                 mounted.map(drop)
             }
-            None => blocking(move || Source::Local(found.path).set_up()).await,
+            None => {
+                let directory = directory.clone();
+                blocking(move || {
+                    Source::Local(found.path.clone()).set_up()?;
+                    found.expose(&directory)
+                })
+                .await
+            }
         };
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -93,6 +124,10 @@ pub(super) async fn prepare(
     check(&persistent, &claim)?;
     let block = is_block(&persistent);
     block::check(pod, &volume.name, block)?;
+    if exclusive::is_exclusive(&claim) {
+        let (directory, uid) = (directory.clone(), claim.metadata.uid.clone());
+        blocking(move || exclusive::reserve(&directory, &uid.unwrap_or_default())).await?;
+    }
     let own = volume.persistent_volume_claim.as_ref();
     let read_only = own.is_some_and(|own| own.read_only == Some(true));
     let path = match Remote::of_claim(&persistent, read_only) {
@@ -122,14 +157,19 @@ pub(super) async fn prepare(
         read_only,
         block,
         takes_labels: is_relabelable && !read_only && !block,
+        local_volume: spec
+            .filter(|it| it.local.is_some() && !block)
+            .map(|_| bound.to_owned()),
     };
     let record = record(directory, &volume.name);
+    let directory = directory.clone();
     blocking(move || {
         std::fs::create_dir_all(record.parent().unwrap_or(Path::new("/")))?;
         let bytes = serde_json::to_vec(&found).map_err(io::Error::other)?;
         // Write the volume's resolved location to disk durably, because the pod's containers need it when they restart
         // after a power failure.
-        trireme_atomic_file::replace(&record, &bytes)
+        trireme_atomic_file::replace(&record, &bytes)?;
+        found.expose(&directory)
     })
     .await
 }

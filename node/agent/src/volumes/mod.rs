@@ -4,6 +4,7 @@ pub(crate) mod atomic;
 pub(crate) mod block;
 pub(crate) mod claim;
 pub(crate) mod csi;
+mod exclusive;
 pub(crate) mod image;
 pub(crate) mod label;
 mod local_path;
@@ -70,8 +71,7 @@ pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
     directory.volumes().join(plugin).join(&volume.name)
 }
 
-/// Returns a copy of a hostPath source in which a path below `/var/lib/kubelet` is mapped to this node's data
-/// directory.
+/// Returns a copy of a hostPath source in which `/var/lib/kubelet` and `/var/log` are mapped to this node's directories.
 fn translate_host_path(
     directory: &PodDirectory,
     source: &HostPathVolumeSource,
@@ -370,7 +370,11 @@ pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
             "the pod still has remote volumes or prepared ResourceClaims",
         ));
     }
-    for record_dir in [directory.claims(), directory.mounts()] {
+    for record_dir in [
+        directory.claims(),
+        directory.mounts(),
+        directory.exclusive_claims(),
+    ] {
         remove_tree(&record_dir)?;
     }
     let root = directory.volumes();

@@ -209,6 +209,7 @@ mod tests {
         std::fs::create_dir_all(path.join("below")).unwrap();
         let pod = PodDirectory::new(data, "u");
         let found = claim::ResolvedVolume {
+            local_volume: None,
             path: path.clone(),
             read_only: false,
             block: false,

@@ -106,6 +106,7 @@ pub fn agent(directory: &Path) {
         identity,
         trust,
     );
+    std::fs::create_dir_all(config.data.join(trireme_node::PRIVATE_LOG_DIR)).unwrap();
     config.servers = vec![read("server")];
     config.cgroup_root = read("cgroup");
     config.builtin_images = vec![BuiltinImage {
