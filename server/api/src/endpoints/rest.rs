@@ -235,10 +235,19 @@ async fn dispatch(
         "" => target.kind.plural().to_owned(),
         part => format!("{}/{part}", target.kind.plural()),
     };
+    let params = Params::parse(request.uri().query());
+    // Long-running requests have no timeout, and the query of a proxied request belongs to its backend.
+    let is_stream = matches!(
+        target.subresource_name(),
+        "attach" | "exec" | "log" | "portforward" | "proxy"
+    );
+    if !(watch || is_stream || params.flag("watch")) {
+        params.check_timeout()?;
+    }
     let resource_request = ResourceRequest {
         handler,
         caller,
-        params: Params::parse(request.uri().query()),
+        params,
         target,
         method: request.method().clone(),
         request,
@@ -272,6 +281,7 @@ async fn serve_nonresource(
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return Err(Status::method_not_allowed_here());
     }
+    Params::parse(request.uri().query()).check_timeout()?;
     nonresource::serve(handler, kinds, route, request).await
 }
 

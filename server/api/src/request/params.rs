@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use trireme_formats::duration::{Duration, DurationError};
 use trireme_model::schema::FieldValidation;
 use trireme_model::status::{FieldError, Status};
 
@@ -46,6 +47,20 @@ impl Params {
             value.to_ascii_lowercase().as_str(),
             "false" | "0"
         ))
+    }
+
+    /// Rejects a `timeout` parameter that is not a Go duration.
+    pub fn check_timeout(&self) -> Result<(), Status> {
+        let text = self.text("timeout");
+        if text.is_empty() {
+            return Ok(());
+        }
+        match text.parse::<Duration>() {
+            Ok(_) | Err(DurationError::Negative(_)) => Ok(()),
+            Err(error) => Err(Status::bad_request(format!(
+                "invalid timeout specified in the request URL - {error}"
+            ))),
+        }
     }
 
     pub fn number(&self, name: &str) -> Result<Option<u64>, Status> {

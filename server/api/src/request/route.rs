@@ -132,13 +132,29 @@ pub(crate) fn segments(path: &str) -> Result<Vec<String>, Status> {
         .map_err(|_| Status::path_not_found())
 }
 
+/// Returns true for a subpath of a health endpoint that is empty or names a check. kube-apiserver's checks are accepted
+/// too, because existing probes use them.
+fn is_health_check(subpath: &[&str]) -> bool {
+    match subpath {
+        [] | ["poststarthook", _] => true,
+        ["ping" | "log" | "etcd" | "etcd-readiness" | "informer-sync" | "shutdown"] => true,
+        ["autoregister-completion"] => true,
+        [name] => trireme_raft::Check::ALL
+            .iter()
+            .any(|check| check.as_str() == *name),
+        _ => false,
+    }
+}
+
 pub(crate) fn parse(kinds: &Kinds, path: &str) -> Result<Route, Status> {
     let segments = segments(path)?;
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
     match segments.as_slice() {
         [] => Ok(Route::Index),
-        ["healthz" | "livez", ..] => Ok(Route::Health { ready: false }),
-        ["readyz", ..] => Ok(Route::Health { ready: true }),
+        ["healthz" | "livez", check @ ..] if is_health_check(check) => {
+            Ok(Route::Health { ready: false })
+        }
+        ["readyz", check @ ..] if is_health_check(check) => Ok(Route::Health { ready: true }),
         ["version"] => Ok(Route::Version),
         ["metrics"] => Ok(Route::Metrics),
         [".well-known", "openid-configuration"] => Ok(Route::TokenDiscovery),
