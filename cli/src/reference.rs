@@ -41,6 +41,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     ("PROXY_CONCURRENCY", "proxy", "Default for `--concurrency`."),
     ("PROXY_LOG", "proxy", "Log level: `error`, `warn`, `info`, `debug` or `trace`."),
     ("TERMINATION_DRAIN_DURATION_SECONDS", "proxy", "Default for `--drain`."),
+    ("ISTIO_PROMETHEUS_ANNOTATIONS", "proxy", "JSON object with the `port` and `path` of the application's metrics, which port 15020 merges."),
     ("OUTPUT_CERTS", "proxy", "Directory to which the proxy writes `cert-chain.pem` and `root-cert.pem`."),
 ];
 

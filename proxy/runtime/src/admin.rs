@@ -2,7 +2,8 @@
 //!
 //! - 15021 serves readiness.
 //! - 15090 serves metrics.
-//! - 15020, the Istio agent's status port, serves readiness, metrics and `/quitquitquit`.
+//! - 15020, the Istio agent's status port, serves readiness, `/quitquitquit`, and the metrics of both the proxy and the
+//!   application.
 //! - 15000 serves the Envoy admin API.
 
 use std::net::SocketAddr;
@@ -16,6 +17,7 @@ use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use crate::app_metrics::AppMetrics;
 use crate::body::{Body, Response};
 use crate::graceful_shutdown::Drain;
 use crate::h1::server::{self, Reply, Request};
@@ -31,6 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Path that shuts the proxy down.
 const QUIT: &str = "/quitquitquit";
+const METRICS: &str = "/stats/prometheus";
 
 /// The set of endpoints that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +58,8 @@ pub struct Control {
     pub drain: Drain,
     /// Cancelling this token terminates the process.
     pub quit: CancellationToken,
+    /// The application's metrics endpoint, if its metrics are merged.
+    pub app_metrics: Option<AppMetrics>,
 }
 
 /// Binds `address` and serves the endpoints of `scope` in a background task.
@@ -90,13 +95,22 @@ async fn accept(listener: Box<dyn Listener>, scope: Scope, control: Control) {
                 let is_remote = scope == Scope::Agent && !accepted.peer.ip().is_loopback();
                 tokio::task::spawn_local(async move {
                     server::serve(transport, options, |request| {
-                        let reply = if is_remote && request.uri.path() == QUIT {
+                        let mut reply = if is_remote && request.uri.path() == QUIT {
                             let message = "Only requests from localhost are allowed\n";
                             plain(StatusCode::FORBIDDEN, message)
                         } else {
                             handle_request(&request, scope, &control)
                         };
-                        async move { reply }
+                        let is_merged = scope == Scope::Agent && request.uri.path() == METRICS;
+                        let app = control.app_metrics.as_ref().filter(|_| is_merged);
+                        async move {
+                            if let Some(app) = app
+                                && let Body::Full(page) = &mut reply.response.body
+                            {
+                                *page = app.merge(page, &request.headers).await.into();
+                            }
+                            reply
+                        }
                     })
                     .await
                 });
@@ -140,7 +154,7 @@ pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Rep
                 plain(StatusCode::SERVICE_UNAVAILABLE, "PRE_INITIALIZING\n")
             }
         }
-        (_, "/stats/prometheus") => text(
+        (_, METRICS) => text(
             StatusCode::OK,
             "text/plain; version=0.0.4; charset=utf-8",
             metrics(shared),

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use prost::Message as _;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
@@ -24,6 +25,7 @@ use trireme_xds::pb::envoy::config::core::v3::{Locality, Node};
 use trireme_xds::pb::envoy::service::discovery::v3::DiscoveryResponse;
 use trireme_xds::{NodeId, NodeType, parse};
 
+use crate::app_metrics::AppMetrics;
 use crate::graceful_shutdown::Drain;
 use crate::identity::{workload_api, write_files};
 use crate::net::{Net, System};
@@ -351,6 +353,15 @@ fn start_logging() {
         .try_init();
 }
 
+/// Raises the soft file descriptor limit, which is often 1,024, to the hard limit.
+fn raise_fd_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "failed to raise the limit of open files");
+    }
+}
+
 /// Disables transparent huge pages. A proxy's heap is only a few MiB, so huge pages would mostly waste memory, and that
 /// waste would be repeated for the proxy of every workload.
 pub fn without_huge_pages() {
@@ -387,6 +398,7 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
 pub fn main(args: impl IntoIterator<Item = String>) -> ExitCode {
     without_huge_pages();
     start_logging();
+    raise_fd_limit();
     let _ = rustls::crypto::ring::default_provider().install_default();
     let arguments: Vec<String> = args.into_iter().collect();
     let argument_refs: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -452,6 +464,8 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         shared: shared.clone(),
         drain: drain.clone(),
         quit: CancellationToken::new(),
+        app_metrics: variable("ISTIO_PROMETHEUS_ANNOTATIONS")
+            .and_then(|text| AppMetrics::parse(&text)),
     };
     for (address, scope) in [
         (options.admin, admin::Scope::All),

@@ -15,6 +15,7 @@
 mod admin;
 mod admin_client;
 mod allocator;
+mod app_metrics;
 mod attempt;
 mod body;
 mod callout;

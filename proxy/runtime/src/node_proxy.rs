@@ -61,7 +61,7 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
             directory.display()
         )
     })?;
-    raise_fd_limit();
+
     let listener = listen(directory)
         .with_context(|| format!("failed to listen on {}", path_of("proxy.sock").display()))?;
     let mut workers = PodWorkers {
@@ -197,22 +197,6 @@ fn listen(directory: &Path) -> io::Result<UnixListener> {
     // Remove a stale socket left by a previous process.
     let _ = std::fs::remove_file(&address);
     UnixListener::bind(address)
-}
-
-/// Raises the soft file descriptor limit to the hard limit, because the connections of all pods count against the limit
-/// of this one process.
-fn raise_fd_limit() {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
-    // SAFETY: both calls receive a pointer to a local struct that outlives the calls.
-    unsafe {
-        if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
-            limit.rlim_cur = limit.rlim_max;
-            libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
-        }
-    }
 }
 
 /// Rotates the file that stdout and stderr write to, if it has reached the size limit.

@@ -120,6 +120,7 @@ impl PodWorker {
         let drain = Drain::new();
         let worker = Worker::new(shared.clone(), net.clone(), drain.clone());
         let control = admin::Control {
+            app_metrics: None,
             shared: shared.clone(),
             drain,
             // Nothing watches this token, so requests to `/quitquitquit` have no effect. Unlike a sidecar container,

@@ -1,4 +1,4 @@
-//! Admission warnings for Istio resources with dangling references or conflicting hosts.
+//! Admission warnings for Istio resources with dangling references, conflicting hosts or unsupported settings.
 //!
 //! Such objects are still admitted, because manifests can be applied in any order. The warning gives the client
 //! immediate feedback; problems that persist are reported in the object's status conditions.
@@ -17,6 +17,7 @@ use trireme_model::kinds::{
 use trireme_model::status::Status;
 use trireme_model::validate;
 
+use super::sidecar_injection::proxy_config;
 use crate::admission::review::Review;
 use crate::admission::{AdmissionContext, BuiltinPlugin};
 
@@ -45,6 +46,9 @@ impl BuiltinPlugin for Warnings {
         for warning in validate::warnings(kind, &review.object) {
             review.warn(warning);
         }
+        for warning in unsupported_settings(kind, &review.object) {
+            review.warn(warning);
+        }
         if kind.is_istio() {
             for warning in warnings(review.context(), kind, &review.object) {
                 review.warn(warning);
@@ -52,6 +56,24 @@ impl BuiltinPlugin for Warnings {
         }
         Ok(())
     }
+}
+
+/// Returns warnings for Istio settings that Trireme stores but does not apply. The kinds exist once Istio's CRDs are
+/// installed.
+fn unsupported_settings(kind: &Kind, object: &Value) -> Vec<String> {
+    let pod = match (kind.group(), kind.kind()) {
+        ("extensions.istio.io", name)
+        | ("networking.istio.io", name @ ("ProxyConfig" | "WorkloadGroup")) => {
+            return vec![format!(
+                "Trireme's mesh does not support {name}; this object has no effect"
+            )];
+        }
+        ("", "Pod") => object,
+        ("batch", "CronJob") => &object["spec"]["jobTemplate"]["spec"]["template"],
+        ("" | "apps" | "batch", _) => &object["spec"]["template"],
+        _ => return Vec::new(),
+    };
+    proxy_config::read(&pod["metadata"]).warnings
 }
 
 /// Returns warnings for the dangling references of a new or changed object. Store errors are ignored, so that they do

@@ -9,6 +9,8 @@
 //! defaults of the injected proxy container. If the pod also has the annotation `inject.istio.io/templates: gateway`,
 //! the container runs as a gateway instead of a sidecar (Istio's gateway injection).
 
+mod metrics_merging;
+pub(super) mod proxy_config;
 pub(crate) mod template;
 mod user_volumes;
 
@@ -28,7 +30,7 @@ use template::{CONTAINER, IMAGE, Proxy, Role};
 
 const INJECT: &str = "sidecar.istio.io/inject";
 const STATUS: &str = "sidecar.istio.io/status";
-const PROMETHEUS: &str = "prometheus.io/";
+
 const NAMESPACE_LABEL: &str = "istio-injection";
 const REVISION_LABEL: &str = "istio.io/rev";
 /// Annotation that selects the template: `sidecar` (the default) or `gateway`.
@@ -253,7 +255,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             limits.insert(resource, amount.clone());
         }
     }
-    let container = template::container(&Proxy {
+    let mut container = template::container(&Proxy {
         role,
         image: annotations
             .get("sidecar.istio.io/proxyImage")
@@ -267,6 +269,15 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
         requests,
         limits,
     });
+    let mut variables = proxy_config::read(&pod["metadata"]).variables;
+    variables.extend(metrics_merging::redirect_scrapes(pod));
+    if let Some(env) = container["env"].as_array_mut() {
+        env.extend(
+            variables
+                .into_iter()
+                .map(|(name, value)| json!({"name": name, "value": value})),
+        );
+    }
     let mut container = merge_overrides(container, overrides.as_ref())?;
     let user = user_volumes::read(&annotations)
         .map_err(|errors| Status::invalid(POD, meta::name(pod), errors))?;
@@ -305,16 +316,6 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
         pod_annotations
             .entry(name)
             .or_insert_with(|| first.clone().into());
-    }
-    // Point Prometheus at the mesh metrics, unless the pod has its own scrape annotations.
-    if !annotations.keys().any(|name| name.starts_with(PROMETHEUS)) {
-        for (name, value) in [
-            ("scrape", "true"),
-            ("port", template::AGENT_PORT),
-            ("path", "/stats/prometheus"),
-        ] {
-            pod_annotations.insert(format!("{PROMETHEUS}{name}"), value.into());
-        }
     }
     // Set the canonical service name. A service may have one Deployment per version, and Istio's metrics group all of
     // these Deployments under the canonical name.

@@ -236,3 +236,45 @@ fn injection_adds_no_empty_dir_and_mounts_socket_on_request() {
     with_socket["spec"]["volumes"] = json!([{"name": "workload-socket", "emptyDir": {}}]);
     assert!(injected(with_socket).contains(template::WORKLOAD_SOCKET_PATH));
 }
+
+#[test]
+fn only_targets_that_the_proxy_can_scrape_are_merged() {
+    for (name, value, is_merged) in [
+        ("prometheus.io/path", "/own", true),
+        ("prometheus.io/scrape", "false", false),
+        ("prometheus.io/scheme", "https", false),
+        ("prometheus.io/port", "15020", false),
+        ("prometheus.io/port", "metrics", false),
+        ("prometheus.istio.io/merge-metrics", "false", false),
+    ] {
+        let mut pod = pod();
+        pod["metadata"]["annotations"] = json!({"prometheus.io/port": "8080"});
+        pod["metadata"]["annotations"][name] = value.into();
+        let before = pod.clone();
+        let variable = metrics_merging::redirect_scrapes(&mut pod);
+        assert_eq!(variable.is_some(), is_merged, "{name}: {value}");
+        assert_eq!(pod != before, is_merged, "{name}: {value}");
+    }
+}
+
+#[test]
+fn each_proxy_setting_is_applied_or_reported() {
+    for (text, values, warnings) in [
+        ("", "", 0),
+        ("holdApplicationUntilProxyStarts: true", "", 0),
+        ("concurrency: 2\r\ntracing: {}\r\n", "2", 1),
+        (r#"{"terminationDrainDuration": "1m0.5s"}"#, "61", 0),
+        ("{concurrency: 0, terminationDrainDuration: 5}", "", 2),
+        ("proxyMetadata: {A: a, B: b}", "", 2),
+        ("{", "", 1),
+        (&" ".repeat(20_000), "", 1),
+    ] {
+        let config = proxy_config::read(&json!({"annotations": {"proxy.istio.io/config": text}}));
+        let found: String = config.variables.into_iter().map(|it| it.1).collect();
+        assert_eq!(
+            (&*found, config.warnings.len()),
+            (values, warnings),
+            "{text}"
+        );
+    }
+}
