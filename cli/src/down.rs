@@ -103,6 +103,11 @@ pub fn remove(data: &Path) -> Result<()> {
         network::remove(&state)?;
     }
     for machine in &machines {
+        // A node that an earlier release created has no log directory of its own, and uses the host's `/var/log`.
+        if !is_copy && machine.join("pods").is_dir() {
+            trireme_node::remove_pod_logs(machine)
+                .context("failed to remove the container logs")?;
+        }
         remove_tree(machine)?;
     }
     remove_empty_parents();
