@@ -25,7 +25,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 const TIMEOUT_SHARE: f64 = 0.9;
 /// The response is buffered, so that a failure cannot leave a partial line. This is about 300,000 series.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
-/// Limits the buffered responses, because port 15020 has no authentication. Two allow for a pair of Prometheus replicas.
+/// Limits concurrent scrapes, because port 15020 has no authentication. Two allow for a pair of Prometheus replicas.
 static SCRAPE_PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(2);
 
 /// The application's metrics endpoint.

@@ -237,10 +237,7 @@ async fn dispatch(
     };
     let params = Params::parse(request.uri().query());
     // Long-running requests have no timeout, and the query of a proxied request belongs to its backend.
-    let is_stream = matches!(
-        target.subresource_name(),
-        "attach" | "exec" | "log" | "portforward" | "proxy"
-    );
+    let is_stream = route::is_long_running(target.subresource_name());
     if !(watch || is_stream || params.flag("watch")) {
         params.check_timeout()?;
     }

@@ -132,6 +132,14 @@ pub(crate) fn segments(path: &str) -> Result<Vec<String>, Status> {
         .map_err(|_| Status::path_not_found())
 }
 
+/// Returns true for the subresources whose requests can stay open indefinitely.
+pub(crate) fn is_long_running(subresource: &str) -> bool {
+    matches!(
+        subresource,
+        "proxy" | "exec" | "attach" | "portforward" | "log"
+    )
+}
+
 /// Returns true for a subpath of a health endpoint that is empty or names a check. kube-apiserver's checks are accepted
 /// too, because existing probes use them.
 fn is_health_check(subpath: &[&str]) -> bool {

@@ -11,6 +11,7 @@ use trireme_model::status::Status;
 use trireme_model::{Value, meta, mirror_pod};
 
 use super::sidecar_injection;
+use super::sidecar_injection::template::PROXY_PORTS;
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::{Store, Stored};
@@ -32,8 +33,6 @@ const WAYPOINT_LABELS: [&str; 4] = [
     "istio.io/ingress-use-waypoint",
     "istio.io/waypoint-for",
 ];
-/// Ports on which the node proxy listens in the pod's network namespace.
-const PROXY_PORTS: [u64; 6] = [15000, 15001, 15006, 15020, 15021, 15090];
 /// DestinationRule TLS fields that contain a file path.
 const FILE_FIELDS: [&str; 4] = ["caCertificates", "caCrl", "clientCertificate", "privateKey"];
 /// The two values by which a DestinationRule's TLS settings can refer to the system CA bundle. In ambient mode, that

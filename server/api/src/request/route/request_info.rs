@@ -102,10 +102,7 @@ impl<'a> RequestInfo<'a> {
 
     /// Returns true for long-running subresources, such as exec, log and proxy.
     pub fn is_long_running(&self) -> bool {
-        matches!(
-            self.subresource,
-            "proxy" | "exec" | "attach" | "portforward" | "log"
-        )
+        super::is_long_running(self.subresource)
     }
 
     /// Returns the attributes for authorization.

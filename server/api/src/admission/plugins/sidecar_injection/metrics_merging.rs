@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use trireme_model::meta;
 
-use super::template::AGENT_PORT;
+use super::template::{AGENT_PORT, PROXY_PORTS};
 
 const MERGE: &str = "prometheus.istio.io/merge-metrics";
 const VARIABLE: &str = "ISTIO_PROMETHEUS_ANNOTATIONS";
@@ -24,7 +24,7 @@ pub(super) fn redirect_scrapes(pod: &mut Value) -> Option<(&'static str, String)
     // Leave a target alone if the proxy cannot scrape it. Without a port, Prometheus tries all of the pod's ports.
     let is_app_port = port
         .parse::<u16>()
-        .is_ok_and(|port| !matches!(port, 0 | 15000 | 15001 | 15006 | 15020 | 15021 | 15090));
+        .is_ok_and(|port| port != 0 && !PROXY_PORTS.contains(&port.into()));
     let can_merge = is_app_port && scheme != "https";
     if FALSE.contains(&scrape) || FALSE.contains(&get(MERGE)) || (has_metrics && !can_merge) {
         return None;

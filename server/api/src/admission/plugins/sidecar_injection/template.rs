@@ -20,6 +20,8 @@ pub(crate) const IMAGE: &str = "trireme.local/proxy";
 pub(crate) const USER: i64 = 1337;
 pub(crate) const STATUS_PORT: u16 = 15021;
 const METRICS_PORT: u16 = 15090;
+/// Ports on which a sidecar or the node proxy listens in the pod's network namespace.
+pub(crate) const PROXY_PORTS: [u64; 6] = [15000, 15001, 15006, 15020, 15021, 15090];
 /// The port on which Istio's agent serves both status and metrics. The value is a string because it is used in an
 /// annotation.
 pub(crate) const AGENT_PORT: &str = "15020";
