@@ -14,6 +14,7 @@
 //! This crate does not write YAML. It leaves the reporting of syntax errors to the deserializer.
 
 mod libyaml;
+mod strings;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use std::collections::BTreeMap;
 use serde::de::{DeserializeOwned, Error as _};
 
 use libyaml::{Event, EventKind, Parser};
+pub use strings::from_str_with_string_scalars;
 
 /// Maximum nesting depth of mappings and sequences, including through aliases. It equals the limit of `serde_json`, so
 /// that any accepted YAML can be parsed again as JSON.

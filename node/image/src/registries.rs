@@ -76,9 +76,13 @@ struct FileConfig {
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
 struct FileAuth {
+    #[serde(deserialize_with = "nullable")]
     username: String,
+    #[serde(deserialize_with = "nullable")]
     password: String,
+    #[serde(deserialize_with = "nullable")]
     auth: String,
+    #[serde(deserialize_with = "nullable")]
     identity_token: String,
 }
 
@@ -88,7 +92,7 @@ struct FileTls {
     ca_file: Option<PathBuf>,
     cert_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
-    insecure_skip_verify: bool,
+    insecure_skip_verify: Option<String>,
 }
 
 impl Registries {
@@ -109,13 +113,14 @@ impl Registries {
             cause,
         };
         let file: Option<File> =
-            trireme_yaml::from_str(text).map_err(|e| invalid(e.to_string()))?;
+            trireme_yaml::from_str_with_string_scalars(text).map_err(|e| invalid(e.to_string()))?;
         let file = file.unwrap_or_default();
         let mut registries = Registries::default();
         for (name, mirror) in file.mirrors.unwrap_or_default() {
             let mirror = mirror.unwrap_or_default();
             let mut endpoints = Vec::new();
             for endpoint in &mirror.endpoint {
+                let endpoint = &with_scheme(endpoint);
                 if split_endpoint(endpoint).is_none() {
                     return Err(invalid(format!(
                         "mirrors.{name}.endpoint: {endpoint:?} is not http://host or https://host"
@@ -202,6 +207,11 @@ impl Registries {
     pub(crate) fn host(&self, host: &str) -> HostConfig {
         self.configs
             .get(host)
+            .or_else(|| {
+                self.configs
+                    .get("registry-1.docker.io")
+                    .filter(|_| host == "docker.io")
+            })
             .or_else(|| self.configs.get("*"))
             .cloned()
             .unwrap_or_default()
@@ -260,7 +270,20 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
         let read = |field: &str, path: &Path| {
             fs::read(path).map_err(|e| format!("tls.{field}: {}: {e}", path.display()))
         };
-        parsed.insecure_skip_verify = tls.insecure_skip_verify;
+        parsed.insecure_skip_verify = match tls
+            .insecure_skip_verify
+            .as_deref()
+            .map(str::to_lowercase)
+            .as_deref()
+        {
+            Some("true" | "yes" | "y" | "on") => true,
+            None | Some("false" | "no" | "n" | "off") => false,
+            Some(other) => {
+                return Err(format!(
+                    "tls.insecure_skip_verify: {other:?} is not a boolean"
+                ));
+            }
+        };
         if let Some(path) = &tls.ca_file {
             parsed.ca = Some(read("ca_file", path)?);
         }
@@ -276,6 +299,23 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
         }
     }
     Ok(parsed)
+}
+
+fn nullable<'de, D: serde::Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    Option::deserialize(input).map(Option::unwrap_or_default)
+}
+
+/// Adds the scheme that k3s assumes: HTTPS, except for loopback addresses with a port other than 443.
+fn with_scheme(endpoint: &str) -> String {
+    let host = endpoint.split('/').next().unwrap_or_default();
+    let port = host
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse::<u16>().ok());
+    match port {
+        _ if endpoint.contains("://") => endpoint.to_owned(),
+        Some(port) if port != 443 && is_loopback(host) => format!("http://{endpoint}"),
+        _ => format!("https://{endpoint}"),
+    }
 }
 
 #[cfg(test)]
@@ -365,5 +405,27 @@ configs:
             assert!(error.contains(word), "{error}");
         }
         assert!(parse("").is_ok());
+    }
+
+    #[test]
+    fn reads_the_forms_that_k3s_accepts() {
+        let text = "
+mirrors: {a.example: {endpoint: [m.example, 'localhost:5000']}}
+configs:
+  a: &a {auth: {username: 007, password: 1.50, auth: }}
+  b: &b {<<: *a, tls: {insecure_skip_verify: yes}}
+  registry-1.docker.io: {<<: [*b]}
+";
+        let registries = Registries::parse(text, Path::new("r.yaml")).unwrap();
+        let endpoints = registries.endpoints("a.example", "x");
+        assert_eq!(
+            [&endpoints[0].url, &endpoints[1].url],
+            ["https://m.example/v2", "http://localhost:5000/v2"]
+        );
+        let host = registries.host("docker.io");
+        assert!(host.insecure_skip_verify);
+        assert!(
+            matches!(host.credential, Some(Credential::Basic { username, password }) if username == "007" && password == "1.50")
+        );
     }
 }
