@@ -19,6 +19,9 @@ use x509_parser::x509::AttributeTypeAndValue;
 
 use crate::ca::{AuthorityError, CertificateAuthority, set_validity};
 
+/// How long before its signing a certificate becomes valid. Clients expect the value of Kubernetes' signers.
+const BACKDATE: Duration = Duration::from_secs(300);
+
 #[derive(Debug, thiserror::Error)]
 pub enum CsrError {
     #[error("PEM block type must be CERTIFICATE REQUEST")]
@@ -162,9 +165,10 @@ impl CertificateAuthority {
         }
         let lifetime = lifetime.map_or(self.lifetime, |requested| requested.min(self.lifetime));
         set_validity(&mut parameters, lifetime);
+        parameters.not_before = parameters.not_after - lifetime - BACKDATE;
         let certificate = parameters.signed_by(&request.key, &self.issuer)?;
         let signed = with_subject(certificate.der(), &request.subject, self.issuer.key())?;
-        Ok(self.chain(&pem(&signed)))
+        Ok(pem(&signed))
     }
 }
 
