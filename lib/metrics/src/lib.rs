@@ -9,12 +9,19 @@
 //! written cumulatively and end with `+Inf`. Families, samples and labels appear in the order in which the caller
 //! supplies them.
 //!
-//! Non-goals: storing or registering metrics; validating metric and label names; OpenMetrics and protobuf.
+//! [`Metric`] and [`Histogram`] store the values of one family, for callers that have no counters of their own.
+//!
+//! Non-goals: a registry; validating metric and label names; OpenMetrics and protobuf.
 
 #![forbid(unsafe_code)]
 
 // Writing to a `String` cannot fail, so this file ignores the results of `write!`.
+mod instrument;
+pub mod process;
+
 use std::fmt::{Display, Write as _};
+
+pub use instrument::{Histogram, LATENCY_BOUNDS, MAX_SERIES, Metric};
 
 /// The type of a metric family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +49,11 @@ impl Labels {
     /// Returns an empty label set.
     pub fn new() -> Labels {
         Labels::default()
+    }
+
+    /// Returns a label set with one label.
+    pub fn of(name: &str, value: &str) -> Labels {
+        Labels::new().with(name, value)
     }
 
     /// Appends a label.

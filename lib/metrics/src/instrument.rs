@@ -1,0 +1,166 @@
+//! Metric families that store their own values. They can be declared as statics.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::{Encoder, Labels, MetricType};
+
+/// Maximum number of label sets in one family. Further values are recorded in the series without labels, so sums stay
+/// correct. The largest family, API requests by verb, resource and code, normally has fewer than 1,000.
+pub const MAX_SERIES: usize = 4096;
+
+/// Bucket bounds in seconds. They include the thresholds of Kubernetes' latency SLOs: 1, 5 and 30 s.
+pub const LATENCY_BOUNDS: &[f64] = &[
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0,
+];
+
+struct Series<T>(Mutex<BTreeMap<Labels, T>>);
+
+impl<T: Default> Series<T> {
+    const fn new() -> Self {
+        Series(Mutex::new(BTreeMap::new()))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Labels, T>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update(&self, labels: &Labels, change: impl FnOnce(&mut T)) {
+        let mut all = self.lock();
+        if let Some(value) = all.get_mut(labels) {
+            return change(value);
+        }
+        let labels = if all.len() < MAX_SERIES {
+            labels.clone()
+        } else {
+            Labels::new()
+        };
+        change(all.entry(labels).or_default());
+    }
+}
+
+/// A family of counters or gauges.
+pub struct Metric {
+    name: &'static str,
+    help: &'static str,
+    metric_type: MetricType,
+    series: Series<i64>,
+}
+
+impl Metric {
+    pub const fn counter(name: &'static str, help: &'static str) -> Metric {
+        Metric {
+            name,
+            help,
+            metric_type: MetricType::Counter,
+            series: Series::new(),
+        }
+    }
+
+    pub const fn gauge(name: &'static str, help: &'static str) -> Metric {
+        Metric {
+            name,
+            help,
+            metric_type: MetricType::Gauge,
+            series: Series::new(),
+        }
+    }
+
+    /// Adds to a series. Adding 0 creates the series, so that a query sees its first increase.
+    pub fn add(&self, labels: &Labels, amount: i64) {
+        self.series
+            .update(labels, |value| *value = value.saturating_add(amount));
+    }
+
+    /// Removes all series.
+    pub fn clear(&self) {
+        self.series.lock().clear();
+    }
+
+    pub fn encode(&self, encoder: &mut Encoder<'_>) {
+        let series = self.series.lock().clone();
+        let mut family = encoder.family(self.name, self.metric_type, self.help);
+        series
+            .iter()
+            .for_each(|(labels, value)| family.sample(labels, value));
+    }
+}
+
+#[derive(Clone, Default)]
+struct Buckets {
+    /// Observations per bucket, not cumulative. The last entry counts the values above all bounds.
+    counts: Vec<u64>,
+    sum: f64,
+}
+
+/// A family of histograms.
+pub struct Histogram {
+    name: &'static str,
+    help: &'static str,
+    bounds: &'static [f64],
+    series: Series<Buckets>,
+}
+
+impl Histogram {
+    /// `bounds` are the buckets' inclusive upper bounds, in ascending order.
+    pub const fn new(name: &'static str, help: &'static str, bounds: &'static [f64]) -> Histogram {
+        Histogram {
+            name,
+            help,
+            bounds,
+            series: Series::new(),
+        }
+    }
+
+    /// Returns a family with [`LATENCY_BOUNDS`].
+    pub const fn latency(name: &'static str, help: &'static str) -> Histogram {
+        Histogram::new(name, help, LATENCY_BOUNDS)
+    }
+
+    pub fn observe(&self, labels: &Labels, value: f64) {
+        self.series.update(labels, |buckets| {
+            buckets.counts.resize(self.bounds.len() + 1, 0);
+            buckets.counts[self.bounds.partition_point(|bound| *bound < value)] += 1;
+            buckets.sum += value;
+        });
+    }
+
+    pub fn encode(&self, encoder: &mut Encoder<'_>) {
+        // Formatting is much slower than copying, and must not block the threads that record values.
+        let series = self.series.lock().clone();
+        let mut family = encoder.family(self.name, MetricType::Histogram, self.help);
+        for (labels, Buckets { counts, sum }) in series {
+            let count = counts.iter().sum();
+            family.histogram(&labels, self.bounds.iter().copied().zip(counts), sum, count);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounds_are_inclusive() {
+        let (histogram, mut text) = (Histogram::new("h", "", &[1.0]), String::new());
+        for value in [1.0, 2.0] {
+            histogram.observe(&Labels::new(), value);
+        }
+        histogram.encode(&mut Encoder::new(&mut text));
+        assert!(
+            text.ends_with("h_bucket{le=\"1\"} 1\nh_bucket{le=\"+Inf\"} 2\nh_sum 3\nh_count 2\n"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn series_beyond_the_limit_are_merged() {
+        let (counter, mut text) = (Metric::counter("c", ""), String::new());
+        for index in 0..MAX_SERIES + 3 {
+            counter.add(&Labels::of("index", &index.to_string()), 1);
+        }
+        counter.encode(&mut Encoder::new(&mut text));
+        assert!(text.contains("\nc 3\n"));
+        assert_eq!(text.lines().count(), MAX_SERIES + 2);
+    }
+}
