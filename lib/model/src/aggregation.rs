@@ -9,7 +9,8 @@ pub mod documents;
 
 use serde_json::{Value, json};
 
-use crate::kinds::{API_SERVICE, Kinds};
+use crate::components::Component;
+use crate::kinds::{API_SERVICE, Kinds, POD_METRICS};
 use crate::meta;
 use crate::table::cells::{list, string};
 use crate::validate::text;
@@ -185,14 +186,25 @@ pub fn local(kinds: &Kinds) -> Vec<Value> {
             },
         })
     };
-    kinds.groups().into_iter().map(make).collect()
+    registered(kinds).into_iter().map(make).collect()
 }
 
-/// Returns true if an APIService was created for a CRD group version that is not served any more.
+/// Returns the group versions that have a local APIService. The metrics API has none, because Helm would refuse to
+/// install metrics-server's.
+fn registered(kinds: &Kinds) -> Vec<(&str, &str)> {
+    let mut groups = kinds.groups();
+    groups.retain(|(group, _)| *group != POD_METRICS.group());
+    groups
+}
+
+/// Returns true if an APIService was created for a CRD or an optional component, and is no longer needed.
 pub fn is_orphaned(api_service: &Value, kinds: &Kinds) -> bool {
     let spec = &api_service["spec"];
-    let served = kinds.groups();
-    meta::label(api_service, AUTO_MANAGED) == Some("true")
+    let served = registered(kinds);
+    let is_optional = Component::ALL
+        .iter()
+        .any(|it| it.group() == Some(text(spec, "group")));
+    meta::label(api_service, AUTO_MANAGED).is_some_and(|it| it == "true" || is_optional)
         && is_local(api_service)
         && !served.contains(&(text(spec, "group"), text(spec, "version")))
 }

@@ -128,13 +128,13 @@ pub fn has_expressions(kind: &Kind) -> bool {
 }
 
 fn contains_patterns(kind: &Kind) -> bool {
-    const GROUPS: [&str; 4] = [
+    const GROUPS: [&str; 3] = [
         "admissionregistration.k8s.io",
         "apiextensions.k8s.io",
-        "gateway.networking.k8s.io",
         "resource.k8s.io",
     ];
-    !kind.is_from_crd() && (kind.is_istio() || GROUPS.contains(&kind.group()))
+    kind.is_gateway_api()
+        || !kind.is_from_crd() && (kind.is_istio() || GROUPS.contains(&kind.group()))
 }
 
 /// Checks the object's regular expressions against [`MAX_REGEX_COST`] before validation compiles any of them. If an

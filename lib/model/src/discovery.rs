@@ -1,6 +1,8 @@
 //! API discovery: the served groups, resources and subresources, in the aggregated and the legacy format.
 
+use base64::Engine;
 use serde_json::{Map, Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::kinds::{Kind, Kinds, Subresource, group_version};
 use crate::openapi::Document;
@@ -183,6 +185,9 @@ fn resource_v1(kind: &Kind) -> Value {
         "kind": kind.kind(),
         "verbs": verbs(kind),
     });
+    if !kind.is_virtual() {
+        resource["storageVersionHash"] = storage_version_hash(&kind.stored()).into();
+    }
     if !kind.short_names().is_empty() {
         resource["shortNames"] = kind.short_names().into();
     }
@@ -206,6 +211,17 @@ fn subresource_v1(kind: &Kind, subresource: &Subresource) -> Value {
         resource["version"] = version.into();
     }
     resource
+}
+
+/// Returns the value by which clients detect a change of the storage version. It equals kube-apiserver's.
+fn storage_version_hash(stored: &Kind) -> String {
+    let digest = Sha256::digest(format!(
+        "{}/{}/{}",
+        stored.group(),
+        stored.version(),
+        stored.kind()
+    ));
+    base64::engine::general_purpose::STANDARD.encode(&digest[..8])
 }
 
 #[cfg(test)]
@@ -277,5 +293,13 @@ mod tests {
         let istio = api_group(&kinds(), "networking.istio.io").unwrap();
         assert_eq!(istio["preferredVersion"]["version"], "v1");
         assert_eq!(istio["versions"].as_array().unwrap().len(), 3);
+    }
+
+    #[test]
+    fn storage_version_hash_matches_kubernetes() {
+        assert_eq!(
+            resource_v1(crate::kinds::POD)["storageVersionHash"],
+            "xPOwRZ+Yhw8="
+        );
     }
 }

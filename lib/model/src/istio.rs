@@ -19,6 +19,7 @@ pub mod host_ownership;
 mod legacy;
 pub mod mesh_config;
 mod object;
+pub mod proxy_config;
 mod security;
 mod selection;
 mod service_entry;
@@ -56,3 +57,16 @@ pub const GROUPS: [&str; 6] = [
     v1alpha1_security::RBAC_GROUP,
     gateway_api::GROUP,
 ];
+
+/// Expands an entry of a VirtualService's `gateways` to `namespace/name`. The other forms are `name` and
+/// `name.namespace.svc.cluster.local`.
+pub fn qualify_gateway(gateway: &str, namespace: &str) -> String {
+    match (
+        gateway.split_once('/'),
+        &gateway.split('.').collect::<Vec<_>>()[..],
+    ) {
+        (Some(_), _) | (_, ["mesh"]) => gateway.to_owned(),
+        (_, [name, namespace, "svc", ..]) => format!("{namespace}/{name}"),
+        _ => format!("{namespace}/{gateway}"),
+    }
+}

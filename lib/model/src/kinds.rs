@@ -174,6 +174,7 @@ built_in! {
     WORKLOAD_ENTRY: istio::workloadentry::V1,
     DESTINATION_RULE_V1BETA1: istio::destinationrule::V1BETA1,
     GATEWAY_V1BETA1: istio::gateway::V1BETA1,
+    PROXY_CONFIG: istio::proxyconfig::V1BETA1,
     SERVICE_ENTRY_V1BETA1: istio::serviceentry::V1BETA1,
     SIDECAR_V1BETA1: istio::sidecar::V1BETA1,
     VIRTUAL_SERVICE_V1BETA1: istio::virtualservice::V1BETA1,
@@ -203,11 +204,13 @@ built_in! {
     GRPC_ROUTE: istio::gateway_api::GRPC_ROUTE,
     HTTP_ROUTE: istio::gateway_api::HTTP_ROUTE,
     REFERENCE_GRANT: istio::gateway_api::GRANT,
+    TCP_ROUTE: istio::gateway_api::TCP_ROUTE,
     TLS_ROUTE: istio::gateway_api::TLS_ROUTE,
     GATEWAY_CLASS_V1BETA1: istio::gateway_api::CLASS_V1BETA1,
     KUBERNETES_GATEWAY_V1BETA1: istio::gateway_api::GATEWAY_V1BETA1,
     HTTP_ROUTE_V1BETA1: istio::gateway_api::HTTP_ROUTE_V1BETA1,
     REFERENCE_GRANT_V1BETA1: istio::gateway_api::GRANT_V1BETA1,
+    TCP_ROUTE_V1ALPHA2: istio::gateway_api::TCP_ROUTE_V1ALPHA2,
     TLS_ROUTE_V1ALPHA2: istio::gateway_api::TLS_ROUTE_V1ALPHA2,
     IP_ADDRESS_POOL: metallb::ipaddresspool::ROW,
     L2_ADVERTISEMENT: metallb::l2advertisement::ROW,
@@ -426,7 +429,7 @@ impl Kind {
     /// Converts an object to this kind's API version. The input is in the version in which the server modifies and
     /// validates objects ([`Kind::working_version`]).
     pub fn to_served(&self, object: &mut Value) {
-        if self.working_version() != *self {
+        if self.working_version() != *self || self.is_gateway_api() {
             self.rules().to_served(object);
             map_mut(object).insert("apiVersion".to_owned(), self.api_version().into());
         }
@@ -435,6 +438,10 @@ impl Kind {
     /// Returns true for Istio and Gateway API kinds.
     pub fn is_istio(&self) -> bool {
         crate::istio::GROUPS.contains(&self.group())
+    }
+
+    pub fn is_gateway_api(&self) -> bool {
+        self.group() == crate::istio::gateway_api::GROUP
     }
 
     /// Returns true if a CRD defines this kind.

@@ -25,6 +25,7 @@ pub mod bootstrap;
 pub mod certificates;
 pub mod cidr;
 pub mod complexity;
+pub mod components;
 pub mod cron;
 pub mod defaults;
 pub mod discovery;

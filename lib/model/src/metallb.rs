@@ -16,6 +16,10 @@ use crate::{cidr, meta};
 
 /// API group of MetalLB's `IPAddressPool` and `L2Advertisement` kinds.
 pub const GROUP: &str = "metallb.io";
+/// The name and field manager of the built-in load balancer controller.
+pub const CONTROLLER: &str = "service-load-balancer-controller";
+/// The type of the standard Kubernetes Service condition that reports ports that a load balancer could not expose.
+pub const PORTS_ERROR: &str = "LoadBalancerPortsError";
 
 /// The Service condition that reports whether the Service has an address from a pool. The condition is true if and only
 /// if the addresses in the Service's status are reserved for that Service.

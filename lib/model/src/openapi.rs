@@ -238,8 +238,16 @@ fn v2_chunks(kinds: &Kinds) -> impl Iterator<Item = Value> {
         let mut definitions = definitions::definitions();
         definitions::untype_legacy_fields(&mut definitions);
         let mut paths = Map::new();
-        for kind in Kinds::built_in().all() {
-            operations::add_paths(kind, SpecVersion::V2, &mut paths);
+        for kind in kinds.all() {
+            if kind.is_from_crd() {
+                // The CRD may have replaced a built-in kind.
+                if Kinds::built_in().all().contains(kind) {
+                    definitions.remove(&kind.openapi_name());
+                    definitions.remove(&kind.list_openapi_name());
+                }
+            } else {
+                operations::add_paths(kind, SpecVersion::V2, &mut paths);
+            }
         }
         json!({"paths": paths, "definitions": definitions})
     });

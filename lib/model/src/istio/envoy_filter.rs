@@ -134,3 +134,50 @@ choice! {
         MergeAndReplaceList = "MERGE_AND_REPLACE_LIST",
     }
 }
+
+/// The limits on request headers that a patch of the HTTP connection manager sets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HeaderLimits {
+    pub kib: Option<u32>,
+    pub count: Option<u32>,
+}
+
+impl HeaderLimits {
+    /// Envoy's maximum.
+    pub const MAX_KIB: u32 = 8192;
+    /// The proxy finds a header by linear search.
+    pub const MAX_COUNT: u32 = 1000;
+
+    /// Returns `None` if the patch does anything else, or if a limit is out of range.
+    pub fn read(patch: &Patch) -> Option<HeaderLimits> {
+        let mut limits = HeaderLimits::default();
+        limits.collect("", &patch.value)?;
+        (patch.operation == Operation::Merge && limits != HeaderLimits::default()).then_some(limits)
+    }
+
+    fn collect(&mut self, parent: &str, fields: &Map<String, Value>) -> Option<()> {
+        for (name, value) in fields {
+            // Envoy accepts snake case and camel case.
+            let name = name.replace('_', "").to_lowercase();
+            let number = |max| {
+                u32::try_from(value.as_u64()?)
+                    .ok()
+                    .filter(|it| (1..=max).contains(it))
+            };
+            match (parent, name.as_str()) {
+                ("", "name") => {}
+                ("typedconfig", "@type") if value.as_str()?.ends_with(".HttpConnectionManager") => {
+                }
+                ("", "typedconfig") | ("typedconfig", "commonhttpprotocoloptions") => {
+                    self.collect(&name, value.as_object()?)?
+                }
+                ("typedconfig", "maxrequestheaderskb") => self.kib = Some(number(Self::MAX_KIB)?),
+                ("commonhttpprotocoloptions", "maxheaderscount") => {
+                    self.count = Some(number(Self::MAX_COUNT)?)
+                }
+                _ => return None,
+            }
+        }
+        Some(())
+    }
+}

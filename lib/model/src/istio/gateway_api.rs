@@ -97,6 +97,8 @@ message! {
         pub filters: Vec<Filter>,
         pub backend_refs: Vec<Backend>,
         pub timeouts: Timeouts,
+        pub retry: Option<Value>,
+        pub session_persistence: Option<Value>,
     }
 
     pub struct Match {
@@ -203,4 +205,14 @@ impl Reference {
     pub fn is(&self, group: &str, kind: &str) -> bool {
         self.group == group && self.kind == kind
     }
+
+    /// Returns true for a reference to a Service. Mesh manifests also spell the core group as `core`.
+    pub fn is_service(&self) -> bool {
+        self.is("", "Service") || self.is("core", "Service")
+    }
+}
+
+/// Returns true for a CRD of the Gateway API's experimental release channel.
+pub fn is_experimental_crd(crd: &Value) -> bool {
+    crate::meta::annotation(crd, "gateway.networking.k8s.io/channel") == Some("experimental")
 }

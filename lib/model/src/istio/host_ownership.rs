@@ -41,7 +41,7 @@ pub const CREATE_REVISION_ANNOTATION: &str = "mesh.trireme.io/create-revision";
 pub const MAX_CLAIMS: usize = 4096;
 
 /// The kinds whose objects claim a hostname for their namespace by listing it.
-pub const CLAIMING_KINDS: [&Kind; 8] = [
+pub const CLAIMING_KINDS: [&Kind; 9] = [
     kinds::INGRESS,
     kinds::VIRTUAL_SERVICE,
     kinds::GATEWAY,
@@ -50,6 +50,7 @@ pub const CLAIMING_KINDS: [&Kind; 8] = [
     kinds::HTTP_ROUTE,
     kinds::GRPC_ROUTE,
     kinds::TLS_ROUTE,
+    kinds::TCP_ROUTE,
 ];
 
 /// An object's claim to route a hostname on one specific gateway or listener. If the object is attached to another
@@ -160,10 +161,7 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         let server_names = matches.flat_map(|it| strings(&it["sniHosts"]));
         let hosts: Vec<&str> = strings(&spec["hosts"]).chain(server_names).collect();
         for gateway in strings(&spec["gateways"]).filter(|it| *it != "mesh") {
-            let gateway = match gateway.contains('/') {
-                true => gateway.to_owned(),
-                false => format!("{namespace}/{gateway}"),
-            };
+            let gateway = super::qualify_gateway(gateway, namespace);
             for host in &hosts {
                 add(host, &gateway, "")?;
             }
@@ -189,7 +187,7 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         for host in strings(&spec["hosts"]).chain(strings(&spec["addresses"])) {
             add(host, if is_private { "." } else { "" }, "")?;
         }
-    } else if kind == kinds::KUBERNETES_GATEWAY {
+    } else if kind.storage() == kinds::KUBERNETES_GATEWAY.storage() {
         let services = items(&spec["addresses"]).filter(|it| it["type"] == "Hostname");
         let services: Vec<_> = services.map(|it| it["value"].as_str()).collect();
         let proxies = digest(format!("{} {services:?}", spec["gatewayClassName"]));
@@ -202,7 +200,7 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         if hosts.is_empty() {
             hosts.push("*");
         }
-        for parent in items(&spec["parentRefs"]) {
+        for parent in items(&spec["parentRefs"]).filter(|it| it["kind"] != "Service") {
             let parent_namespace = parent["namespace"].as_str().filter(|it| !it.is_empty());
             let name = parent["name"].as_str().unwrap_or_default();
             let gateway = format!("{}/{name}", parent_namespace.unwrap_or(namespace));

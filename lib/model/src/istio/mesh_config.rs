@@ -4,11 +4,12 @@ mod providers;
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use providers::*;
 
+use super::proxy_config::ProxySettings;
 use super::{
     Duration, H2UpgradePolicy, HttpRetry, LocalityLbSetting, OutboundTrafficPolicy, TcpKeepalive,
 };
@@ -90,7 +91,7 @@ pub struct Topology {
     pub forward_client_cert_details: ForwardClientCertDetails,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ForwardClientCertDetails {
     /// No mode is specified for the `X-Forwarded-Client-Cert` header. This behaves like
@@ -203,6 +204,15 @@ impl MeshConfig {
         let names = metadata.into_iter().flat_map(|it| it.keys());
         let others = names.filter(|name| ![HTTP10, SECRET_TTL].contains(&name.as_str()));
         found.extend(others.map(|name| format!("defaultConfig.proxyMetadata.{name}")));
+        // Admission applies further fields of `defaultConfig` to new pods.
+        found.retain(|path| {
+            let value = document.pointer(&format!("/{}", path.replace('.', "/")));
+            path.strip_prefix("defaultConfig.")
+                .zip(value)
+                .is_none_or(|(field, value)| {
+                    !ProxySettings::default().apply(field, value).is_empty()
+                })
+        });
         found
     }
 

@@ -35,6 +35,8 @@ pub struct InvalidCrd {
 /// The kinds that an `apiextensions.k8s.io/v1` CustomResourceDefinition defines.
 #[derive(Clone, Debug)]
 pub struct ParsedCrd {
+    /// Whether the CRD belongs to the Gateway API's experimental channel.
+    is_experimental: bool,
     name: String,
     /// One kind per served version, in discovery order.
     kinds: Vec<Kind>,
@@ -47,6 +49,18 @@ impl ParsedCrd {
 
     pub fn kinds(&self) -> Vec<Kind> {
         self.kinds.clone()
+    }
+
+    /// Returns true if this CRD serves the objects of a built-in kind with a larger schema. That applies to the Gateway API's
+    /// experimental CRDs, if they serve the version that the mesh uses.
+    pub fn extends(&self, built_in: &Kind) -> bool {
+        self.is_experimental
+            && built_in.is_gateway_api()
+            && self.kinds.iter().any(|it| {
+                *it == built_in.stored()
+                    && it.storage() == built_in.storage()
+                    && it.is_namespaced() == built_in.is_namespaced()
+            })
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::custom::{InvalidCrd, ParsedCrd, priority};
 use super::{BUILT_IN, Kind};
+use crate::components::Component;
 use crate::openapi::Documents;
 
 /// The reason why a CRD cannot be added to the table of served kinds. The API server does not serve the kinds of such a
@@ -26,6 +27,7 @@ pub enum KindsError {
 
 /// An immutable snapshot of the served kinds. A request that holds a snapshot sees the same kinds from start to finish.
 pub struct Kinds {
+    disabled: Vec<Component>,
     all: Vec<Kind>,
     /// Indexes into `all` by plural resource name, across groups and versions.
     by_resource: BTreeMap<String, Vec<usize>>,
@@ -56,9 +58,8 @@ impl NameOwners {
     }
 
     /// Returns the names that the built-in kinds own.
-    fn built_in() -> NameOwners {
-        let built_in = Kinds::built_in();
-        let claims = built_in.all.iter().flat_map(NameOwners::names_of);
+    fn built_in(kinds: &[Kind]) -> NameOwners {
+        let claims = kinds.iter().flat_map(NameOwners::names_of);
         NameOwners(claims.map(|it| (it, "Trireme itself".to_owned())).collect())
     }
 
@@ -109,8 +110,21 @@ impl Kinds {
     pub fn serving<'a>(
         definitions: impl IntoIterator<Item = &'a ParsedCrd>,
     ) -> (Kinds, Vec<KindsError>) {
+        Kinds::without(&[], definitions)
+    }
+
+    /// Like [`Kinds::serving`], but without the built-in kinds of the `disabled` components.
+    pub fn without<'a>(
+        disabled: &[Component],
+        definitions: impl IntoIterator<Item = &'a ParsedCrd>,
+    ) -> (Kinds, Vec<KindsError>) {
+        let definitions: Vec<&ParsedCrd> = definitions.into_iter().collect();
         let mut all: Vec<Kind> = Kinds::built_in().all.clone();
-        let mut claims = NameOwners::built_in();
+        all.retain(|kind| {
+            !disabled.iter().any(|it| it.group() == Some(kind.group()))
+                && !definitions.iter().any(|it| it.extends(kind))
+        });
+        let mut claims = NameOwners::built_in(&all);
         let mut rejected = Vec::new();
         for definition in definitions {
             match claims.reserve(definition) {
@@ -118,7 +132,19 @@ impl Kinds {
                 Err(error) => rejected.push(error),
             }
         }
-        (Kinds::of(all), rejected)
+        (
+            Kinds {
+                disabled: disabled.to_vec(),
+                ..Kinds::of(all)
+            },
+            rejected,
+        )
+    }
+
+    /// Returns true if a resource is built in and its component is enabled, even if a CRD currently extends it.
+    pub fn is_built_in(&self, group: &str, plural: &str) -> bool {
+        !self.disabled.iter().any(|it| it.group() == Some(group))
+            && Kinds::built_in().find(group, "", plural).is_some()
     }
 
     fn of(mut all: Vec<Kind>) -> Kinds {
@@ -147,6 +173,7 @@ impl Kinds {
             }
         }
         Kinds {
+            disabled: Vec::new(),
             all,
             by_resource,
             by_kind,

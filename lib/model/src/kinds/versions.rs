@@ -14,6 +14,8 @@ impl Kind {
     /// Returns true if stored objects can be served as this kind without conversion or defaulting.
     pub fn serves_stored_form(&self) -> bool {
         match &self.0 {
+            // A CRD and a built-in kind can take turns serving these objects, and can store different versions.
+            _ if self.is_gateway_api() => false,
             Origin::BuiltIn(_) => self.stored() == *self,
             Origin::Custom(custom) => custom.has_single_revision(),
         }

@@ -405,6 +405,8 @@ fn render(operation: &Operation<'_>, id: &str, spec_version: SpecVersion) -> Val
             rendered["responses"] = json!({"200": {"description": "OK", "content": {"application/json": content(&operation.response)}}});
         }
     }
-    rendered["parameters"] = Value::Array(parameters);
+    if !parameters.is_empty() {
+        rendered["parameters"] = Value::Array(parameters);
+    }
     rendered
 }

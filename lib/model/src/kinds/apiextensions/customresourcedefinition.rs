@@ -3,7 +3,6 @@
 use serde_json::{Value, json};
 
 use crate::defaults::{child, default, default_text, text as field};
-use crate::kinds::Kinds;
 use crate::kinds::row::{Row, STATUS, grouped};
 use crate::kinds::rules::{Errors, Rules};
 use crate::meta::{self, map_mut};
@@ -166,15 +165,7 @@ impl Rules for CustomResourceDefinition {
     }
 
     fn warnings(&self, object: &Value) -> Vec<String> {
-        let (spec, mut warnings) = (&object["spec"], crd::unknown_formats(object));
-        let plural = text(&spec["names"], "plural");
-        if let Some(kind) = Kinds::built_in().find(text(spec, "group"), "", plural) {
-            warnings.push(format!(
-                "{} is built in and continues to be served unchanged: this CustomResourceDefinition has no effect",
-                kind.group_resource()
-            ));
-        }
-        warnings
+        crd::unknown_formats(object)
     }
 }
 

@@ -27,6 +27,7 @@ impl ParsedCrd {
             false => Vec::new(),
         };
         Ok(ParsedCrd {
+            is_experimental: crate::istio::gateway_api::is_experimental_crd(object),
             name: definition.to_owned(),
             kinds,
         })

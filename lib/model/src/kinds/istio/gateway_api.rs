@@ -70,6 +70,12 @@ pub static TLS_ROUTE: Row = row!(
     "tlsroute",
     GatewayApiKind::TlsRoute
 );
+pub static TCP_ROUTE: Row = row!(
+    "TCPRoute",
+    "tcproutes",
+    "tcproute",
+    GatewayApiKind::TcpRoute
+);
 pub static GRANT: Row = Row {
     short_names: &["refgrant"],
     subresources: &[],
@@ -90,6 +96,11 @@ pub static TLS_ROUTE_V1ALPHA2: Row = Row {
     package: "io.k8s.networking.gateway.v1alpha2",
     ..v1beta1(&TLS_ROUTE)
 };
+pub static TCP_ROUTE_V1ALPHA2: Row = Row {
+    version: "v1alpha2",
+    package: "io.k8s.networking.gateway.v1alpha2",
+    ..v1beta1(&TCP_ROUTE)
+};
 
 const fn v1beta1(stored: &'static Row) -> Row {
     Row {
@@ -107,6 +118,7 @@ enum GatewayApiKind {
     HttpRoute,
     GrpcRoute,
     TlsRoute,
+    TcpRoute,
     ReferenceGrant,
 }
 
@@ -131,6 +143,9 @@ impl GatewayApiKind {
             GatewayApiKind::TlsRoute => {
                 read(&openapi_name("TLSRoute"), object, gateway_route::tls_route)
             }
+            GatewayApiKind::TcpRoute => {
+                read(&openapi_name("TCPRoute"), object, gateway_route::tcp_route)
+            }
             GatewayApiKind::ReferenceGrant => {
                 read(&openapi_name("ReferenceGrant"), object, gateway_api::grant)
             }
@@ -146,7 +161,9 @@ impl Rules for GatewayApiKind {
         match self {
             GatewayApiKind::Gateway => defaults::gateway(spec),
             GatewayApiKind::HttpRoute => defaults::http_route(spec),
-            GatewayApiKind::GrpcRoute | GatewayApiKind::TlsRoute => defaults::route(spec),
+            GatewayApiKind::GrpcRoute | GatewayApiKind::TlsRoute | GatewayApiKind::TcpRoute => {
+                defaults::route(spec)
+            }
             GatewayApiKind::GatewayClass | GatewayApiKind::ReferenceGrant => {}
         }
     }
@@ -211,7 +228,7 @@ impl Rules for GatewayApiKind {
                     "Whether the Gateway is configured in the data plane.",
                 ),
             ],
-            GatewayApiKind::ReferenceGrant => Vec::new(),
+            GatewayApiKind::TcpRoute | GatewayApiKind::ReferenceGrant => Vec::new(),
             _ => vec![Column::text(
                 "Hostnames",
                 "The hostnames that the route matches.",
@@ -237,7 +254,7 @@ impl Rules for GatewayApiKind {
                 status["addresses"][0]["value"].clone(),
                 condition("Programmed"),
             ],
-            GatewayApiKind::ReferenceGrant => Vec::new(),
+            GatewayApiKind::TcpRoute | GatewayApiKind::ReferenceGrant => Vec::new(),
             _ => vec![as_json(&spec["hostnames"])],
         };
         [
@@ -255,6 +272,7 @@ impl Rules for GatewayApiKind {
             GatewayApiKind::HttpRoute => &["httproutes"],
             GatewayApiKind::GrpcRoute => &["grpcroutes"],
             GatewayApiKind::TlsRoute => &["tlsroutes"],
+            GatewayApiKind::TcpRoute => &["tcproutes"],
             GatewayApiKind::ReferenceGrant => &["referencegrants"],
         })
     }

@@ -20,6 +20,7 @@ pub(super) mod gateway_api;
 pub(super) mod meshpolicy;
 pub(super) mod peerauthentication;
 pub(super) mod policy;
+pub(super) mod proxyconfig;
 pub(super) mod requestauthentication;
 pub(super) mod serviceentry;
 pub(super) mod servicerole;

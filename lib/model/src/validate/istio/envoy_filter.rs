@@ -4,7 +4,7 @@
 use serde_json::{Map, Value};
 
 use super::{Report, host, item_path};
-use crate::istio::{ApplyTo, ConfigPatch, EnvoyFilterSpec, Operation};
+use crate::istio::{ApplyTo, ConfigPatch, EnvoyFilterSpec, HeaderLimits, Operation};
 
 /// The Envoy HTTP filters that an EnvoyFilter may add: local and global rate limiting.
 pub const FILTERS: [&str; 2] = [
@@ -57,6 +57,16 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
             }
             check_route_patch(&body.value, &value, report);
         }
+        ApplyTo::NetworkFilter => {
+            if HeaderLimits::read(body).is_none() {
+                let (kib, count) = (HeaderLimits::MAX_KIB, HeaderLimits::MAX_COUNT);
+                let detail = format!(
+                    "a NETWORK_FILTER patch can only MERGE max_request_headers_kb (1 to {kib}) and \
+                     common_http_protocol_options.max_headers_count (1 to {count}) into the HttpConnectionManager"
+                );
+                report.forbidden(value, detail);
+            }
+        }
         ApplyTo::Cluster => {
             let has_name = body.value.get("name").is_some_and(Value::is_string);
             let load = field(&body.value, "load_assignment", "loadAssignment");
@@ -87,7 +97,7 @@ fn is_rate_limit(filter: &Map<String, Value>) -> bool {
 
 fn only_rate_limits_message() -> String {
     format!(
-        "EnvoyFilter is limited to rate limits in Trireme: HTTP_FILTER with {}, and their settings on VIRTUAL_HOST \
+        "EnvoyFilter is limited to header limits and rate limits in Trireme: HTTP_FILTER with {}, and their settings on VIRTUAL_HOST \
          and HTTP_ROUTE; use VirtualService, DestinationRule, Gateway or Sidecar for anything else",
         FILTERS.join(" or ")
     )

@@ -23,6 +23,12 @@ pub fn tls_route(object: &Object<RouteSpec>, report: &mut Report) {
     let spec = &object.spec;
     check_max_items(spec.hostnames.len(), 1024, "spec.hostnames", report);
     check_max_items(spec.rules.len(), 1, "spec.rules", report);
+    if spec.parent_refs.iter().any(|it| it.is_service()) {
+        report.warn(
+            "spec.parentRefs",
+            "a TLSRoute has no effect on a Service parent; use a TCPRoute or a VirtualService",
+        );
+    }
     if spec.hostnames.is_empty() || spec.hostnames.iter().any(|it| host::is_address(it)) {
         report.required(
             "spec.hostnames",
@@ -52,10 +58,10 @@ fn route(spec: &RouteSpec, report: &mut Report) {
     for (index, parent) in spec.parent_refs.iter().enumerate() {
         let path = item_path("spec", "parentRefs", index);
         reference(parent, &path, report);
-        if parent.kind == "Service" {
+        if parent.kind == "Service" && !parent.is_service() {
             report.warn(
                 &path,
-                "routes with a Service parent are ignored; use a VirtualService to configure sidecars",
+                "a Service parent is ignored unless its group is \"\"",
             );
         }
     }
@@ -301,4 +307,9 @@ fn location(location: &Location, rule: &Rule, path: &str, report: &mut Report) {
             "replacePrefixMatch requires the rule to have exactly one match, of type PathPrefix",
         );
     }
+}
+
+pub fn tcp_route(object: &Object<RouteSpec>, report: &mut Report) {
+    check_max_items(object.spec.rules.len(), 16, "spec.rules", report);
+    route(&object.spec, report);
 }
