@@ -38,9 +38,9 @@ fonts-inter|font for dashboard screenshots
 prometheus|evaluates the Grafana dashboard queries and the alert rules
 libfaketime|simulates clock jumps in individual processes
 systemd-container|runs test machines with their own systemd
+e2fsprogs|formats test volumes and the disk of the test VM
 dpkg-dev|builds the package for the installation tests'
 long_packages='secilc|compiles the SELinux policy for the test VM
-e2fsprogs|creates the disk of the test VM
 golang-go|compiles the Go example
 golang-google-grpc-dev|gRPC library for the Go example
 golang-github-golang-protobuf-1-5-dev|protobuf library for the Go example

@@ -176,6 +176,7 @@ impl Servers {
                 Repeat::Safe => remaining.min(READ_ATTEMPT_DEADLINE),
                 Repeat::Unsafe => remaining,
             };
+            let sent_at = Instant::now();
             let sending = send(headers.attach(connection.channel.clone()), attempt_timeout);
             let outcome = tokio::select! {
                 biased;
@@ -185,6 +186,12 @@ impl Servers {
                 }),
                 () = abandoned(&connection) => Err("the server has lost quorum".to_owned()),
             };
+            let code = match &outcome {
+                Ok(Ok(_)) => Some(200),
+                Ok(Err(status)) => status_of(status).map(|it| it.code),
+                Err(_) => None,
+            };
+            crate::metrics::record(&connection.address, repeat, code, sent_at.elapsed());
             let decision = match outcome {
                 Ok(Ok(response)) => return Ok((response.into_inner(), connection)),
                 Ok(Err(status)) => self.classify_error(operation, repeat, &connection, &status),

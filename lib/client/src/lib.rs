@@ -29,6 +29,8 @@ mod informer;
 pub mod kubeconfig;
 mod members;
 mod mesh;
+#[doc(hidden)]
+pub mod metrics;
 mod page;
 mod pool;
 mod tls;

@@ -164,7 +164,6 @@ pub(crate) async fn run(
         events,
         node,
         node_changed: Notify::new(),
-        metrics: Default::default(),
     });
     let index_writer = PodIndexWriter::default();
     let pods = index_writer.index();

@@ -17,7 +17,7 @@
 //!   than by UID, because the application in such a pod can run as any user.
 
 use std::fmt::Write;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use netlink_packet_route::address::AddressScope;
@@ -47,6 +47,7 @@ pub(crate) const PASS_THROUGH_SOURCE_IPV6: Ipv6Addr = Ipv6Addr::new(0, 0, 0, 0, 
 const PROXY_PORTS: [u16; 3] = [15020, 15021, 15090];
 /// Outbound connections to the DNS port are not redirected to the mesh proxy.
 const DNS_PORT: u16 = 53;
+const DNS_CAPTURE_PORT: u16 = 15053;
 /// The packet mark on connections that the node opens for container health probes. Marked connections are SNATed to
 /// [`POD_GATEWAY`], so that they bypass the pod's mesh proxy.
 pub const PROBE_MARK: u32 = 0x8000;
@@ -91,6 +92,8 @@ pub struct Interception {
     pub excluded_inbound_ports: Vec<u16>,
     /// If true, the proxy's own connections are identified by [`PROXY_MARK`] instead of [`PROXY_USER`].
     pub by_mark: bool,
+    /// The DNS server whose UDP queries are redirected to the proxy.
+    pub captured_dns: Option<IpAddr>,
 }
 
 /// A pod's `traffic.sidecar.istio.io/*` annotation has an invalid value.
@@ -139,6 +142,7 @@ impl Interception {
             inbound_ports,
             excluded_inbound_ports: ports("excludeInboundPorts")?,
             by_mark: false,
+            captured_dns: None,
         })
     }
 
@@ -261,7 +265,11 @@ impl Interception {
                 }
             }
         }
-        script.push_str("\t}\n}\n");
+        script.push_str("\t}\n");
+        if let Some(server) = self.captured_dns.and_then(A::from_ip) {
+            script += &dns_capture_chains(server);
+        }
+        script.push_str("}\n");
         A::translate_rules(script)
     }
 }
@@ -315,6 +323,27 @@ fn set(ports: &[u16]) -> String {
     let ports: std::collections::BTreeSet<u16> = ports.iter().copied().collect();
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
     format!("{{ {} }}", ports.join(", "))
+}
+
+/// The proxy's own queries bypass conntrack. Otherwise, when the proxy and the application use the same source port in
+/// turn, the second query would inherit the NAT decision of the first.
+fn dns_capture_chains(server: impl Address) -> String {
+    format!(
+        "\tchain dns {{
+\t\ttype nat hook output priority -100; policy accept;
+\t\tip daddr {server} udp dport {DNS_PORT} redirect to :{DNS_CAPTURE_PORT}
+\t}}
+\tchain proxy_dns_queries {{
+\t\ttype filter hook output priority -300; policy accept;
+\t\tmeta skuid {PROXY_USER} ip daddr {server} udp dport {DNS_PORT} notrack
+\t\tmeta skgid {PROXY_USER} ip daddr {server} udp dport {DNS_PORT} notrack
+\t}}
+\tchain proxy_dns_responses {{
+\t\ttype filter hook prerouting priority -300; policy accept;
+\t\tiifname != \"lo\" ip saddr {server} udp sport {DNS_PORT} notrack
+\t}}
+"
+    )
 }
 
 #[cfg(test)]

@@ -38,6 +38,7 @@ pub mod conntrack;
 pub mod dns;
 pub mod firewall;
 pub mod intercept;
+pub mod listeners;
 pub mod namespace;
 pub mod pod;
 pub mod policy;

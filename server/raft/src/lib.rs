@@ -68,6 +68,7 @@ mod measurements;
 mod member;
 mod membership;
 mod message;
+pub mod metrics;
 mod network;
 mod proposal_queue;
 mod propose;

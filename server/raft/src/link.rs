@@ -27,6 +27,7 @@ use trireme_proto::raft::raft_client::RaftClient;
 use crate::dial::Dial;
 use crate::fault_point::FaultPoint;
 use crate::member::Member;
+use crate::metrics;
 use crate::round_trip::{RoundTrips, from_micros};
 use crate::timing::Timing;
 
@@ -251,6 +252,7 @@ impl Link {
 
     pub fn record_round_trip(&self, sample: Duration) {
         self.round_trips.record(self.id, sample);
+        metrics::ROUND_TRIP.observe(&metrics::peer(self.id), sample.as_secs_f64());
     }
 
     pub fn round_trip(&self) -> Option<Duration> {
@@ -343,6 +345,7 @@ impl Link {
                 return;
             }
             state.dialing = None;
+            metrics::SEND_FAILURES.add(&metrics::peer(self.id), result.is_err().into());
             state.has_timed_out = has_timed_out;
             match &result {
                 Ok(sender) => {

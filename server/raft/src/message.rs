@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tonic::Status;
+use trireme_metrics::Labels;
 use trireme_proto::raft::Payload;
 use trireme_state::Reply;
 
@@ -81,13 +82,16 @@ impl std::fmt::Display for ChangeResponse {
 }
 
 pub fn payload<T: Codec>(message: &T) -> Payload {
+    let data = encode(message);
+    crate::metrics::SENT_BYTES.add(&Labels::new(), data.len() as i64);
     Payload {
-        data: encode(message),
+        data,
         ..Payload::default()
     }
 }
 
 pub fn parse<T: Codec>(payload: &Payload) -> Result<T, Status> {
+    crate::metrics::RECEIVED_BYTES.add(&Labels::new(), payload.data.len() as i64);
     decode(&payload.data).map_err(|error| {
         let type_name = std::any::type_name::<T>();
         Status::invalid_argument(format!(

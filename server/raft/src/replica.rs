@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use trireme_metrics::Labels;
 use trireme_proto::raft::raft_server::RaftServer;
 use trireme_state::layout::{Record, live_key};
 use trireme_state::{
@@ -312,8 +313,12 @@ impl Replica {
     /// Replicates and applies a command, forwarding it to the leader if necessary. On return the command is also
     /// applied locally, so subsequent reads from this replica include it.
     pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Reply, ProposeError>> {
+        let count_failure =
+            |_: &ProposeError| crate::metrics::FAILED_PROPOSALS.add(&Labels::new(), 1);
         let Some(encryption) = self.encryption() else {
-            return Box::pin(self.core.propose(command));
+            return Box::pin(
+                async move { self.core.propose(command).await.inspect_err(count_failure) },
+            );
         };
         Box::pin(async move {
             let command = match command {
@@ -322,7 +327,11 @@ impl Replica {
                 }
                 other => other,
             };
-            let mut reply = self.core.propose(command).await?;
+            let mut reply = self
+                .core
+                .propose(command)
+                .await
+                .inspect_err(count_failure)?;
             decrypt_reply(encryption, &mut reply);
             Ok(reply)
         })

@@ -26,6 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
 use bytes::Bytes;
 use rocksdb::{ColumnFamilyDescriptor, DBWithThreadMode, MultiThreaded, ReadOptions, WriteBatch};
+use trireme_metrics::Labels;
 use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, View};
 
 use crate::damage::{damaged, is_io_error};
@@ -224,6 +225,7 @@ impl Inner {
     }
 
     pub(crate) fn write(&self, writes: Vec<Write>) -> io::Result<()> {
+        let start = std::time::Instant::now();
         disable_perf_counters();
         let batch = self.batch(writes)?;
         let written = {
@@ -236,6 +238,7 @@ impl Inner {
                     .map_err(|error| self.write_failed(error)),
             }
         };
+        crate::metrics::COMMIT_DURATION.observe(&Labels::new(), start.elapsed().as_secs_f64());
         self.close_on_error(written)
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
+use trireme_metrics::Labels;
 
 use crate::member::{Leadership, ReplicaStatus, Role};
 use crate::replica::Core;
@@ -85,6 +86,8 @@ impl Core {
             };
             sender.send_if_modified(|published| {
                 let changed = *published != now;
+                let has_new_leader = now.leader.is_some() && now.leader != published.leader;
+                crate::metrics::LEADER_CHANGES.add(&Labels::new(), has_new_leader.into());
                 *published = now;
                 changed
             });

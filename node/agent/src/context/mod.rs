@@ -27,7 +27,6 @@ pub(crate) struct NodeContext {
     pub node: watch::Receiver<Option<Arc<Node>>>,
     /// Requests an immediate update of the node status.
     pub node_changed: Notify,
-    pub metrics: metrics::OperationMetrics,
 }
 
 impl NodeContext {

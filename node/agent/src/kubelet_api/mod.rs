@@ -20,6 +20,7 @@ use crate::context::pod_index::{PodIndex, PodSnapshot};
 use crate::error::AgentError;
 use crate::host::kubelet_dir;
 use crate::http_response::{Body, json_response, text};
+use crate::node::registration::KUBELET_VERSION_PREFIX;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -257,7 +258,13 @@ async fn handle_request(
             let config = &server.context.config;
             let mut page = metrics::agent(&config.name, &usage, config.identity.validity());
             let mut encoder = trireme_metrics::Encoder::new(&mut page);
-            server.context.metrics.encode(&mut encoder);
+            crate::context::metrics::encode(&mut encoder);
+            trireme_network::dns::metrics::encode(&mut encoder);
+            trireme_client::metrics::encode(&mut encoder);
+            let version = format!("{KUBELET_VERSION_PREFIX}{}", config.version);
+            trireme_metrics::process::encode(&mut encoder, &version, |path| {
+                std::fs::read_to_string(path).ok()
+            });
             server
                 .volume_stats
                 .encode(&config.data, &server.pods, &mut encoder)

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
-use trireme_metrics::{Encoder, Labels, MetricType};
+use trireme_metrics::{Encoder, Labels, Metric, MetricType};
 use trireme_model::volumes::claim_of;
 
 /// A volume that does not respond in this time is omitted. Prometheus' default scrape timeout is 10 s.
@@ -25,6 +25,7 @@ pub(crate) struct VolumeStats {
 
 impl VolumeStats {
     pub async fn encode(&self, data: &Path, pods: &PodIndex, encoder: &mut Encoder<'_>) {
+        encode_counts(pods, encoder);
         let measure = |(labels, path)| async move {
             Some((
                 labels,
@@ -127,6 +128,24 @@ fn mounted_claims(data: &Path, pods: &PodIndex) -> BTreeMap<Labels, PathBuf> {
         }
     }
     claims
+}
+
+fn encode_counts(pods: &PodIndex, encoder: &mut Encoder<'_>) {
+    let counts = Metric::gauge(
+        "volume_manager_total_volumes",
+        "Volumes that pods need, and volumes of pods whose volumes are all set up, by `state`.",
+    );
+    for snapshot in pods.admitted() {
+        let is_ready = snapshot.runtime.volumes == trireme_node_lifecycle::VolumeState::Ready;
+        for volume in volumes::volumes(&snapshot.pod) {
+            let labels = |state| {
+                Labels::of("plugin_name", volumes::plugin_name(volume)).with("state", state)
+            };
+            counts.add(&labels("desired_state_of_world"), 1);
+            counts.add(&labels("actual_state_of_world"), is_ready.into());
+        }
+    }
+    counts.encode(encoder);
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! For the node proxy, see `ambient`.
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use trireme_model::istio::proxy_config::DNS_CAPTURE;
 use trireme_network::{AnnotationError, Interception};
 
 /// Name of the injected sidecar container.
@@ -48,6 +49,20 @@ pub(crate) fn rules_for(pod: &Pod) -> Result<Option<Interception>, AnnotationErr
             .map(String::as_str)
     })
     .map(Some)
+}
+
+/// Returns true if the pod's sidecar is the built-in proxy and has DNS capture enabled.
+pub(crate) fn captures_dns(pod: &Pod) -> bool {
+    let containers = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.init_containers.iter().flatten());
+    let proxies = containers.filter(|it| {
+        it.name == PROXY_CONTAINER && it.image.as_deref() == Some("trireme.local/proxy")
+    });
+    proxies
+        .flat_map(|it| it.env.iter().flatten())
+        .any(|it| it.name == DNS_CAPTURE && it.value.as_deref() == Some("true"))
 }
 
 #[cfg(test)]

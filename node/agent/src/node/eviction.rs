@@ -13,6 +13,7 @@ use trireme_node_lifecycle::{Report, manifest};
 
 use crate::context::NodeContext;
 use crate::context::mailbox::PodMessage;
+use crate::context::metrics;
 use crate::context::pod_index::{PodHandle, PodIndex, PodSnapshot};
 use crate::host::checkpoint::PodDirectory;
 use crate::host::machine;
@@ -83,6 +84,7 @@ async fn evict_over_storage_limit(manager: &Arc<EvictionManager>) {
         }
         let usage = measure(manager, &snapshot, true).await;
         if let Some(outcome) = eviction::check_storage_limits(&snapshot.pod, &usage) {
+            metrics::count_evictions(None, 1);
             let _ = handle
                 .mailbox
                 .send(PodMessage::report(Report::Evicted(outcome)))
@@ -132,6 +134,7 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         return false;
     };
     let (handle, snapshot) = &candidates[index];
+    metrics::count_evictions(Some(shortage.signal), 1);
     tracing::warn!(
         pod = snapshot.pod.metadata.name,
         namespace = snapshot.pod.metadata.namespace,

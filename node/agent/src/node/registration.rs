@@ -35,7 +35,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_STATUS_IMAGES: usize = 50;
 /// Prefix of `kubeletVersion`, with the Kubernetes version that this node implements. Trireme's version is appended to
 /// it.
-const KUBELET_VERSION_PREFIX: &str = "v1.36.0-trireme";
+pub(crate) const KUBELET_VERSION_PREFIX: &str = "v1.36.0-trireme";
 const RUNTIME_VERSION: &str = "youki://0.7.0";
 
 /// The subsystems whose state is reported in the node status.

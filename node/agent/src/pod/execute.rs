@@ -3,6 +3,7 @@
 
 use crate::context::downward_api::DownwardValues;
 use crate::context::mailbox::{PodMessage, Sandboxed};
+use crate::context::metrics;
 use crate::devices::dra;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
@@ -125,11 +126,7 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
         }
         Action::CreateSandbox => {
             worker.tasks.spawn(async move {
-                let metrics = &context.manager.context.metrics;
-                match metrics
-                    .time("run_podsandbox", create_sandbox(&context))
-                    .await
-                {
+                match metrics::time("run_podsandbox", create_sandbox(&context)).await {
                     Ok(sandboxed) => {
                         let _ = context
                             .sender
@@ -367,7 +364,13 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         if host_network {
             return Ok((None, manager.network.addresses()));
         }
-        let interception = intercept::rules_for(pod).map_err(|error| error.to_string())?;
+        let mut interception = intercept::rules_for(pod).map_err(|error| error.to_string())?;
+        if let Some(rules) = interception
+            .as_mut()
+            .filter(|_| intercept::captures_dns(pod))
+        {
+            rules.captured_dns = hosts::first_nameserver(&manager.context.config, pod);
+        }
         let addresses = manager.network.allocate(&context.uid).await?;
         let generation = manager
             .network
@@ -403,7 +406,10 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         }
     };
     let sandbox = async {
+        let start = std::time::Instant::now();
         let created = manager.runtime.create_sandbox(&sandbox_spec).await;
+        metrics::CGROUP_DURATION
+            .observe(&metrics::operation("create"), start.elapsed().as_secs_f64());
         created.map_err(|error| error.to_string())
     };
     let (network, sandbox) = if first_user.is_some() {
@@ -428,10 +434,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
 /// Removes a pod's sandbox and network, after its containers have been removed.
 pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<(), String> {
     let removal = manager.runtime.remove_sandbox(uid);
-    manager
-        .context
-        .metrics
-        .time("remove_podsandbox", removal)
+    metrics::time("remove_podsandbox", removal)
         .await
         .map_err(|error| error.to_string())?;
     let (network, owner) = (manager.network.pod_network.clone(), uid.to_owned());

@@ -133,6 +133,14 @@ pub(crate) fn write(
     let etc = directory.etc();
     write_readable(&etc.join("hosts"), text.as_bytes())?;
     write_readable(&etc.join("hostname"), format!("{name}\n").as_bytes())?;
+    let text = resolv_conf(config, pod);
+    write_readable(&etc.join("resolv.conf"), text.as_bytes())
+}
+
+fn resolv_conf(config: &AgentConfig, pod: &Pod) -> String {
+    let Some(spec) = &pod.spec else {
+        return String::new();
+    };
     let resolv = ResolvConf {
         cluster_domain: config.cluster_domain.clone(),
         server: config.cluster_dns,
@@ -142,8 +150,18 @@ pub(crate) fn write(
         DnsPolicy::parse(spec.dns_policy.as_deref().unwrap_or_default()).unwrap_or_default();
     let config = spec.dns_config.as_ref().map(dns_config);
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let text = resolv.text(namespace, policy, host_network, config.as_ref());
-    write_readable(&etc.join("resolv.conf"), text.as_bytes())
+    resolv.text(
+        namespace,
+        policy,
+        spec.host_network == Some(true),
+        config.as_ref(),
+    )
+}
+
+pub(crate) fn first_nameserver(config: &AgentConfig, pod: &Pod) -> Option<std::net::IpAddr> {
+    resolv_conf(config, pod)
+        .lines()
+        .find_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok())
 }
 
 #[cfg(test)]

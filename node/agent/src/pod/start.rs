@@ -1,6 +1,7 @@
 //! Starts containers: ensures their images, creates them in the runtime, and watches for their exit.
 
 use crate::context::mailbox::PodMessage;
+use crate::context::metrics;
 use crate::devices::{cdi, dra};
 use crate::host::container_id::container_id;
 use crate::network::services;
@@ -210,7 +211,7 @@ async fn try_start(
     };
     let started_at_instant = std::time::Instant::now();
     let start = manager.runtime.create_and_start(&runtime_spec);
-    let mut started = manager.context.metrics.time("start_container", start).await;
+    let mut started = metrics::time("start_container", start).await;
     if let Err(ContainerError::Exists { .. }) = started {
         // A container with this ID remains from an earlier start that was interrupted. Delete it and start the
         // container again.

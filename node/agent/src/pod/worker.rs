@@ -1,6 +1,7 @@
 //! Pod worker: plans one pod's actions, executes them, publishes its status and checkpoints its state.
 
 use crate::context::mailbox::{PodMessage, Sandboxed};
+use crate::context::metrics;
 use crate::context::object_cache;
 use crate::context::pod_index::{PodHandle, PodSnapshot, is_terminal};
 use crate::host::checkpoint::PodDirectory;
@@ -15,6 +16,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -132,6 +134,7 @@ impl Worker {
                 &self.pod,
             ));
         }
+        let mut starting_since = inventory.is_none().then(Instant::now);
         if let Some(inventory) = inventory {
             self.confirmed = false;
             self.adopt(&inventory).await;
@@ -140,7 +143,16 @@ impl Worker {
             self.refresh_at = Some(trireme_client::now());
         }
         loop {
+            let start = Instant::now();
             let (is_finished, wake_at) = self.sync_pod();
+            metrics::POD_SYNC_DURATION
+                .observe(&metrics::operation("sync"), start.elapsed().as_secs_f64());
+            if let Some(since) = starting_since
+                .take_if(|_| self.snapshot.borrow().status.phase.as_deref() == Some("Running"))
+            {
+                metrics::POD_START_DURATION
+                    .observe(&Default::default(), since.elapsed().as_secs_f64());
+            }
             if is_finished {
                 self.clean_up().await;
                 return;

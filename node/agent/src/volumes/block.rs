@@ -131,6 +131,7 @@ mod tests {
         assert!(devices(&container, &pod).is_err());
         let mut found = claim::ResolvedVolume {
             local_volume: None,
+            device: None,
             path: publish_path(&pod, "pv"),
             read_only: true,
             block: true,

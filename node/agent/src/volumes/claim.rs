@@ -1,6 +1,7 @@
 //! PersistentVolumeClaim volumes. A claim is resolved once, during pod setup, and checkpointed with the pod, so that
 //! deleting the claim does not affect a pod that already uses it.
 
+use super::local_device::LocalDevice;
 use super::local_path::{self, Records};
 use super::ownership::FsGroup;
 use super::remote::{self, Entry, Remote};
@@ -35,18 +36,22 @@ pub(crate) struct ResolvedVolume {
     /// The name of the PersistentVolume, if it is a local directory.
     #[serde(default)]
     pub local_volume: Option<String>,
+    /// The device whose file system is mounted at `path`.
+    #[serde(default)]
+    pub device: Option<LocalDevice>,
 }
 
 impl ResolvedVolume {
     /// Bind-mounts a local volume at the kubelet's path, where backup agents look for it.
     fn expose(&self, directory: &PodDirectory) -> io::Result<()> {
-        let Some(name) = self.local_volume.as_ref().filter(|_| self.path.is_dir()) else {
+        let Some(name) = self
+            .local_volume
+            .as_ref()
+            .filter(|_| self.device.is_none() && self.path.is_dir())
+        else {
             return Ok(());
         };
-        let target = directory
-            .volumes()
-            .join("kubernetes.io~local-volume")
-            .join(name);
+        let target = local_mount_path(directory, name);
         let none = None::<&str>;
         if !is_mounted(&target)? {
             std::fs::create_dir_all(&target)?;
@@ -55,6 +60,13 @@ impl ResolvedVolume {
         // Unmounts below the pod's directory must not propagate to the volume's own directory.
         Ok(mount(none, &target, none, MsFlags::MS_SLAVE, none)?)
     }
+}
+
+fn local_mount_path(directory: &PodDirectory, volume: &str) -> PathBuf {
+    directory
+        .volumes()
+        .join("kubernetes.io~local-volume")
+        .join(volume)
 }
 
 fn record(directory: &PodDirectory, volume: &str) -> PathBuf {
@@ -100,6 +112,9 @@ pub(super) async fn prepare(
             None => {
                 let directory = directory.clone();
                 blocking(move || {
+                    if let Some(device) = &found.device {
+                        return device.mount(&found.path);
+                    }
                     Source::Local(found.path.clone()).set_up()?;
                     found.expose(&directory)
                 })
@@ -130,6 +145,7 @@ pub(super) async fn prepare(
     }
     let own = volume.persistent_volume_claim.as_ref();
     let read_only = own.is_some_and(|own| own.read_only == Some(true));
+    let mut device = None;
     let path = match Remote::of_claim(&persistent, read_only) {
         Some(remote) => remote::mount(manager, directory, pod, &volume.name, remote).await?,
         None => {
@@ -141,8 +157,14 @@ pub(super) async fn prepare(
             // `fsGroup` does not apply to hostPath volumes, which belong to the host, or to block devices.
             let has_files = !matches!(source, Source::Host(..) | Source::Device(..));
             let applies_fs_group = !read_only && has_files;
+            if let Source::Disk(disk, _) = &source {
+                device = Some(disk.clone());
+            }
             let group = FsGroup::of(pod).filter(|_| applies_fs_group);
             blocking(move || {
+                if let (Source::Disk(disk, _), false) = (&source, read_only) {
+                    disk.format_if_blank()?;
+                }
                 source.set_up()?;
                 group.map_or(Ok(()), |group| group.apply(source.path()))
             })
@@ -155,6 +177,7 @@ pub(super) async fn prepare(
     let found = ResolvedVolume {
         path,
         read_only,
+        device,
         block,
         takes_labels: is_relabelable && !read_only && !block,
         local_volume: spec
@@ -234,6 +257,8 @@ enum Source {
     Local(PathBuf),
     /// A local block device.
     Device(PathBuf),
+    /// A local block device with a file system, and its mount point.
+    Disk(LocalDevice, PathBuf),
     Host(HostPathVolumeSource, PathBuf),
 }
 
@@ -243,6 +268,7 @@ impl Source {
             Source::Provisioned(path)
             | Source::Local(path)
             | Source::Device(path)
+            | Source::Disk(_, path)
             | Source::Host(_, path) => path,
         }
     }
@@ -254,6 +280,7 @@ impl Source {
                 Err(io::Error::new(io::ErrorKind::NotFound, message))
             }
             Source::Provisioned(_) | Source::Local(_) => Ok(()),
+            Source::Disk(disk, target) => disk.mount(target),
             Source::Device(path) => block::require_block_device(path),
             Source::Host(source, _) => check_host_path(source)
                 .map_err(|error| io::Error::other(format!("hostPath type check failed: {error}"))),
@@ -294,6 +321,19 @@ fn source(
         .spec
         .as_ref()
         .ok_or("the PersistentVolume has no spec")?;
+    let local = spec.local.as_ref().filter(|_| !is_block(volume));
+    if let Some(local) = local.filter(|it| block::require_block_device(Path::new(&it.path)).is_ok())
+    {
+        let disk = LocalDevice {
+            path: PathBuf::from(&local.path),
+            fs_type: local.fs_type.clone().filter(|it| !it.is_empty()),
+            options: spec.mount_options.clone().unwrap_or_default(),
+        };
+        return Ok(Source::Disk(
+            disk,
+            local_mount_path(directory, metadata.name.as_deref().unwrap_or_default()),
+        ));
+    }
     if spec.mount_options.as_ref().is_some_and(|it| !it.is_empty()) {
         return Err("Mount options are not supported for volume type".to_owned());
     }

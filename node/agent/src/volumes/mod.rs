@@ -7,6 +7,7 @@ pub(crate) mod csi;
 mod exclusive;
 pub(crate) mod image;
 pub(crate) mod label;
+mod local_device;
 mod local_path;
 mod nfs;
 mod ownership;
@@ -15,6 +16,7 @@ pub(crate) mod reclaim;
 pub(crate) mod remote;
 
 use crate::context::NodeContext;
+use crate::context::metrics;
 use crate::context::pod_index::PodIndex;
 use crate::devices::dra::{self, DraManager};
 use crate::host::checkpoint::PodDirectory;
@@ -57,17 +59,7 @@ pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
     if volume.nfs.is_some() {
         return remote::nfs_mount_path(directory, &volume.name);
     }
-    let plugin = if volume.config_map.is_some() {
-        "kubernetes.io~configmap"
-    } else if volume.secret.is_some() {
-        "kubernetes.io~secret"
-    } else if volume.downward_api.is_some() {
-        "kubernetes.io~downward-api"
-    } else if volume.projected.is_some() {
-        "kubernetes.io~projected"
-    } else {
-        "kubernetes.io~empty-dir"
-    };
+    let plugin = plugin_name(volume).replace('/', "~");
     directory.volumes().join(plugin).join(&volume.name)
 }
 
@@ -125,6 +117,7 @@ async fn set_up(
     volume: &Volume,
 ) -> Result<(), String> {
     let (pod, name) = (sources.pod, &volume.name);
+    let start = std::time::Instant::now();
     let result = match Remote::of_pod(pod, volume) {
         Some(remote) => {
             let mounted = remote::mount(manager, directory, pod, name, remote).await;
@@ -135,6 +128,7 @@ async fn set_up(
         None if volume.image.is_some() => Ok(()),
         None => set_up_local(directory, volume, sources).await,
     };
+    metrics::record_mount(plugin_name(volume), start, result.is_ok());
     result.map_err(|cause| format!("MountVolume.SetUp failed for volume {name:?} : {cause}"))
 }
 
@@ -397,6 +391,24 @@ fn remove_tree(root: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Returns the name of the kubelet's plugin for a volume. All claims share one name, whatever backs them.
+pub(crate) fn plugin_name(volume: &Volume) -> &'static str {
+    let plugins = [
+        (volume.config_map.is_some(), "kubernetes.io/configmap"),
+        (volume.secret.is_some(), "kubernetes.io/secret"),
+        (volume.downward_api.is_some(), "kubernetes.io/downward-api"),
+        (volume.projected.is_some(), "kubernetes.io/projected"),
+        (volume.host_path.is_some(), "kubernetes.io/host-path"),
+        (volume.csi.is_some(), "kubernetes.io/csi"),
+        (volume.nfs.is_some(), "kubernetes.io/nfs"),
+        (claim::is_claim(volume), "persistentvolumeclaim"),
+    ];
+    plugins
+        .into_iter()
+        .find(|(applies, _)| *applies)
+        .map_or("kubernetes.io/empty-dir", |(_, name)| name)
 }
 
 #[cfg(test)]

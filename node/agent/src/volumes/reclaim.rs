@@ -210,6 +210,7 @@ mod tests {
         let pod = PodDirectory::new(data, "u");
         let found = claim::ResolvedVolume {
             local_volume: None,
+            device: None,
             path: path.clone(),
             read_only: false,
             block: false,

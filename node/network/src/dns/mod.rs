@@ -4,6 +4,7 @@
 //! version 1.1 of the Kubernetes DNS specification (Services, named ports, headless Services, pod records and reverse
 //! lookups) and forwards all other queries to the node's upstream resolvers.
 
+pub mod metrics;
 mod resolv;
 mod resolver;
 mod server;

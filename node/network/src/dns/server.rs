@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
+use super::metrics::Measurement;
 use super::resolver::{Reply, Resolution, resolve};
 use super::snapshot::Snapshot;
 use super::upstream;
@@ -176,14 +177,12 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
         let Some(request) = DnsRequest::read(&buffer[..length]) else {
             continue;
         };
+        let measurement = Measurement::start("udp", client, &request.message, length);
         match shared.resolve_locally(&request) {
             Some(answer) => {
-                send(
-                    &socket,
-                    &encode_truncated(answer, request.udp_bytes()),
-                    client,
-                )
-                .await
+                let bytes = encode_truncated(answer, request.udp_bytes());
+                send(&socket, &bytes, client).await;
+                measurement.finish(&bytes);
             }
             None => {
                 let (socket, shared) = (socket.clone(), shared.clone());
@@ -191,6 +190,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
                     let limit = request.udp_bytes();
                     let bytes = forward(&shared, request, Some(limit)).await;
                     send(&socket, &bytes, client).await;
+                    measurement.finish(&bytes);
                 });
             }
         }
@@ -243,10 +243,12 @@ async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> io::Result<
         let Some(request) = DnsRequest::read(&buffer) else {
             return Ok(());
         };
+        let measurement = Measurement::start("tcp", stream.peer_addr()?, &request.message, length);
         let bytes = match shared.resolve_locally(&request) {
             Some(answer) => encode_truncated(answer, usize::from(u16::MAX)),
             None => forward(shared, request, None).await,
         };
+        measurement.finish(&bytes);
         let mut framed = (bytes.len() as u16).to_be_bytes().to_vec();
         framed.extend_from_slice(&bytes);
         timeout(IDLE_TIMEOUT, stream.write_all(&framed)).await??;

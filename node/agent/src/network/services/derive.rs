@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::str::FromStr;
 use trireme_model::metallb;
-use trireme_network::dns::{EndpointRecord, PortRecord, ServiceAddress, ServiceRecord, Snapshot};
-use trireme_network::{Address, Affinity, Cidr, Protocol, ServiceRule};
+use trireme_network::dns::{
+    self, EndpointRecord, PortRecord, ServiceAddress, ServiceRecord, Snapshot,
+};
+use trireme_network::{Address, Affinity, Cidr, Endpoint, Protocol, ServiceRule};
 
 pub(super) fn port_number(value: Option<i32>) -> Option<u16> {
     value
@@ -79,6 +81,11 @@ pub(super) fn rules_of<A: Address>(
     if spec.type_.as_deref() == Some("ExternalName")
         || is_headless(service)
         || has_other_proxy(service)
+        || service
+            .metadata
+            .labels
+            .as_ref()
+            .is_some_and(|it| it.contains_key("service.kubernetes.io/headless"))
         || cluster_ips.is_empty()
     {
         return rules;
@@ -135,7 +142,7 @@ pub(super) fn rules_of<A: Address>(
             port: number,
             node_port: port_number(port.node_port),
             at_loopback: false,
-            endpoints: anywhere,
+            endpoints: built_in_dns(services, key, number).map_or(anywhere, |it| vec![it]),
             local_only_endpoints: local_endpoints,
             affinity: affinity(spec),
             external_local: local(&spec.external_traffic_policy),
@@ -307,6 +314,24 @@ pub(crate) fn target_port(
                 .ok_or_else(|| not_found(text)),
         },
     }
+}
+
+/// Returns this node's DNS server as the endpoint of the `kube-dns` Service, unless that Service has EndpointSlices.
+fn built_in_dns<A: Address>(services: &Services, key: &Key, port: u16) -> Option<Endpoint<A>> {
+    if port != 53
+        || key.0 != "kube-system"
+        || key.1 != "kube-dns"
+        || services.slices_of(key).next().is_some()
+    {
+        return None;
+    }
+    let address =
+        A::from_ip(dns::SERVER_ADDRESS.into()).or(A::from_ip(dns::SERVER_ADDRESS_IPV6.into()))?;
+    Some(Endpoint {
+        address,
+        port,
+        local: false,
+    })
 }
 
 #[cfg(test)]

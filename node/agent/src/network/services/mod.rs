@@ -3,10 +3,12 @@
 
 mod derive;
 pub(crate) mod health_check;
+mod host_listeners;
 pub(crate) mod host_port;
 mod rule_cache;
 mod topology;
 
+use crate::context::metrics;
 use crate::network::NodeNetwork;
 use crate::network::ipv6::Ipv6Cidrs;
 pub(crate) use derive::{environment, snapshot, target_port};
@@ -283,6 +285,13 @@ async fn sync_rules_loop(
     let (sender, mut receiver) = mpsc::channel::<()>(1);
     let (mut own_node, mut has_seen_node) = (network.context.node.clone(), false);
     let mut host_ports = network.host_ports.subscribe();
+    let config = &network.context.config;
+    let mut listeners = host_listeners::HostListeners::new(
+        [config.internal_ip]
+            .into_iter()
+            .chain(config.second_ip)
+            .collect(),
+    );
     let mut ipv6_cidrs = network.ipv6.subscribe();
     let (mut ipv4_rules, mut ipv6_rules) = (RuleCache::default(), RuleCache::default());
     let mut rules_state = Some(KernelRules {
@@ -317,6 +326,8 @@ async fn sync_rules_loop(
                 state.ipv6 = state.ipv6.or_else(|| ipv6_service_rules(cidrs));
                 ipv6 = ipv6_rules.rules(&view, topology);
             }
+            listeners.give_way(&mut ipv4);
+            listeners.give_way(&mut ipv6);
             // Add the host port rules last, so that a Service takes precedence if it uses the same address and port as
             // a host port.
             for ports in host_ports.borrow_and_update().values() {
@@ -324,7 +335,10 @@ async fn sync_rules_loop(
                 ipv6.extend(ports.ipv6.iter().cloned().map(Arc::new));
             }
             let synced = tokio::task::spawn_blocking(move || {
+                let start = Instant::now();
                 let result = state.sync(&ipv4, &ipv6);
+                metrics::RULE_SYNC_DURATION
+                    .observe(&Default::default(), start.elapsed().as_secs_f64());
                 (state, result)
             })
             .await;
@@ -359,6 +373,7 @@ async fn sync_rules_loop(
             changed = latest.changed() => if changed.is_err() { return },
             // Cannot fail, because `network` owns the senders.
             _ = host_ports.changed() => {}
+            () = listeners.changed() => {}
             _ = ipv6_cidrs.changed() => {}
             Ok(()) = own_node.changed() => {}
             _ = receiver.recv() => {}

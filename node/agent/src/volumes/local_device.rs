@@ -1,0 +1,88 @@
+//! `local` volumes in Filesystem mode whose path is a block device. As with the kubelet, a blank device is formatted.
+
+use super::is_mounted;
+use crate::host::sync::lock;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::sync::Mutex;
+
+/// The exit code of `blkid` if it finds no signature, and also if it cannot read the device.
+const NO_SIGNATURE: i32 = 2;
+/// The start of a device, which holds the signatures of the common file systems.
+const SIGNATURE_BYTES: u64 = 1 << 20;
+
+/// The devices that are being probed or formatted. Two pods can use one claim.
+static BUSY: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LocalDevice {
+    pub path: PathBuf,
+    pub fs_type: Option<String>,
+    pub options: Vec<String>,
+}
+
+impl LocalDevice {
+    /// Creates a file system if the device has no signature of any kind, such as a partition table.
+    pub(super) fn format_if_blank(&self) -> io::Result<()> {
+        let device = self.path.canonicalize()?;
+        if !lock(&BUSY).insert(device.clone()) {
+            return Err(io::Error::other(
+                "the device is being prepared for another pod",
+            ));
+        }
+        let result = self.probe_and_format(&device);
+        lock(&BUSY).remove(&device);
+        result
+    }
+
+    fn probe_and_format(&self, device: &Path) -> io::Result<()> {
+        io::copy(
+            &mut File::open(device)?.take(SIGNATURE_BYTES),
+            &mut io::sink(),
+        )?;
+        let probed = output(Command::new("blkid").arg("-p").arg(device))?;
+        if probed.status.code() != Some(NO_SIGNATURE) || !probed.stderr.is_empty() {
+            return Ok(());
+        }
+        let fs_type = self.fs_type.as_deref().unwrap_or("ext4");
+        if !fs_type.chars().all(|it| it.is_ascii_alphanumeric()) {
+            return Err(io::Error::other(format!("invalid fsType {fs_type:?}")));
+        }
+        tracing::info!(device = %device.display(), fs_type, "formatting a blank local volume");
+        run(Command::new(format!("mkfs.{fs_type}")).arg(device))
+    }
+
+    pub(super) fn mount(&self, target: &Path) -> io::Result<()> {
+        if is_mounted(target)? {
+            return Ok(());
+        }
+        std::fs::create_dir_all(target)?;
+        let mut command = Command::new("mount");
+        command
+            .args(["-t", self.fs_type.as_deref().unwrap_or("auto")])
+            .args(self.options.iter().flat_map(|it| ["-o", it.as_str()]));
+        run(command.arg("--").arg(&self.path).arg(target))
+    }
+}
+
+fn output(command: &mut Command) -> io::Result<Output> {
+    command
+        .output()
+        .map_err(|error| io::Error::other(format!("failed to run {command:?}: {error}")))
+}
+
+fn run(command: &mut Command) -> io::Result<()> {
+    let result = output(command)?;
+    let stderr = String::from_utf8_lossy(&result.stderr);
+    match result.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!(
+            "{command:?} failed: {}",
+            stderr.trim()
+        ))),
+    }
+}
