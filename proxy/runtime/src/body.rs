@@ -66,6 +66,17 @@ pub trait Timed: http_body::Body<Data = Bytes, Error = BodyError> {
 }
 
 impl Body {
+    /// Queues a 100 response if the client waits for one before it sends this body. Call this only before the final
+    /// response, and poll the body afterwards.
+    pub fn send_continue(&self) {
+        match self {
+            Self::Request(body) => body.send_continue(),
+            Self::Stream(body) => body.send_continue(),
+            Self::Replay(body) => body.recorder.send_continue(),
+            _ => {}
+        }
+    }
+
     /// Returns `Ready` when a timeout has aborted the body. The code that writes the body to a connection calls this
     /// method while it waits for the peer to accept more data.
     pub(crate) fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<()> {

@@ -28,7 +28,7 @@ use trireme_xds::{NodeId, NodeType, parse};
 use crate::app_metrics::AppMetrics;
 use crate::graceful_shutdown::Drain;
 use crate::identity::{workload_api, write_files};
-use crate::net::{Net, System};
+use crate::net::{Net, Resolver, System};
 use crate::shared::Shared;
 use crate::telemetry::istio::Peer;
 use crate::worker::Worker;
@@ -480,6 +480,13 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         }
     }
     crate::spawn_background(&shared, &net);
+    if options.role == Role::Member(NodeType::Sidecar)
+        && variable("ISTIO_META_DNS_CAPTURE").is_some_and(|it| it == "true")
+        && let Some(upstream) = Resolver::system().first_server()
+    {
+        let server = crate::dns_capture::listen(shared.clone(), upstream).await;
+        tokio::task::spawn_local(server.context("failed to listen for DNS capture")?);
+    }
     tokio::task::spawn_local(sync_clock(shared.clone()));
     if let (Some(node), Some(discovery)) = (node, &options.discovery) {
         expose_identity(&shared, &options.workload_api);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 
 use bytes::{Bytes, BytesMut};
-use http::header::{CONTENT_LENGTH, DATE, HOST, UPGRADE};
+use http::header::{CONTENT_LENGTH, DATE, EXPECT, HOST, UPGRADE};
 use http::{HeaderName, HeaderValue, Method};
 use http_body::{Body as _, Frame, SizeHint};
 use trireme_proxy_core::Nanos;
@@ -29,6 +29,7 @@ use crate::body::{Body, Response, Timed};
 use crate::deadline::Deadline;
 use crate::ext_authz::{self, BodyPrefix};
 use crate::h1::BodyError;
+use crate::h1::head::expects_continue;
 use crate::h1::server::{Reply, Request};
 use crate::http::HttpConnection;
 use crate::net::{self, Stream};
@@ -183,6 +184,8 @@ impl InFlight {
                 Effect::CallAuthorizer(authorizer) => {
                     if let Some((recorder, spec)) = self.recorder.as_ref().zip(authorizer.body) {
                         recorder.raise_limit(spec.max_bytes);
+                        // The authorizer needs the body before any upstream can ask for it.
+                        recorder.send_continue();
                     }
                     self.authorizer = Some(authorizer);
                 }
@@ -571,6 +574,10 @@ pub fn handle(
     let mut head = head;
     let source = http.inbound_peer(&mut head.headers);
     let ended = body.is_end_stream();
+    if !http.connection.hcm.proxy_100_continue && expects_continue(&head.headers) {
+        head.headers.remove(EXPECT);
+        body.send_continue();
+    }
     let mut effects = Vec::with_capacity(4);
     let now = http.worker.now();
     let exchange = with_context(&http, now, |context| {

@@ -27,6 +27,7 @@ mod deadline;
 #[doc(hidden)]
 pub mod detect;
 mod dns;
+mod dns_capture;
 mod exchange;
 mod ext_authz;
 mod fast_hash;

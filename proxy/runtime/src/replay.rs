@@ -48,7 +48,7 @@ pub struct Recorder(Rc<RefCell<Recording>>);
 
 /// The request body as read by one attempt.
 pub struct Replay {
-    recorder: Recorder,
+    pub(crate) recorder: Recorder,
     at: usize,
     trailers_sent: bool,
 }
@@ -110,6 +110,10 @@ impl Recorder {
     /// Stops recording, because there will be no further attempt.
     pub fn stop_recording(&self) {
         self.0.borrow_mut().recording = false;
+    }
+
+    pub(crate) fn send_continue(&self) {
+        self.0.borrow().source.send_continue();
     }
 
     /// Raises the buffer limit to at least `bytes`, unless recording has already stopped.

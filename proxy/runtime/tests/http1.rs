@@ -36,6 +36,7 @@ fn options(drain: Drain) -> server::Options {
 /// The test server's request handler. For `/echo`, it responds with the request body. For other paths, it responds with
 /// the request's method, target and body length.
 async fn handle(request: Request) -> Reply {
+    request.body.send_continue();
     let Request {
         method, uri, body, ..
     } = request;
@@ -289,7 +290,7 @@ fn rejects_invalid_chunks() {
 }
 
 #[test]
-fn sends_100_continue_when_body_is_read() {
+fn sends_100_continue_when_the_handler_asks() {
     run(async {
         let address = serve(Drain::new()).await;
         let mut stream = TcpStream::connect(address).await.expect("connect");

@@ -3,6 +3,7 @@
 //! endpoint.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use crate::pb::envoy::config::core::v3::Metadata;
 use crate::pb::google::protobuf::value::Kind;
@@ -278,6 +279,36 @@ pub fn labels(metadata: Option<&Metadata>) -> BTreeMap<String, String> {
         }
     }
     labels
+}
+
+/// The name of the listener, and the key of its metadata, that holds the names for DNS capture.
+pub const DNS_LISTENER: &str = "dnsNames";
+/// The loopback port to which a pod's DNS queries are redirected.
+pub const DNS_CAPTURE_PORT: u16 = 15053;
+
+pub fn set_dns_names(metadata: &mut Option<Metadata>, names: &BTreeMap<String, Vec<IpAddr>>) {
+    for (name, addresses) in names {
+        let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+        set(metadata, DNS_LISTENER, name, string(&addresses.join(",")));
+    }
+}
+
+pub fn dns_names(metadata: Option<&Metadata>) -> BTreeMap<String, Vec<IpAddr>> {
+    let Some(table) = filter(metadata, DNS_LISTENER) else {
+        return BTreeMap::new();
+    };
+    let addresses = |name| {
+        text(table, name)
+            .unwrap_or_default()
+            .split(',')
+            .flat_map(str::parse)
+            .collect()
+    };
+    table
+        .fields
+        .keys()
+        .map(|name| (name.clone(), addresses(name)))
+        .collect()
 }
 
 #[cfg(test)]

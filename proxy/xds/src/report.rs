@@ -91,6 +91,12 @@ pub struct Report {
     pub skipped: u32,
     #[prost(message, repeated, tag = "6")]
     pub spans: Vec<Call>,
+    /// The requests that the proxy received since its last report of totals.
+    #[prost(message, optional, tag = "7")]
+    pub received: Option<Totals>,
+    /// The requests that it sent in the same period.
+    #[prost(message, optional, tag = "8")]
+    pub sent: Option<Totals>,
 }
 
 /// A source or destination workload. An empty name means that the workload is unknown.
@@ -280,4 +286,33 @@ pub struct Call {
 /// Truncates a string to [`MAX_TEXT_BYTES`] at a character boundary.
 pub fn truncated(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
+}
+
+/// A summary of requests, for the dashboard's history.
+#[derive(Clone, Copy, PartialEq, Message, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Totals {
+    #[prost(uint64, tag = "1")]
+    pub requests: u64,
+    #[prost(uint64, tag = "2")]
+    pub failed: u64,
+    #[prost(uint64, tag = "3")]
+    pub duration_us: u64,
+}
+
+impl Totals {
+    pub fn add(&mut self, other: Totals) {
+        increment(&mut self.requests, other.requests);
+        increment(&mut self.failed, other.failed.min(other.requests));
+        increment(&mut self.duration_us, other.duration_us);
+    }
+
+    /// Returns the increase since `before`, if there were any requests.
+    pub fn since(self, before: Totals) -> Option<Totals> {
+        (self.requests > before.requests).then(|| Totals {
+            requests: self.requests - before.requests,
+            failed: self.failed.saturating_sub(before.failed),
+            duration_us: self.duration_us.saturating_sub(before.duration_us),
+        })
+    }
 }

@@ -4,7 +4,9 @@
 
 mod rate_limit;
 
-use trireme_model::istio::{ApplyTo, ConfigPatch, EnvoyFilter, Operation, PatchContext};
+use trireme_model::istio::{
+    ApplyTo, ConfigPatch, EnvoyFilter, HeaderLimits, Operation, PatchContext,
+};
 
 use crate::proto::{hcm, route};
 use crate::resource::Resource;
@@ -78,14 +80,7 @@ pub fn http_filters(
 ) -> Vec<hcm::HttpFilter> {
     let mut found = Vec::new();
     for (_, patch) in patches(view, workload, ApplyTo::HttpFilter) {
-        let matched = patch.r#match.clone().unwrap_or_default();
-        let on_port = matched.listener.as_ref().is_none_or(|it| {
-            let chain = it.filter_chain.as_ref().map_or(0, |it| it.destination_port);
-            [it.port_number, chain]
-                .iter()
-                .all(|it| *it == 0 || *it == port)
-        });
-        if !context.matches_context(matched.context) || !on_port {
+        if !matches_listener(patch, context, port) {
             continue;
         }
         let Some(patch) = &patch.patch else { continue };
@@ -204,6 +199,7 @@ pub fn validate_patch(patch: &ConfigPatch) -> validate::ValidationResult {
         ApplyTo::HttpFilter => {
             rate_limit::http_filter(value).map_or(Ok(()), |it| validate::check_filter(&it))
         }
+        ApplyTo::NetworkFilter => Ok(()),
         ApplyTo::Cluster => rate_limit::cluster(value).map_or(Ok(()), |it| {
             validate::summarize(trireme_xds::parse::cluster(&it))
         }),
@@ -262,4 +258,32 @@ pub fn clusters(view: &View, workload: &Workload) -> Vec<Resource> {
         }
     }
     found
+}
+
+fn matches_listener(patch: &ConfigPatch, context: Context, port: u32) -> bool {
+    let matched = patch.r#match.clone().unwrap_or_default();
+    let on_port = matched.listener.as_ref().is_none_or(|it| {
+        let chain = it.filter_chain.as_ref().map_or(0, |it| it.destination_port);
+        [it.port_number, chain]
+            .iter()
+            .all(|it| *it == 0 || *it == port)
+    });
+    context.matches_context(matched.context) && on_port
+}
+
+/// Returns the limits on request headers that patches set for a listener.
+pub fn header_limits(
+    view: &View,
+    workload: &Workload,
+    context: Context,
+    port: u32,
+) -> HeaderLimits {
+    let all = patches(view, workload, ApplyTo::NetworkFilter)
+        .into_iter()
+        .filter(|(_, it)| matches_listener(it, context, port));
+    let limits = all.filter_map(|(_, it)| HeaderLimits::read(it.patch.as_ref()?));
+    limits.fold(HeaderLimits::default(), |old, new| HeaderLimits {
+        kib: new.kib.or(old.kib),
+        count: new.count.or(old.count),
+    })
 }

@@ -454,7 +454,7 @@ fn chains_of(
         port: server.number,
         tls: server.server.tls.is_some(),
     };
-    if server.listener.is_some() && server.protocol == Protocol::Tls {
+    if server.listener.is_some() && server.protocol != Protocol::Https {
         return api::chains(&context, server, owners);
     }
     if is_tls_passthrough(&server.server) {

@@ -28,6 +28,7 @@ mod authorization;
 mod claims;
 mod cluster;
 pub mod conditions;
+mod dns_capture;
 mod endpoint;
 pub mod explain;
 mod filters;

@@ -430,6 +430,7 @@ fn min_scope_key() -> ScopeKey {
         labels: BTreeMap::new(),
         families: IpFamilies::Ipv4,
         is_pod: false,
+        overrides: Default::default(),
     }
 }
 

@@ -246,7 +246,10 @@ fn groups(
             groups.push(Group {
                 services: vec![((*service).clone(), (*port).clone())],
                 hosts: Vec::new(),
-                routes: vec![default_route(&context, service, port)],
+                routes: scope
+                    .service_routes
+                    .http(&context, service, port)
+                    .unwrap_or_else(|| vec![default_route(&context, service, port)]),
                 reference: crate::cluster::service_reference(service),
             });
         }
@@ -308,10 +311,13 @@ fn choose<'a>(
 /// Returns all names by which the workload can address a service.
 fn domains_of(scope: &Scope, service: &Service, workload: &Workload) -> Vec<String> {
     let mut names = vec![service.host.clone()];
+    if service.host.parse::<std::net::IpAddr>().is_err() {
+        names.push(format!("{}.", service.host));
+    }
     names.extend(host::aliases(&service.host, &workload.namespace));
     let other = scope.aliases.get(&service.host).into_iter().flatten();
     for alias in other {
-        names.push(alias.host.clone());
+        names.extend([alias.host.clone(), format!("{}.", alias.host)]);
         names.extend(host::aliases(&alias.host, &workload.namespace));
     }
     if service.is_headless() && service.origin == Origin::Kubernetes {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use trireme_controllers::ObjectKey;
-use trireme_model::istio::{self, HttpMatchRequest, HttpRoute};
+use trireme_model::istio::{self, HttpMatchRequest, HttpRoute, StringMatch};
 
 use crate::host;
 use crate::reference;
@@ -155,9 +155,7 @@ fn preprocess(view: &View, object: &istio::VirtualService) -> Routing {
 /// Qualifies short gateway names with the VirtualService's namespace.
 pub(crate) fn qualify_gateways(gateways: &mut [String], namespace: &str) {
     for gateway in gateways {
-        if gateway != MESH_GATEWAY && !gateway.contains('/') {
-            *gateway = format!("{namespace}/{gateway}");
-        }
+        *gateway = istio::qualify_gateway(gateway, namespace);
     }
 }
 
@@ -292,41 +290,32 @@ fn inherit(route: &mut HttpRoute, root: &HttpRoute) {
 /// Combines a match condition of a delegating VirtualService route (`outer`) with one of its delegate (`inner`). The
 /// result matches the requests that satisfy both. Returns `None` if the two conditions conflict.
 fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpMatchRequest> {
-    fn either<T: Clone>(outer: &Option<T>, inner: &Option<T>) -> Option<Option<T>> {
+    fn either(
+        outer: &Option<StringMatch>,
+        inner: &Option<StringMatch>,
+    ) -> Option<Option<StringMatch>> {
         match (outer, inner) {
-            (Some(_), Some(_)) => None,
+            (Some(outer), Some(inner)) => narrows(outer, inner).then(|| Some(inner.clone())),
             (one, other) => Some(other.clone().or_else(|| one.clone())),
         }
     }
-    fn union<V: Clone + PartialEq>(
+    fn union<V: Clone>(
         outer: &BTreeMap<String, V>,
         inner: &BTreeMap<String, V>,
+        is_compatible: fn(&V, &V) -> bool,
     ) -> Option<BTreeMap<String, V>> {
         let mut all = outer.clone();
         for (name, value) in inner {
             if all
                 .insert(name.clone(), value.clone())
-                .is_some_and(|it| it != *value)
+                .is_some_and(|it| !is_compatible(&it, value))
             {
                 return None;
             }
         }
         Some(all)
     }
-    let uri = match (&outer.uri, &inner.uri) {
-        // If the delegating VirtualService matches on a URI prefix, the delegate VirtualService's URI must start with
-        // that prefix.
-        (Some(istio::StringMatch::Prefix(outer)), Some(uri)) => match uri {
-            istio::StringMatch::Prefix(text) | istio::StringMatch::Exact(text)
-                if text.starts_with(outer.as_str()) =>
-            {
-                Some(uri.clone())
-            }
-            _ => return None,
-        },
-        (Some(one), Some(other)) if one == other => Some(one.clone()),
-        (outer, inner) => either(outer, inner)?,
-    };
+    let uri = either(&outer.uri, &inner.uri)?;
     if outer.port != 0 && inner.port != 0 && outer.port != inner.port {
         return None;
     }
@@ -347,11 +336,15 @@ fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpM
         scheme: either(&outer.scheme, &inner.scheme)?,
         method: either(&outer.method, &inner.method)?,
         authority: either(&outer.authority, &inner.authority)?,
-        headers: union(&outer.headers, &inner.headers)?,
-        without_headers: union(&outer.without_headers, &inner.without_headers)?,
-        query_params: union(&outer.query_params, &inner.query_params)?,
+        headers: union(&outer.headers, &inner.headers, narrows)?,
+        without_headers: union(
+            &outer.without_headers,
+            &inner.without_headers,
+            PartialEq::eq,
+        )?,
+        query_params: union(&outer.query_params, &inner.query_params, narrows)?,
         port: outer.port.max(inner.port),
-        source_labels: union(&outer.source_labels, &inner.source_labels)?,
+        source_labels: union(&outer.source_labels, &inner.source_labels, PartialEq::eq)?,
         source_namespace: match inner.source_namespace.is_empty() {
             true => outer.source_namespace.clone(),
             false => inner.source_namespace.clone(),
@@ -366,4 +359,14 @@ fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpM
             false => inner.stat_prefix.clone(),
         },
     })
+}
+
+/// Returns true if `outer` matches everything that `inner` matches.
+fn narrows(outer: &StringMatch, inner: &StringMatch) -> bool {
+    match (outer, inner) {
+        (StringMatch::Prefix(prefix), StringMatch::Prefix(text) | StringMatch::Exact(text)) => {
+            text.starts_with(prefix)
+        }
+        _ => outer == inner,
+    }
 }

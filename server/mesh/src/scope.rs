@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use trireme_controllers::ObjectKey;
+use trireme_model::istio::proxy_config::Overrides;
 use trireme_model::istio::{self, OutboundTrafficMode};
 
+use crate::gateway::api::ServiceRoutes;
 use crate::host;
 use crate::ip_family::IpFamilies;
 use crate::ownership;
@@ -16,7 +18,7 @@ use crate::resource::Resource;
 use crate::routing::{MESH_GATEWAY, Routing, RoutingIndex};
 use crate::rules::{Rule, RuleIndex};
 use crate::scope_cache::ScopeVersion;
-use crate::service::{Resolution, Service};
+use crate::service::{Origin, Resolution, Service};
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
 
@@ -41,6 +43,7 @@ pub struct ScopeKey {
     /// verified. Having this field in the cache key ensures that configuration generated for such a client is never
     /// reused for pods.
     pub is_pod: bool,
+    pub overrides: Overrides,
 }
 
 /// An egress listener from a Sidecar resource, or the default egress listener, which covers all ports.
@@ -78,6 +81,7 @@ pub struct Scope {
     /// If set, traffic to unknown destinations goes to this egress proxy instead of being passed through.
     pub egress_proxy: Option<istio::Destination>,
     pub sidecar: Option<Arc<istio::Sidecar>>,
+    pub service_routes: ServiceRoutes,
     /// Cache of the xDS resources that all workloads in this scope share, keyed by resource category and name.
     pub(crate) generated: Mutex<BTreeMap<(CacheSlot, String), Vec<Resource>>>,
 }
@@ -103,7 +107,9 @@ impl Scope {
                 labels: BTreeMap::new(),
                 families: IpFamilies::default(),
                 is_pod: false,
+                overrides: Overrides::default(),
             },
+            service_routes: ServiceRoutes::default(),
             egress: Vec::new(),
             services: Arc::default(),
             version: ScopeVersion::default(),
@@ -182,6 +188,7 @@ impl Scope {
             role: workload.role,
             families: IpFamilies::of(view, workload),
             is_pod: view.pods.contains_key(&workload.key()),
+            overrides: view.overrides(workload),
             namespace: workload.namespace.clone(),
             sidecar: sidecar_of(view, workload).map(|it| ObjectKey::of(&it.metadata)),
             labels: match depends_on_labels {
@@ -251,8 +258,35 @@ impl Scope {
         for provider in providers.filter_map(|it| ProviderService::of(view, it)) {
             services.insert(provider.service.host.clone(), provider.service.clone());
         }
+        let service_routes = ServiceRoutes::for_client(view, workload, &services);
+        let backends = service_routes
+            .backends(view)
+            .filter_map(|host| visible.get(&host));
+        for backend in backends {
+            services
+                .entry(backend.host.clone())
+                .or_insert_with(|| backend.clone());
+        }
+        services
+            .values_mut()
+            .for_each(|service| visible.merge_ports(service));
+        if key.overrides.dns_capture && key.overrides.dns_auto_allocate != Some(false) {
+            crate::dns_capture::allocate_addresses(&mut services, key.families);
+        }
         key.families.restrict_services(&mut services);
         for listener in &mut egress {
+            for entry in listener
+                .services
+                .values_mut()
+                .filter(|it| it.origin == Origin::ServiceEntry)
+            {
+                if let Some(completed) = services
+                    .get(&entry.host)
+                    .filter(|it| it.source == entry.source)
+                {
+                    entry.clone_from(completed);
+                }
+            }
             key.families.restrict_services(&mut listener.services);
         }
         let found = services.iter().filter_map(|(host, service)| {
@@ -286,6 +320,7 @@ impl Scope {
                     destination
                 }),
             sidecar: sidecar.cloned(),
+            service_routes,
             generated: Mutex::default(),
         }
     }
@@ -308,6 +343,36 @@ impl<'a> VisibleServices<'a> {
 
     fn is_permitted(self, service: &Service) -> bool {
         ownership::is_visible(self.view, service, self.namespace, self.role)
+    }
+
+    /// Adds the ports of the namespace's other ServiceEntries that describe the same host in the same way.
+    fn merge_ports(self, service: &mut Arc<Service>) {
+        if service.origin != Origin::ServiceEntry {
+            return;
+        }
+        for other in self.view.registry.for_host(&service.host) {
+            let [ours, theirs] = [&*service, other].map(|it| {
+                (
+                    it.origin,
+                    &it.namespace,
+                    it.resolution,
+                    it.mesh_external,
+                    &it.addresses,
+                    &it.endpoints,
+                    &it.selector,
+                    &it.subject_alt_names,
+                    &it.visibility,
+                )
+            });
+            if other.source == service.source || ours != theirs || !self.is_permitted(other) {
+                continue;
+            }
+            for port in &other.ports {
+                if service.port(port.number).is_none() {
+                    Arc::make_mut(service).ports.push(port.clone());
+                }
+            }
+        }
     }
 
     fn iter(self) -> impl Iterator<Item = (&'a String, &'a Arc<Service>)> {

@@ -260,6 +260,9 @@ impl Service {
                 }),
             })
             .collect();
+        // The first address decides whether the service's listener matches by CIDR.
+        let mut addresses = spec.addresses.clone();
+        addresses.sort_by_key(|it| !it.contains('/'));
         let hosts = spec.hosts.iter().map(|host| host.to_ascii_lowercase());
         hosts
             .map(|host| Service {
@@ -270,7 +273,7 @@ impl Service {
                 source: ObjectKey::of(&entry.metadata),
                 created: entry.metadata.creation_timestamp.as_ref().map(|it| it.0),
                 ports: ports.clone(),
-                addresses: spec.addresses.clone(),
+                addresses: addresses.clone(),
                 families: Vec::new(),
                 resolution,
                 mesh_external: spec.location == istio::Location::MeshExternal,

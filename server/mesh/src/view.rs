@@ -116,7 +116,7 @@ pub struct View {
 }
 
 /// The kinds of objects that the mesh control plane watches in order to generate xDS configuration.
-const WATCHED: [&Kind; 33] = [
+const WATCHED: [&Kind; 34] = [
     kinds::CONFIG_MAP,
     kinds::NAMESPACE,
     kinds::NODE,
@@ -147,6 +147,7 @@ const WATCHED: [&Kind; 33] = [
     kinds::HTTP_ROUTE,
     kinds::GRPC_ROUTE,
     kinds::TLS_ROUTE,
+    kinds::TCP_ROUTE,
     kinds::REFERENCE_GRANT,
     kinds::DEPLOYMENT,
     kinds::SERVICE_ACCOUNT,
@@ -386,6 +387,7 @@ impl View {
                     pod.ports.clone(),
                     pod.address.clone(),
                     pod.sidecar,
+                    pod.overrides.clone(),
                 )
             })
         };

@@ -34,11 +34,6 @@ const DELIBERATE: &[Difference] = &[
         case: "protocol/disallowed upgrade",
         reason: "an upgrade request without a body is complete, so its connection stays open after the 403; Envoy closes it",
     },
-    Difference {
-        case: "connections/100-continue without a route",
-        reason: "a request that can be rejected from its head gets the final response immediately, without requesting \
-             its body (RFC 9110, 10.1.1); Envoy sends 100 first",
-    },
 ];
 
 pub fn find(group: &str, name: &str) -> Option<&'static Difference> {

@@ -320,6 +320,8 @@ pub struct HttpConnectionManager {
     pub max_request_headers_bytes: u32,
     /// Maximum number of request headers. Envoy's default is 100.
     pub max_headers_count: u32,
+    /// Whether `Expect: 100-continue` is forwarded. Otherwise the proxy responds to it.
+    pub proxy_100_continue: bool,
     /// HTTP/1 protocol options.
     pub http1: Http1Options,
     /// HTTP/2 protocol options.
@@ -371,6 +373,7 @@ impl HttpConnectionManager {
             max_requests_per_connection: None,
             max_request_headers_bytes: 60 * 1024,
             max_headers_count: 100,
+            proxy_100_continue: false,
             http1: Http1Options::default(),
             http2: Http2Options::default(),
             upgrades: Vec::new(),

@@ -55,6 +55,8 @@ pub struct Listener {
     pub buffer_limit_bytes: u32,
     /// Maximum number of concurrent connections. `None` is unlimited.
     pub connection_limit: Option<u64>,
+    /// The addresses of the hostnames that DNS capture resolves. A name can start with `*.`.
+    pub dns_names: std::collections::BTreeMap<String, Vec<std::net::IpAddr>>,
     /// Access logs for connections that match no filter chain.
     pub access_logs: Vec<AccessLog>,
     /// The Kubernetes or Istio API resource from which the control plane generated this listener.

@@ -201,6 +201,12 @@ impl Future for ResponseFuture {
                 let received = head::response(&bytes, &this.method)?;
                 let switching = received.status == StatusCode::SWITCHING_PROTOCOLS;
                 if received.status.is_informational() && !switching {
+                    if let (StatusCode::CONTINUE, Some(body)) =
+                        (received.status, &this.outgoing.body)
+                    {
+                        body.send_continue();
+                        context.waker().wake_by_ref();
+                    }
                     this.informational += 1;
                     if this.informational > MAX_INFORMATIONAL {
                         return Poll::Ready(Err(HeadError::Malformed(

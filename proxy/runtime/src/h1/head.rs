@@ -21,7 +21,7 @@ pub const MAX_HEADERS: usize = 100;
 pub struct Limits {
     /// Maximum size of the head in bytes.
     pub bytes: usize,
-    /// Maximum number of headers. The parser never accepts more than [`MAX_HEADERS`].
+    /// Maximum number of headers.
     pub headers: usize,
     /// True if HTTP/1.0 requests are accepted.
     pub accept_http_10: bool,
@@ -297,8 +297,15 @@ fn framing(headers: &Headers) -> Result<Framing, HeadError> {
 /// Fails if the request must be rejected. The connection must then be closed.
 pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> {
     let mut storage = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+    let mut large;
+    let storage = if limits.headers > MAX_HEADERS {
+        large = Box::new_uninit_slice(limits.headers.min(head.len()));
+        &mut large[..]
+    } else {
+        &mut storage[..]
+    };
     let mut parsed = httparse::Request::new(&mut []);
-    match parsed.parse_with_uninit_headers(head, &mut storage) {
+    match parsed.parse_with_uninit_headers(head, storage) {
         Ok(httparse::Status::Complete(length)) if length == head.len() => {}
         Ok(_) => {
             return Err(HeadError::Malformed(
@@ -316,7 +323,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     let uri = Uri::from_maybe_shared(head.slice_ref(target.as_bytes()))
         .or_else(|_| Uri::from_maybe_shared(escape_target(target.as_bytes())))
         .map_err(|_| HeadError::Malformed("the request target is malformed"))?;
-    let mut headers = headers_from(head, parsed.headers)?;
+    let headers = headers_from(head, parsed.headers)?;
     if headers.len() > limits.headers {
         return Err(HeadError::TooMany);
     }
@@ -341,7 +348,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
         Framing::Length(length) => Decoder::length(length),
         Framing::Chunked => Decoder::chunked(),
     };
-    let expects_continue = take_expect_continue(&mut headers) && !body.is_done();
+    let expects_continue = !body.is_done() && expects_continue(&headers);
     let (close, upgrade) = if headers.contains_key(CONNECTION) {
         if !connection_header_is_valid(&headers) {
             return Err(HeadError::Malformed(
@@ -368,16 +375,10 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     })
 }
 
-/// Removes `Expect: 100-continue` and returns true if it was present. The proxy sends the 100 response itself and does
-/// not forward the expectation.
-pub fn take_expect_continue(headers: &mut Headers) -> bool {
-    let expects = headers
+pub fn expects_continue(headers: &Headers) -> bool {
+    headers
         .get(EXPECT)
-        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-    if expects {
-        headers.remove(EXPECT);
-    }
-    expects
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
 /// Percent-encodes the characters that are invalid in a URI but that some clients, such as Prometheus, leave unescaped.

@@ -108,12 +108,7 @@ impl Shared {
         if let Some(error) = &self.failed {
             return Poll::Ready(Some(Err(error.clone())));
         }
-        if self.expects_continue {
-            self.expects_continue = false;
-            self.transport
-                .output
-                .extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
-        }
+
         loop {
             match self.decoder.step(&mut self.transport.input) {
                 Ok(Step::Data(data)) => return Poll::Ready(Some(Ok(data))),
@@ -155,6 +150,16 @@ impl Shared {
 }
 
 impl Incoming {
+    pub(crate) fn send_continue(&self) {
+        let mut shared = self.shared.borrow_mut();
+        if shared.sequence == self.sequence && std::mem::take(&mut shared.expects_continue) {
+            shared
+                .transport
+                .output
+                .extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+        }
+    }
+
     pub(crate) fn poll_data(
         &mut self,
         context: &mut Context<'_>,

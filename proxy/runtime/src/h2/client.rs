@@ -201,6 +201,7 @@ impl Future for ResponseFuture {
             return Poll::Pending;
         };
         if let Some(sending) = outgoing {
+            sending.relay_continue(handle);
             match sending.poll(handle, context) {
                 Poll::Ready(Err(SendBodyError::Body(_))) => {
                     this.stream = None;

@@ -98,6 +98,8 @@ pub struct Stream {
     pub(super) blocked: bool,
     /// True if the reader has been dropped, so incoming data is discarded.
     pub(super) discards_data: bool,
+    /// On a server, the client waits for a 100 response. On a client, one has arrived and is yet to be passed on.
+    pub(super) pending_continue: bool,
     /// Number of body bytes still expected according to `Content-Length`.
     pub(super) remaining: Option<u64>,
     pub(super) trailers: Option<Box<HeaderMap>>,
@@ -126,6 +128,7 @@ impl Stream {
             counted: false,
             blocked: false,
             discards_data: false,
+            pending_continue: false,
             remaining: None,
             trailers: None,
             lost: None,
@@ -286,6 +289,18 @@ pub struct Incoming {
 }
 
 impl Incoming {
+    pub(crate) fn send_continue(&self) {
+        let connection = &mut *self.connection.borrow_mut();
+        if connection.take_continue(self.stream_id) {
+            let output = &mut connection.transport.output;
+            let at = frame::begin_headers(output);
+            connection.encoder.begin(output);
+            connection.encoder.status(output, StatusCode::CONTINUE);
+            frame::finish_headers(output, at, self.stream_id, false);
+            connection.wake_driver();
+        }
+    }
+
     /// Creates the body of a request received on `stream_id`. The body does not own the stream: the code that sends the
     /// response keeps the stream's `Handle`.
     pub(super) fn for_request(connection: &Shared, stream_id: u32) -> Self {
@@ -398,6 +413,17 @@ impl Outgoing {
         }
     }
 
+    /// Passes a 100 response from the upstream on to the client that sends this body.
+    pub(super) fn relay_continue(&self, handle: &Handle) {
+        if handle
+            .connection
+            .borrow_mut()
+            .take_continue(handle.stream_id)
+        {
+            self.body.send_continue();
+        }
+    }
+
     /// Sends the available body data, as far as flow control allows. Returns `Ready` when the whole body has been sent.
     pub(super) fn poll(
         &mut self,
@@ -498,6 +524,14 @@ impl Handle {
             }
         }
         connection.wake_driver();
+    }
+}
+
+impl Connection {
+    fn take_continue(&mut self, stream_id: u32) -> bool {
+        self.streams
+            .get_mut(&stream_id)
+            .is_some_and(|it| std::mem::take(&mut it.pending_continue) && it.lost.is_none())
     }
 }
 

@@ -54,6 +54,10 @@ struct Answer {
 }
 
 impl Resolver {
+    pub(crate) fn first_server(&self) -> Option<SocketAddr> {
+        self.servers.first().copied()
+    }
+
     /// Creates a resolver from the host's `resolv.conf` and hosts file.
     #[must_use]
     pub fn system() -> Self {

@@ -1,6 +1,7 @@
 //! Reports live traffic data to the control plane, for the dashboard and for `trireme mesh top` and `trireme mesh tap`.
 //! The proxy collects this data only while the connected control plane server subscribes to it. A report is sent once a
-//! second. Reports also carry the trace spans that the server stores. Without a subscription, no timer runs.
+//! second. Reports also carry the trace spans that the server stores. Without a subscription, the proxy only
+//! reports its request totals, which it takes from the metrics that it keeps anyway.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,7 +16,7 @@ use trireme_proxy_core::span::SpanIds;
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::report::{
     Call, Counts, Ejected, Flow, FlowKey, MAX_CALLS, MAX_FLOWS, PATH, Party, REPORT_INTERVAL,
-    Report, ReportSubscription, truncated,
+    Report, ReportSubscription, Totals, truncated,
 };
 
 use super::istio::{Labels, Peer, Protocol, Reporter};
@@ -31,6 +32,8 @@ const GRPC_FAILURES: [u8; 6] = [2, 4, 12, 13, 14, 15];
 const UNIMPLEMENTED: &str = "12";
 /// Delay before a closed report stream is reopened on the same connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
+/// Interval between reports of request totals. It divides the history's step of one minute.
+const TOTALS_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Data collected for the next report.
 #[derive(Debug, Default)]
@@ -89,10 +92,7 @@ impl Reports {
             subset: subset_and_host(cluster).0.to_owned(),
             ..flow_key(labels)
         };
-        let failed = !(100..500).contains(&labels.code)
-            || labels
-                .grpc_status
-                .is_some_and(|it| GRPC_FAILURES.contains(&it));
+        let failed = is_failure(labels);
         let label = outcome_label(labels);
         let head = exchange.head();
         let (method, path) = (head.method.as_str(), head.path.path());
@@ -258,7 +258,7 @@ fn deltas(before: &BTreeMap<FlowKey, Counts>, now: &BTreeMap<FlowKey, Counts>) -
     changed.collect()
 }
 
-async fn send_reports(shared: &Shared, requests: Requests) -> Result<Infallible, StreamError> {
+async fn send_reports(shared: &Shared, requests: &Requests) -> Result<Infallible, StreamError> {
     let reports = &shared.reports;
     let mut last_totals = None;
     loop {
@@ -333,7 +333,8 @@ pub async fn serve(
             Ok((requests, subscriptions)) => tokio::select! {
                 biased;
                 ended = SubscriptionGuard(&shared.reports).receive(subscriptions) => ended,
-                ended = send_reports(shared, requests) => ended,
+                ended = send_reports(shared, &requests) => ended,
+                ended = send_totals(shared, &requests) => ended,
             },
             Err(error) => Err(error),
         };
@@ -342,5 +343,44 @@ pub async fn serve(
             return std::future::pending().await;
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+fn is_failure(labels: &Labels) -> bool {
+    !(100..500).contains(&labels.code)
+        || labels
+            .grpc_status
+            .is_some_and(|it| GRPC_FAILURES.contains(&it))
+}
+
+/// Returns the totals of the received and of the sent requests since the proxy started.
+fn totals(shared: &Shared) -> [Totals; 2] {
+    let mut totals = [Totals::default(); 2];
+    for (labels, series) in shared.istio() {
+        totals[usize::from(labels.reporter == Reporter::Source)].add(Totals {
+            requests: series.requests,
+            failed: series.requests * u64::from(is_failure(&labels)),
+            duration_us: (series.duration_ms.sum * 1000.0) as u64,
+        });
+    }
+    totals
+}
+
+async fn send_totals(shared: &Shared, requests: &Requests) -> Result<Infallible, StreamError> {
+    let mut before = totals(shared);
+    loop {
+        tokio::time::sleep(TOTALS_INTERVAL).await;
+        let now = totals(shared);
+        let [received, sent] = [0, 1].map(|side| now[side].since(before[side]));
+        before = now;
+        if received.or(sent).is_some() {
+            requests
+                .send(&Report {
+                    received,
+                    sent,
+                    ..Report::default()
+                })
+                .await?;
+        }
     }
 }

@@ -147,6 +147,7 @@ pub fn listener(name: &str, address: SocketAddr, chains: Vec<FilterChain>) -> Li
         default_filter_chain: None,
         buffer_limit_bytes: 1 << 20,
         connection_limit: None,
+        dns_names: Default::default(),
         access_logs: Vec::new(),
         origin: None,
     }

@@ -299,6 +299,7 @@ fn limits(
         message.drain_timeout.as_ref(),
         manager.drain_timeout,
     )?;
+    manager.proxy_100_continue = message.proxy_100_continue;
     if let Some(kb) = number(message.max_request_headers_kb.as_ref()) {
         if kb == 0 || kb > MAX_REQUEST_HEADERS_KB {
             return Err(invalid_field(

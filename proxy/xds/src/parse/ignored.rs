@@ -96,10 +96,6 @@ pub const IGNORED: &[(&str, &str)] = &[
         "flushing is bounded by the stream idle timeout",
     ),
     (
-        "HttpConnectionManager.proxy_100_continue",
-        "the proxy responds to Expect: 100-continue itself",
-    ),
-    (
         "HttpConnectionManager.stream_error_on_invalid_http_message, *.override_stream_error_on_invalid_http_message",
         "malformed messages close HTTP/1.1 connections and reset HTTP/2 streams",
     ),

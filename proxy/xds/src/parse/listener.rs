@@ -128,6 +128,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
         buffer_limit_bytes: number(message.per_connection_buffer_limit_bytes.as_ref())
             .unwrap_or(BUFFER_LIMIT_BYTES),
         connection_limit: None,
+        dns_names: crate::metadata::dns_names(message.metadata.as_ref()),
         access_logs: access_log::access_logs("access_log", &message.access_log)?,
         origin: origin(message.metadata.as_ref()),
     })

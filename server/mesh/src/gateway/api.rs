@@ -11,6 +11,7 @@ mod deployment;
 mod features;
 mod hosts;
 mod rule;
+mod service_routes;
 mod status;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ use crate::view::{INGRESS_GATEWAY_SERVICE, View, in_namespace, selects};
 use crate::workload::{Role, Workload};
 
 pub use hosts::{chains, destinations, hosts, routes_of};
+pub use service_routes::ServiceRoutes;
 pub use status::intents;
 
 /// The GatewayClass whose Gateways share the cluster's ingress gateway.
@@ -167,7 +169,7 @@ impl<'a> ManagedGateway<'a> {
         if route_kinds(listener).is_empty() {
             Some((
                 "UnsupportedProtocol",
-                format!("Protocol {protocol} is not supported; use HTTP, HTTPS or TLS"),
+                format!("Protocol {protocol} is not supported; use HTTP, HTTPS, TLS or TCP"),
             ))
         } else if RESERVED_PORTS.contains(&port) {
             Some((
@@ -210,7 +212,10 @@ impl<'a> ManagedGateway<'a> {
                 "Listener {} uses {} on the same port",
                 other.name, other.protocol
             );
-            match other.protocol == "HTTP" || listener.protocol == "HTTP" {
+            match [other, listener]
+                .iter()
+                .any(|it| ["HTTP", "TCP"].contains(&it.protocol.as_str()))
+            {
                 true => Some(("ProtocolConflict", message)),
                 false => {
                     (other.hostname == listener.hostname).then_some(("HostnameConflict", message))
@@ -256,6 +261,7 @@ fn route_kinds(listener: &Listener) -> &'static [&'static str] {
     match listener.protocol.as_str() {
         "HTTP" | "HTTPS" => &["HTTPRoute", "GRPCRoute"],
         "TLS" => &["TLSRoute"],
+        "TCP" => &["TCPRoute"],
         _ => &[],
     }
 }

@@ -6,7 +6,9 @@ use crate::authentication;
 use crate::authorization;
 use crate::filters::{self, Context};
 use crate::mesh_config::{ForwardClientCertDetails, Normalization};
-use crate::proto::{ads, boolean, core, duration, extensions, hcm, http_filter, no_timeout, route};
+use crate::proto::{
+    ads, boolean, core, duration, extensions, hcm, http_filter, no_timeout, route, uint,
+};
 use crate::view::View;
 use crate::workload::Workload;
 
@@ -82,8 +84,15 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
     ));
     use options::ForwardClientCertDetails as Forwarded;
     let normalization = view.mesh.path_normalization.normalization;
+    let overrides = view.overrides(manager.workload);
+    let limits = filters::header_limits(view, manager.workload, context, manager.port);
     let topology = &view.mesh.default_config.gateway_topology;
-    let client_certificates = match (manager.class, topology.forward_client_cert_details) {
+    let client_certificates = match (
+        manager.class,
+        overrides
+            .forward_client_cert_details
+            .unwrap_or(topology.forward_client_cert_details),
+    ) {
         (ListenerClass::Outbound, _) => Forwarded::Sanitize,
         (ListenerClass::Inbound, _) => Forwarded::AppendForward,
         (_, ForwardClientCertDetails::Sanitize) => Forwarded::Sanitize,
@@ -118,7 +127,9 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
             _ => options::PathWithEscapedSlashesAction::KeepUnchanged as i32,
         },
         xff_num_trusted_hops: match manager.class {
-            ListenerClass::Gateway => topology.num_trusted_proxies,
+            ListenerClass::Gateway => overrides
+                .num_trusted_proxies
+                .unwrap_or(topology.num_trusted_proxies),
             ListenerClass::Outbound | ListenerClass::Inbound => 0,
         },
         forward_client_cert_details: client_certificates as i32,
@@ -131,9 +142,9 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
                 ..options::SetCurrentClientCertDetails::default()
             }
         }),
-        http_protocol_options: view
-            .mesh
-            .accepts_http10()
+        http_protocol_options: overrides
+            .http10
+            .unwrap_or(view.mesh.accepts_http10())
             .then(|| core::Http1ProtocolOptions {
                 accept_http_10: true,
                 ..core::Http1ProtocolOptions::default()
@@ -143,16 +154,17 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
             ..options::UpgradeConfig::default()
         }],
         server_name: match manager.class {
-            ListenerClass::Gateway => "istio-envoy".to_owned(),
+            ListenerClass::Inbound | ListenerClass::Gateway => "istio-envoy".to_owned(),
             _ => String::new(),
         },
-        server_header_transformation: match manager.class {
-            ListenerClass::Inbound => options::ServerHeaderTransformation::PassThrough as i32,
-            _ => options::ServerHeaderTransformation::Overwrite as i32,
-        },
+        proxy_100_continue: true,
+        max_request_headers_kb: limits.kib.and_then(uint),
         local_reply_config: replies,
-        common_http_protocol_options: (manager.class == ListenerClass::Gateway).then(|| {
+        common_http_protocol_options: (manager.class == ListenerClass::Gateway
+            || limits.count.is_some())
+        .then(|| {
             core::HttpProtocolOptions {
+                max_headers_count: limits.count.and_then(uint),
                 // Close idle connections on a gateway after one hour, so that connections from external clients that
                 // have disappeared do not stay open forever.
                 idle_timeout: duration(std::time::Duration::from_secs(3600)),

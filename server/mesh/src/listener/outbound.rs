@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use trireme_xds::metadata::{DNS_CAPTURE_PORT, DNS_LISTENER, set_dns_names};
+
 use super::service_port::{ServicePort, tcp_chains};
 use super::tcp::single;
 use super::{
@@ -58,6 +60,13 @@ pub fn outbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource
         }
     }
     let mut listeners = vec![virtual_outbound(view, scope)];
+    listeners.extend(
+        scope
+            .key
+            .overrides
+            .dns_capture
+            .then(|| dns_names(view, scope)),
+    );
     listeners.extend(entries.into_values().map(|entry| build(view, scope, entry)));
     super::finish(view, workload, ListenerClass::Outbound, listeners)
 }
@@ -193,11 +202,13 @@ fn add_service_ports(
                         )
                 })
                 .map(|it| Some(it.address.clone()));
-            let second = service
+            let is_by_ip = by_address && !service.address().contains('/');
+            let others = service
                 .addresses
-                .get(1)
-                .filter(|_| by_address && service.families.len() > 1);
-            let each = each.chain(second.cloned().map(Some));
+                .iter()
+                .skip(1)
+                .filter(|it| is_by_ip && !it.contains('/'));
+            let each = each.chain(others.cloned().map(Some));
             for bind in needs_service_listener
                 .then_some(None)
                 .into_iter()
@@ -429,5 +440,26 @@ fn virtual_outbound(view: &View, scope: &Scope) -> pb::Listener {
     };
     listener.filter_chains = vec![loop_guard.build()];
     listener.default_filter_chain = Some(default_chain.build());
+    listener
+}
+
+/// Returns a listener that only carries the table for DNS capture. Because the table arrives with the other listeners, a
+/// name never resolves before its address can be served.
+fn dns_names(view: &View, scope: &Scope) -> pb::Listener {
+    let mut listener = base(
+        DNS_LISTENER,
+        "127.0.0.1",
+        DNS_CAPTURE_PORT.into(),
+        core::TrafficDirection::Outbound,
+    );
+    unbound(&mut listener);
+    listener.filter_chains.push(
+        Chain {
+            filters: vec![single(view, BLACK_HOLE)],
+            ..Chain::default()
+        }
+        .build(),
+    );
+    set_dns_names(&mut listener.metadata, &crate::dns_capture::names(scope));
     listener
 }

@@ -191,6 +191,14 @@ fn may_capture(context: &Context<'_>, routing: &Routing, subnets: &[String]) -> 
 }
 
 fn default_tcp_proxy(context: &Context<'_>, service_port: &ServicePort<'_>) -> pb::Filter {
+    if let Some(filter) =
+        context
+            .scope
+            .service_routes
+            .tcp(context, service_port.service, service_port.port)
+    {
+        return filter;
+    }
     let port = match service_port.service.ports.as_slice() {
         [single] => single.number,
         _ => service_port.port.number,

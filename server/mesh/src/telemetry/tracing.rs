@@ -36,7 +36,11 @@ pub fn of(
         .tracing
         .first()
         .map(String::as_str);
-    let mut percent = view.mesh.default_config.tracing.sampling;
+    let mut percent = view
+        .overrides(workload)
+        .sampling
+        .map(|it| f64::from(it.min(1_000_000)) / 10_000.0)
+        .or(view.mesh.default_config.tracing.sampling);
     let (mut is_off, mut tags) = (false, &BTreeMap::<String, CustomTag>::new());
     for one in levels
         .iter()

@@ -2,6 +2,7 @@
 //! ServiceAccounts that it generates for Gateways.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde_json::Value;
 use trireme_controllers::ObjectKey;
@@ -25,6 +26,7 @@ pub struct GatewayApi {
     http_routes: Typed<Route>,
     grpc_routes: Typed<Route>,
     tls_routes: Typed<Route>,
+    tcp_routes: Typed<Route>,
     /// All Deployments, Services and ServiceAccounts in the cluster. They are tracked to detect whether the name of an
     /// object to be generated for a Gateway is already taken. The value is the full object if it was generated for a
     /// Gateway, and `None` otherwise.
@@ -35,14 +37,15 @@ pub struct GatewayApi {
 
 impl GatewayApi {
     /// Returns all routes, each with its kind.
-    pub fn routes(&self) -> Vec<(&'static Kind, &Route)> {
+    pub fn routes(&self) -> Vec<(&'static Kind, &Arc<Route>)> {
         let all = [
             (kinds::HTTP_ROUTE, &self.http_routes),
             (kinds::GRPC_ROUTE, &self.grpc_routes),
             (kinds::TLS_ROUTE, &self.tls_routes),
+            (kinds::TCP_ROUTE, &self.tcp_routes),
         ];
         all.into_iter()
-            .flat_map(|(kind, routes)| routes.values().map(move |it| (kind, it.as_ref())))
+            .flat_map(|(kind, routes)| routes.values().map(move |it| (kind, it)))
             .collect()
     }
 
@@ -74,6 +77,7 @@ impl GatewayApi {
             "HTTPRoute" => store_object(&mut self.http_routes, key, read(kind, key, value)?),
             "GRPCRoute" => store_object(&mut self.grpc_routes, key, read(kind, key, value)?),
             "TLSRoute" => store_object(&mut self.tls_routes, key, read(kind, key, value)?),
+            "TCPRoute" => store_object(&mut self.tcp_routes, key, read(kind, key, value)?),
             _ => false,
         };
         // Always recompute conditions, because `observedGeneration` must follow any change to the spec.

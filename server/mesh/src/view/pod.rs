@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 use trireme_model::ambient::{self, PROXY_CONTAINER};
+use trireme_model::istio::proxy_config::{OVERRIDES_ANNOTATION, Overrides};
 
 use crate::locality::{LOCALITY_LABEL, Locality};
+use crate::workload::Workload;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Pod {
@@ -36,6 +38,8 @@ pub struct Pod {
     pub intercepted_ports: Option<BTreeSet<u32>>,
     /// The inbound ports whose traffic bypasses the pod's mesh proxy, from the `excludeInboundPorts` annotation.
     pub excluded_ports: BTreeSet<u32>,
+    /// Boxed because few pods have any.
+    pub overrides: Option<Box<Overrides>>,
 }
 
 /// The pod annotations that list which inbound ports are intercepted, and which are excluded from interception.
@@ -101,6 +105,8 @@ impl Pod {
             second_address: status.and_then(|it| Some(it.pod_ips.as_ref()?.get(1)?.ip.clone())),
             ports,
             labels: Arc::new(labels),
+            overrides: annotation(OVERRIDES_ANNOTATION)
+                .and_then(|text| serde_json::from_str(text).ok()),
         }
     }
 
@@ -165,4 +171,14 @@ pub fn canonical(labels: &BTreeMap<String, String>, workload: &str) -> (String, 
             "latest",
         ),
     )
+}
+
+impl super::View {
+    /// Returns the proxy settings in which a workload differs from the MeshConfig.
+    pub fn overrides(&self, workload: &Workload) -> Overrides {
+        self.pods
+            .get(&workload.key())
+            .and_then(|pod| pod.overrides.as_deref().copied())
+            .unwrap_or_default()
+    }
 }

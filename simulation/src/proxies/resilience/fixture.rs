@@ -105,6 +105,7 @@ fn listener(address: SocketAddr, filter: Filter) -> Listener {
         default_filter_chain: None,
         buffer_limit_bytes: 1 << 20,
         connection_limit: None,
+        dns_names: Default::default(),
         access_logs: Vec::new(),
         origin: None,
     }

@@ -37,8 +37,9 @@ const KEEPALIVE_MINUTES: u64 = 10;
 
 pub fn cases() -> Vec<Case> {
     vec![
-        expect_continue("100-continue", "/"),
-        expect_continue("100-continue without a route", "/elsewhere"),
+        expect_continue("100-continue", "/", false),
+        expect_continue("proxied 100-continue without a route", "/elsewhere", true),
+        expect_continue("100-continue without a route", "/elsewhere", false),
         cancelled(101),
         // Cancel 300 long-running HTTP/2 streams. That many cancellations would exceed the rapid reset limit if the
         // streams were new.
@@ -143,12 +144,17 @@ async fn connections_made(fixture: &Fixture, expected: u64) -> Result<Value> {
 }
 
 /// Creates a case in which the client sends the body only after the proxy's 100 (Continue).
-fn expect_continue(name: &str, target: &'static str) -> Case {
-    let configuration = |scope: &CaseScope| {
+fn expect_continue(name: &str, target: &'static str, is_proxied: bool) -> Case {
+    let configuration = move |scope: &CaseScope| {
         let mut route = route_to(scope, "a", json!({}));
         route["match"] = json!({ "path": "/" });
         Resources {
-            listeners: vec![http(scope, any_host(json!([route])), vec![], json!({}))],
+            listeners: vec![http(
+                scope,
+                any_host(json!([route])),
+                vec![],
+                json!({ "proxy_100_continue": is_proxied }),
+            )],
             clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
             ..Resources::default()
         }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use super::{Connection, EARLY_RESET_WINDOW, FrameError, NewRequest, PartialHeaders, Role};
-use crate::h1::head::take_expect_continue;
+use crate::h1::head::expects_continue;
 use crate::h2::frame::{self, Head, Reason, flag, kind, setting};
 use crate::h2::message::{Block, MessageError};
 use crate::h2::stream::Lost;
@@ -273,6 +273,10 @@ impl Connection {
         } else {
             let response = block.response(&stream.method).map_err(malformed)?;
             if response.status.is_informational() {
+                if response.status == StatusCode::CONTINUE {
+                    stream.pending_continue = true;
+                    stream.wake();
+                }
                 if end_stream || !stream.informational() {
                     return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
                 }
@@ -304,7 +308,7 @@ impl Connection {
         if self.open >= self.options.max_streams {
             return Err(FrameError::Stream(stream_id, Reason::REFUSED_STREAM));
         }
-        let mut request = match block.request(self.options.connect_protocol) {
+        let request = match block.request(self.options.connect_protocol) {
             Ok(request) => request,
             Err(MessageError::Malformed(_)) => {
                 return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
@@ -323,15 +327,10 @@ impl Connection {
                 };
             }
         };
-        if take_expect_continue(&mut request.headers) && !end_stream {
-            let out = &mut self.transport.output;
-            let at = frame::begin_headers(out);
-            self.encoder.begin(out);
-            self.encoder.status(out, StatusCode::CONTINUE);
-            frame::finish_headers(out, at, stream_id, false);
-        }
+
         let mut stream = self.stream(request.method.clone());
         stream.remaining = request.length;
+        stream.pending_continue = !end_stream && expects_continue(&request.headers);
         if end_stream && !stream.check_length(0, true) {
             return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
         }

@@ -15,6 +15,9 @@ use crate::{ObjectKey, host};
 pub struct AnyRoute<'a> {
     pub kind: &'static Kind,
     pub object: &'a Route,
+    /// Whether the route is evaluated for a Service parent. Its backends then need no ReferenceGrant, because clients
+    /// call them with their own identity.
+    pub in_mesh: bool,
 }
 
 /// Returns the route kinds that a listener accepts.
@@ -53,7 +56,11 @@ impl<'a> AnyRoute<'a> {
         view.api
             .routes()
             .into_iter()
-            .map(|(kind, object)| AnyRoute { kind, object })
+            .map(|(kind, object)| AnyRoute {
+                kind,
+                object,
+                in_mesh: false,
+            })
     }
 
     pub fn reference(self) -> String {
@@ -160,7 +167,11 @@ impl<'a> AnyRoute<'a> {
                 format!("{} {} is not a Service", referenced.kind, referenced.name),
             ));
         }
-        let key = resolve_reference(view, self.kind.kind(), self.object.namespace(), referenced)?;
+        let namespace = self.object.namespace();
+        let key = match self.in_mesh {
+            true => ObjectKey::new(referenced.namespace_or(namespace), &referenced.name),
+            false => resolve_reference(view, self.kind.kind(), namespace, referenced)?,
+        };
         let number = referenced.port.unwrap_or_default();
         let service = view.registry.for_source(Origin::Kubernetes, &key).first();
         let Some(service) = service.filter(|it| it.port(number).is_some()) else {

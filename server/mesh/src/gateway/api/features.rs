@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::SHARED_CLASS;
 
-const COMMON_FEATURES: [&str; 34] = [
+const COMMON_FEATURES: [&str; 35] = [
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
@@ -37,6 +37,7 @@ const COMMON_FEATURES: [&str; 34] = [
     "HTTPRouteResponseHeaderModification",
     "HTTPRouteSchemeRedirect",
     "ReferenceGrant",
+    "TCPRoute",
     "TLSRoute",
     "TLSRouteModeMixed",
     "TLSRouteModeTerminate",

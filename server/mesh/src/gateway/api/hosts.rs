@@ -154,25 +154,7 @@ pub fn chains(
     };
     let mut chains = Vec::new();
     for (route, names) in attached(view, gateway, listener) {
-        let backends = route
-            .object
-            .spec
-            .rules
-            .iter()
-            .flat_map(|it| &it.backend_refs);
-        let destinations = backends
-            .filter(|it| it.weight > 0)
-            .map(|it| RouteDestination {
-                destination: route
-                    .destination(view, &it.to)
-                    .unwrap_or_else(|_| rule::invalid_backend()),
-                weight: it.weight as i32,
-            });
-        let last = weighted(
-            context,
-            &destinations.collect::<Vec<_>>(),
-            route.object.name(),
-        );
+        let last = tcp_proxy(route, context);
         let mut chain = Chain {
             filters: network_filters(view, context.workload, TcpPort::default(), last),
             transport_socket: server
@@ -186,11 +168,37 @@ pub fn chains(
         let namespace = route.object.namespace();
         for name in owned.filter(|it| owners.permits(view, namespace, it, server.port)) {
             let sni_chain = Chain {
-                server_names: vec![name.to_owned()],
+                server_names: Vec::from_iter(server.protocol.is_tls().then(|| name.to_owned())),
                 ..chain.clone()
             };
             chains.push((Receiver::Route(namespace.to_owned()), sni_chain));
         }
     }
     chains
+}
+
+/// Returns the filter that forwards connections to the backends of a TLSRoute or TCPRoute.
+pub(super) fn tcp_proxy(
+    route: AnyRoute<'_>,
+    context: &Context<'_>,
+) -> crate::proto::listener::Filter {
+    let backends = route
+        .object
+        .spec
+        .rules
+        .iter()
+        .flat_map(|it| &it.backend_refs);
+    let destinations = backends
+        .filter(|it| it.weight > 0)
+        .map(|it| RouteDestination {
+            destination: route
+                .destination(context.view, &it.to)
+                .unwrap_or_else(|_| rule::invalid_backend()),
+            weight: it.weight as i32,
+        });
+    weighted(
+        context,
+        &destinations.collect::<Vec<_>>(),
+        route.object.name(),
+    )
 }

@@ -42,6 +42,9 @@ pub fn unsupported_filter(rule: &Rule) -> Option<String> {
             filter.r#type
         ));
     }
+    if rule.filters.iter().any(|it| it.r#type == "ExternalAuth") {
+        return Some("filters of type ExternalAuth are not supported".to_owned());
+    }
     let extension = rule
         .filters
         .iter()
@@ -346,4 +349,10 @@ fn replacement(modifier: &PathModifier, prefix: &str) -> matcher::RegexMatchAndS
         pattern: Some(regex(&pattern)),
         substitution: format!("/{}", new.trim_start_matches('/').replace('\\', "%5C")),
     }
+}
+
+/// Describes the fields of the experimental channel that a rule is served without.
+pub fn ignored_fields(rule: &Rule) -> Option<String> {
+    (rule.retry.is_some() || rule.session_persistence.is_some())
+        .then(|| "retry and sessionPersistence have no effect, but their rule is served".to_owned())
 }

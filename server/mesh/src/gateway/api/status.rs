@@ -366,6 +366,14 @@ fn dropped_rules(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
                 .rules
                 .iter()
                 .filter_map(rule::unsupported_filter)
+                .chain(
+                    route
+                        .object
+                        .spec
+                        .rules
+                        .iter()
+                        .filter_map(rule::ignored_fields),
+                )
                 .chain(rejected)
                 .collect()
         },
@@ -395,13 +403,21 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
     let before = list(&writer.before()["parents"]);
     let is_managed = |it: &Value| it["controllerName"] == CONTROLLER;
     let mut managed = object.spec.parent_refs.iter().filter_map(|parent| {
-        let gateway = ManagedGateway::lookup(view, &route.gateway(parent)?)?;
-        let rejection = route.rejection(view, gateway.object, parent).or_else(|| not_owned(view, &gateway, route));
+        let route = AnyRoute { in_mesh: parent.is_service(), ..route };
+        let rejection = if route.in_mesh {
+            super::service_routes::resolve_parent(view, route.kind, object, parent).err()
+        } else {
+            let gateway = ManagedGateway::lookup(view, &route.gateway(parent)?)?;
+            route.rejection(view, gateway.object, parent).or_else(|| not_owned(view, &gateway, route))
+        };
         let dropped = Some(dropped_rules(mesh, route)).filter(|it| !it.is_empty() && rejection.is_none());
         let unresolved = route.backends().find_map(|it| route.destination(view, it).err());
         let mut conditions = vec![true_unless("Accepted", rejection), true_unless("ResolvedRefs", unresolved)];
         conditions.extend(dropped.map(|it| ("PartiallyInvalid", true, ("UnsupportedValue", format!("Dropped Rule: {}", it.join("; "))))));
-        let parent = json!(parent);
+        let group = &parent.group;
+        let mut parent = json!(parent);
+        // An omitted group would default to the Gateway API's.
+        parent["group"] = json!(group);
         let existing = before.iter().find(|it| is_managed(it) && it["parentRef"] == parent);
         Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": writer.conditions(existing, conditions)}))
     });
