@@ -2,7 +2,7 @@
 
 import { assign } from './live.js';
 
-const REQUEST_TIMEOUT_MS = 20_000;
+export const REQUEST_TIMEOUT_MS = 20_000;
 
 export const session = { token: sessionStorage.getItem('token'), user: null, rejection: null };
 
@@ -29,8 +29,11 @@ export async function send(path, { method, body, accept = 'application/json', si
   const { token } = session;
   const headers = { accept };
   if (token) headers.authorization = `Bearer ${token}`;
-  if (body) headers['content-type'] = method === 'PATCH' ? 'application/merge-patch+json' : 'application/json';
-  const response = await fetch(path, { method, headers, signal, cache: 'no-store', body: body && JSON.stringify(body) });
+  // A string body is YAML.
+  const isYaml = typeof body === 'string';
+  if (isYaml) headers['content-type'] = 'application/yaml';
+  else if (body) headers['content-type'] = method === 'PATCH' ? 'application/merge-patch+json' : 'application/json';
+  const response = await fetch(path, { method, headers, signal, cache: 'no-store', body: isYaml ? body : body && JSON.stringify(body) });
   if (response.ok) return response;
   if (response.status === 401 && token === session.token && (token || session.user)) {
     const rejection = session.user ? 'Your session has expired.' : 'The token is invalid or has expired.';

@@ -6,14 +6,17 @@ import { eventTable, eventsOf } from './events.js';
 import { toneOfCondition } from './health.js';
 import { linkTo, linkToReference, pathOf } from './kinds.js';
 import { objectTable } from './list.js';
-import { use } from './live.js';
 import { logs } from './logs.js';
 import { badge, card, empty, detailList, heading, loaded, tabs } from './components.js';
 import { containers, podDiagnostics } from './pod.js';
 import { link, route } from './route.js';
 import { shell } from './shell.js';
-import { isAuthorized, objects, once, poll } from './watch.js';
-import { age, bytes, quantity } from './format.js';
+import { trafficHistory } from './history.js';
+import { manifest } from './manifest.js';
+import { specCards } from './summaries.js';
+import { nameOf, usage } from './usage.js';
+import { isAuthorized, objects, poll } from './watch.js';
+import { age, bytes, cores, quantity, sum } from './format.js';
 
 const chips = (texts = []) => texts.map((text) => h('span.chip', text));
 const pairs = (map) => Object.entries(map ?? {}).map((pair) => pair.join('='));
@@ -55,6 +58,15 @@ function podsOf(kind, { metadata, spec }) {
   return labelSelector && { labelSelector };
 }
 
+/** Describes the current usage of a pod or node, or of all pods that an object selects. */
+function usageOf(object, { id }, pods) {
+  const { namespace, labels } = object.metadata;
+  const all = id === 'pods' || id === 'nodes'
+    ? [usage(id, namespace, pairs(labels).join())?.get(nameOf(object))]
+    : [...((pods && usage('pods', namespace, pods.labelSelector)?.values()) || [])];
+  return all[0] && `CPU ${cores(sum(all, (it) => it.cpu))}, memory ${bytes(sum(all, (it) => it.memory))}`;
+}
+
 function summary(object, kind) {
   const { namespace, creationTimestamp, deletionTimestamp, finalizers, ownerReferences, labels } = object.metadata;
   const { conditions } = object.status;
@@ -69,28 +81,16 @@ function summary(object, kind) {
         Deletion: deletionTimestamp && badge('wait', finalizers?.length ? `waiting for ${finalizers.join(', ')}` : 'terminating'),
         Owner: ownerReferences?.map((it) => h('a', { href: linkToReference({ ...it, namespace }) }, `${it.kind} ${it.name} `)),
         ...(isWorkload(kind) ? workloadDetails(object) : DETAILS_BY_KIND[kind.id]?.(object)),
+        Usage: usageOf(object, kind, pods),
         Labels: chips(pairs(labels)),
       })),
       Array.isArray(conditions) && conditions.length > 0 && card('Conditions', conditions.map(condition))),
     kind.id === 'pods' && containers(object),
     pods && card('Pods', objectTable('pods', namespace, pods)),
+    isWorkload(kind) && ['received', 'sent'].map((side) => trafficHistory(side, namespace, object.metadata.name)),
+    specCards(object, kind),
     card('Events', eventTable(eventsOf(object), { ofOne: true })),
   ];
-}
-
-function manifest({ metadata: { namespace, name, resourceVersion } }, kind) {
-  const path = pathOf(kind.id, namespace, name);
-  const latest = once(path, { accept: 'application/yaml', key: resourceVersion });
-  const rendered = use(`manifest ${path}`);
-  const line = (text) => {
-    const [, indent, key, rest] = /^([\s-]*)([\w./-]+:(?= |$))?(.*)$/s.exec(text);
-    return h('', indent, h('span.key', key), rest, '\n');
-  };
-  if (latest.value && latest.value !== rendered.text) {
-    const lines = latest.value.replace(/^ {2}managedFields:\n( {2}[- ] .*\n)*/m, '').split('\n');
-    Object.assign(rendered, { text: latest.value, value: h('pre.text', { tabindex: 0 }, lines.map(line)) });
-  }
-  return h('.card.fill', loaded(rendered.value ? rendered : latest, (text) => text));
 }
 
 /**

@@ -4,6 +4,7 @@ import { h } from './dom.js';
 import { eventTable, eventsIn } from './events.js';
 import { total, trafficOf } from './metrics.js';
 import { isUnhealthy, toneOfFailures, toneOfRow } from './health.js';
+import { trafficHistory } from './history.js';
 import { linkTo, pathOf } from './kinds.js';
 import { badge, card, empty, heading, loaded, meter } from './components.js';
 import { link, route } from './route.js';
@@ -15,6 +16,8 @@ import { age, bytes, cores, count, duration, percent, quantity, rate, sum } from
 const MAX_UNHEALTHY = 8;
 const MAX_NODES = 8;
 const MAX_DOTS = 120;
+/** The share of failed requests from which a service needs attention. */
+const MIN_FAILURES = 0.01;
 
 const isReady = (node) => node.status?.conditions?.some((it) => it.type === 'Ready' && it.status === 'True') ?? false;
 
@@ -37,15 +40,26 @@ function requests({ found }) {
   return [rate(all.rate), toneOfFailures(all.failures), `${percent(all.failures)} errors · p95 ${duration(all.p95)}`];
 }
 
-function unhealthyPods(pods) {
+function failingServices(namespace) {
+  const flows = (trafficOf(namespace).value?.found.rows ?? []).filter((row) => !row.tcp);
+  const all = [...Map.groupBy(flows, (row) => row.service || row.destination.name)].map(([host, own]) => ({ host, ...total(own) }));
+  const line = (it) =>
+    h('a.line', { href: link(['traffic'], { q: it.host.split('.')[0] }) },
+      h('span.grow', h('span.quiet', 'Service '), it.host.replace(/\.svc\..*/, '') || 'unknown'),
+      badge(toneOfFailures(it.failures), `${percent(it.failures)} errors`), h('span.quiet', rate(it.rate)));
+  return all.filter((it) => it.failures >= MIN_FAILURES).sort((a, b) => b.failures - a.failures).map(line);
+}
+
+function problems(pods, services) {
   const all = pods.filter(isUnhealthy).sort((a, b) => (toneOfRow(b) === 'bad') - (toneOfRow(a) === 'bad'));
-  if (!all.length) return empty('No pending or failing pods');
+  if (!all.length && !services.length) return empty('No pending or failing pods, and no failing services');
   const line = (pod) =>
     h('a.line', { href: linkTo('pods', pod.metadata) },
       h('span.grow', h('span.quiet', `${pod.metadata.namespace} / `), pod.metadata.name),
       badge(toneOfRow(pod), pod.cells.Status === 'Running' ? `${pod.cells.Ready} ready` : pod.cells.Status),
       h('span.quiet', age(pod.metadata.creationTimestamp)));
-  return [all.slice(0, MAX_UNHEALTHY).map(line), moreLink(all.length - MAX_UNHEALTHY, link(['pods'], { 'sort-pods': 'Status' }))];
+  const serviceLines = [services.slice(0, MAX_UNHEALTHY), moreLink(services.length - MAX_UNHEALTHY, link(['traffic']))];
+  return [serviceLines, all.slice(0, MAX_UNHEALTHY).map(line), moreLink(all.length - MAX_UNHEALTHY, link(['pods'], { 'sort-pods': 'Status' }))];
 }
 
 const moreLink = (number, href) => number > 0 && h('a.line.quiet', { href }, `and ${number.toLocaleString('en')} more`);
@@ -87,7 +101,8 @@ export function overview() {
       tile('Nodes', 'nodes', nodes, (all) => healthSummary(all, isReady, 'not ready')),
       tile('Pods', 'pods', pods, (all) => healthSummary(all, (it) => !isUnhealthy(it), 'pending or failing')),
       tile('Mesh requests', 'traffic', trafficOf(ns), requests)),
-    h('.pair', card('Needs attention', loaded(pods, unhealthyPods)), !nodes.error && card('Nodes', loaded(nodes, (all) => nodeList(all, pods.value ?? [])))),
+    h('.pair', card('Needs attention', loaded(pods, (all) => problems(all, failingServices(ns)))), !nodes.error && card('Nodes', loaded(nodes, (all) => nodeList(all, pods.value ?? [])))),
+    trafficHistory('sent', ns) || trafficHistory('received', ns),
     card('Warnings', warnings(ns, pods.value ?? [])),
   ];
 }

@@ -11,6 +11,7 @@ use trireme_xds::report::{
     truncated,
 };
 
+use crate::history::{History, Step, current_minute};
 use crate::tap::Taps;
 use crate::traces::Store;
 use crate::traffic::Window;
@@ -28,6 +29,7 @@ pub struct ProxyIdentity {
 #[derive(Default)]
 pub struct State {
     pub traffic: Window,
+    pub history: History,
     pub taps: Taps,
     pub traces: Store,
     last_query_s: u64,
@@ -116,6 +118,13 @@ impl Hub {
 
     pub fn ingest(&self, proxy: &ProxyIdentity, report: Report) {
         self.with(|state, now_s| {
+            if report.received.or(report.sent).is_some() {
+                let [received, sent] =
+                    [report.received, report.sent].map(Option::unwrap_or_default);
+                state
+                    .history
+                    .record(&proxy.workload, Step { received, sent }, current_minute());
+            }
             for mut flow in report.flows.into_iter().take(MAX_FLOWS) {
                 proxy.attribute(&mut flow.way);
                 state.traffic.add(flow, now_s);

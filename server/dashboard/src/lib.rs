@@ -20,6 +20,7 @@
 #![forbid(unsafe_code)]
 
 mod files;
+mod history;
 mod hub;
 mod placement;
 mod query;

@@ -13,6 +13,7 @@ use trireme_model::kinds::POD;
 use trireme_model::status::Status;
 use trireme_xds::report::{Call, Filter, MAX_TEXT_BYTES};
 
+use crate::history::{self, Timeline, current_minute};
 use crate::hub::Hub;
 use crate::tap::{Tap, Tapped};
 use crate::traces::{self, MAX_TRACES, Search, TraceHit};
@@ -113,6 +114,16 @@ impl Query {
         hub.query(|state, now_s| state.traffic.observe(self.text("namespace"), now_s))
     }
 
+    fn history(&self, hub: &Hub) -> Timeline {
+        hub.query(|state, _| {
+            state.history.query(
+                self.text("namespace"),
+                self.text("workload"),
+                current_minute(),
+            )
+        })
+    }
+
     fn tap(&self, hub: &Hub) -> Result<Tapped, Status> {
         let [user, id, namespace, workload, pod] =
             ["user", "id", "namespace", "workload", "pod"].map(|name| self.text(name).to_owned());
@@ -175,6 +186,14 @@ pub async fn handle(
                 .fan_out(query.traffic(hub)?, &query.peer_path(endpoint))
                 .await;
             json(parts.map(Traffic::of))
+        }
+        "history" => {
+            query.allow_only(&["namespace", "workload"])?;
+            api.permits(user, "list", POD, "", &namespace)?;
+            let parts = servers
+                .fan_out(query.history(hub), &query.peer_path(endpoint))
+                .await;
+            json(parts.map(|parts| history::sum(&parts, current_minute())))
         }
         "tap" => {
             query.allow_only(&[
@@ -243,6 +262,7 @@ pub async fn handle(
 fn partial_result(hub: &Hub, endpoint: &str, query: &Query) -> Result<Vec<u8>, Status> {
     match endpoint {
         "traffic" => json(query.traffic(hub)?),
+        "history" => json(query.history(hub)),
         "tap" => json(query.tap(hub)?),
         "traces" => json(query.traces(hub)?),
         "spans" => json(query.spans(hub)),

@@ -12,10 +12,11 @@ mod monitoring;
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::ChildGuard;
 use e2e::cluster::trireme;
 use e2e::{Cluster, Kubectl, Rest, isolation};
 
@@ -26,16 +27,6 @@ struct Shop {
     cluster: Cluster,
     kubectl: Kubectl,
     admin: Rest,
-}
-
-/// A child process that is killed when dropped.
-struct ChildGuard(Child);
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 impl Shop {

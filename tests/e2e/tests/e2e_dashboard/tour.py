@@ -40,6 +40,8 @@ def overview_links_to_scheduling_failure(page):
     page.wait_for(".tile", r"/s[1-9]\d*% errors")
     page.wait_for(".row", "FailedScheduling")
     page.wait_for(".machine", "CPU.*Memory")
+    page.wait_for("a.line", r"Service web.shop\d+% errors")
+    page.wait_for(".chart", r"Errorspeak [1-9]")
     assert "token" not in page.value("location.href")
     page.screenshot(PICTURES / "dashboard-overview.png")
     page.click("a.line", "reports")
@@ -117,6 +119,56 @@ def terminal_handles_split_escape_sequences(page):
             return screen.lines.map((cells) => cells.map(([it]) => it).join('').trimEnd()).join('|');
         }})""")
         assert actual == expected, (written, actual)
+
+
+def summarizes_objects(page):
+    page.go("/virtualservices.networking.istio.io/shop/catalog")
+    page.wait_for(".card", r"HTTP routes.*canary.*catalog \(v1\) \d+%")
+    page.go(f"/pods/shop/{visitor()}")
+    page.wait_for("dl", r"UsageCPU \d+")
+    page.wait_for(".card", "Volumes.*configMap kube-root-ca.crt.*read-only")
+    page.go("/deployments.apps/istio-system/istio-ingressgateway")
+    page.wait_for(".card", "Volumes")
+    page.go("/deployments.apps/shop/catalog-v1")
+    page.wait_for(".card", "Requests received in the last hour")
+
+
+def edits_yaml_after_a_dry_run(page):
+    def review(old, new):
+        page.wait_for("textarea")
+        page.value(f"""(it => {{
+            it.value = it.value.replace({json.dumps(old)}, {json.dumps(new)});
+            it.dispatchEvent(new Event('input'));
+        }})(document.querySelector('textarea'))""")
+        page.click("button", "Review changes")
+
+    def stored():
+        return kubectl("-n shop get configmap edited -o jsonpath={.data.colour}")
+
+    kubectl("-n shop create configmap edited --from-literal colour=red --from-literal resourceVersion=<b>x</b>")
+    page.go("/configmaps/shop/edited")
+    page.wait_for(".card", "Datacolourred.*<b>x</b>")
+    page.click(".tabs a", "YAML")
+    page.click("button", "Edit")
+    review("kind:", "typo: 1\nkind:")
+    page.wait_for(".notice", "unknown field.*typo")
+    review("typo: 1\n", "")
+    page.wait_for(".empty", "No changes")
+    page.click("button", "Back")
+    review("colour: red", "colour: blue")
+    page.wait_for(".change.bad", "colour: red")
+    page.wait_for(".change.good", "colour: blue")
+    assert stored() == "red"
+    page.click("button", "Save")
+    page.wait_for_absent("pre", "colour: red")
+    assert stored() == "blue"
+
+    page.click("button", "Edit")
+    kubectl("-n shop label configmap edited by=another")
+    review("colour: blue", "colour: green")
+    page.wait_for(".notice", "has been modified")
+    assert "green" in page.value("document.querySelector('textarea').value")
+    assert stored() == "blue"
 
 
 def scales_workload(page):
@@ -213,6 +265,8 @@ if __name__ == "__main__":
         step(keyboard_opens_logs_and_shell, browser)
         step(terminal_handles_split_escape_sequences, browser)
         step(scales_workload, browser)
+        step(summarizes_objects, browser)
+        step(edits_yaml_after_a_dry_run, browser)
         step(token_is_limited_to_its_namespace, browser)
         with Browser(FILES, with_certificate=True) as cert_browser:
             step(client_certificate_is_rejected_cross_origin, cert_browser)
