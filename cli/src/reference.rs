@@ -37,6 +37,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     ("ISTIO_META_CLUSTER_ID", "proxy", "Cluster name in telemetry. Default: `Kubernetes`."),
     ("ISTIO_META_WORKLOAD_NAME", "proxy", "Workload name in telemetry."),
     ("ISTIO_META_LOCALITY", "proxy", "Locality of the pod, as `region/zone/subzone`."),
+    ("ISTIO_META_DNS_CAPTURE", "proxy", "If `true`, a sidecar answers DNS queries on port 15053."),
     ("HOSTNAME", "proxy", "Value of `%HOSTNAME%` in format strings."),
     ("PROXY_CONCURRENCY", "proxy", "Default for `--concurrency`."),
     ("PROXY_LOG", "proxy", "Log level: `error`, `warn`, `info`, `debug` or `trace`."),

@@ -12,6 +12,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use trireme_identity::CERTIFICATE_LIFETIME;
 use trireme_model::cidr::IpRange;
+use trireme_model::components::Component;
 use trireme_model::heartbeat::GRACE_PERIOD;
 use trireme_server::backup::Schedule;
 use trireme_server::{
@@ -76,6 +77,15 @@ pub struct Options {
     /// DNS domain of the cluster (first server only)
     #[arg(long, default_value = "cluster.local")]
     cluster_domain: String,
+    /// Built-in components to disable, comma-separated: ingress-gateway, egress-gateway, load-balancer, local-storage,
+    /// metrics-api, gateway-api. Their default objects are deleted. Use the same value on all servers
+    #[arg(
+        long,
+        value_name = "COMPONENTS",
+        env = "TRIREME_DISABLE",
+        value_delimiter = ','
+    )]
+    disable: Vec<Component>,
     /// Raft heartbeat interval in milliseconds; at most half of --election-ms
     #[arg(long, default_value_t = HEARTBEAT_MIN_MS, value_parser = clap::value_parser!(u64).range(HEARTBEAT_MIN_MS..))]
     heartbeat_ms: u64,
@@ -164,6 +174,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         cluster_cidr: options.cluster_cidr,
         service_cidr: options.service_cidr,
         cluster_domain: options.cluster_domain,
+        disabled: options.disable,
         nodes: NodeOptions {
             grace_period: Duration::from_secs(options.node_monitor_grace_seconds),
             cidr_mask_size: options.node_cidr_mask_size,

@@ -102,6 +102,7 @@ impl Renewal {
                 && let Err(error) = self.renew(next.as_deref()).await
             {
                 failed = true;
+                trireme_node::count_renewal_errors(1);
                 tracing::error!(
                     error = format!("{error:#}"),
                     "failed to renew the node certificate; retrying"

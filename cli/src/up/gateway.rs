@@ -3,6 +3,7 @@
 use anyhow::Result;
 use serde_json::Value;
 use trireme_client::Client;
+use trireme_model::components::Component;
 use trireme_model::kinds;
 
 use super::ready::{self, poll_until};
@@ -19,6 +20,12 @@ pub async fn wait(
     state: &State,
     report: &impl Fn(String),
 ) -> Result<Option<String>> {
+    if [Component::IngressGateway, Component::LoadBalancer]
+        .iter()
+        .any(|it| state.disabled.contains(&it.to_string()))
+    {
+        return Ok(None);
+    }
     match client.get(kinds::DEPLOYMENT, NAMESPACE, NAME).await {
         Err(error) if error.is_not_found() => return Ok(None),
         _ => {}

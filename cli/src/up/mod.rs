@@ -22,6 +22,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
+use trireme_model::components::Component;
 
 use crate::audit::Audit;
 use crate::{connect, down, status};
@@ -53,6 +54,15 @@ pub struct Options {
     /// Do not deploy the sample application
     #[arg(long)]
     no_sample: bool,
+    /// Built-in components to disable, comma-separated: ingress-gateway, egress-gateway, load-balancer, local-storage,
+    /// metrics-api, gateway-api. Their default objects are deleted
+    #[arg(
+        long,
+        value_name = "COMPONENTS",
+        env = "TRIREME_DISABLE",
+        value_delimiter = ','
+    )]
+    disable: Vec<Component>,
     #[command(flatten)]
     audit: Audit,
 }
@@ -120,6 +130,9 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         if let Some(path) = flag {
             *saved = Some(path.canonicalize()?);
         }
+    }
+    if !options.disable.is_empty() {
+        state.disabled = options.disable.iter().map(Component::to_string).collect();
     }
     if let Some(audit) = options.audit.absolute()? {
         state.audit = Some(audit);
@@ -205,6 +218,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         .collect();
     let authentication_config = state.authentication_config.clone();
     let audit = state.audit.clone();
+    let disabled = state.disabled.clone();
     let files = [
         (Role::Node, "--registries", state.registries.clone()),
         (Role::Node, "--resolv-conf", state.resolv_conf.clone()),
@@ -223,6 +237,9 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         }
         let cgroup_root = cgroup_roots.remove(name).unwrap_or_default();
         let mut arguments = arguments(machine, &first, &servers, &cgroup_root, &files);
+        if machine.role == Role::Server {
+            arguments.extend(disabled.iter().map(|name| format!("--disable={name}")));
+        }
         if let (Role::Server, Some(audit)) = (machine.role, &audit) {
             arguments.extend(audit.arguments(name));
         }

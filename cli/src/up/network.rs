@@ -66,6 +66,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
         forwarding_was_on: None,
         registries: None,
         audit: None,
+        disabled: Vec::new(),
         resolv_conf: None,
         authentication_config: None,
         id,

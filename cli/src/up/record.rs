@@ -112,6 +112,7 @@ mod tests {
             forwarding_was_on: None,
             registries: None,
             audit: None,
+            disabled: Vec::new(),
             resolv_conf: None,
             authentication_config: None,
         };

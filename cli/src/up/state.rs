@@ -79,6 +79,9 @@ pub struct State {
     pub authentication_config: Option<PathBuf>,
     /// Audit logging flags that `trireme up` passes to every server.
     pub audit: Option<Audit>,
+    /// The names of the disabled components.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disabled: Vec<String>,
 }
 
 /// Locks the cluster in `data` against other `up` and `down` commands until the guard is dropped.

@@ -24,6 +24,7 @@ use hyper::upgrade::OnUpgrade;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
+use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_model::aggregation::RequestError;
 use trireme_model::kinds::API_SERVICE;
 use trireme_model::status::Status;
@@ -158,6 +159,18 @@ impl Aggregation {
             _watcher: spawn_watch_cache(store.clone(), API_SERVICE.prefix(None), sender),
             store,
             egress,
+        }
+    }
+
+    pub fn encode_metrics(&self, encoder: &mut Encoder<'_>) {
+        let help = "1 if the backend of the APIService `name` is unavailable, otherwise 0.";
+        let mut family =
+            encoder.family("aggregator_unavailable_apiservice", MetricType::Gauge, help);
+        for remote in self.remotes() {
+            family.sample(
+                &Labels::of("name", &remote.name),
+                u8::from(!remote.is_available),
+            );
         }
     }
 

@@ -1,53 +1,15 @@
 //! API server metrics in the Prometheus text format, using kube-apiserver's names where they exist.
 
 mod replica;
+mod requests;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
 
-use trireme_metrics::{Encoder, Family, Labels, MetricType};
+use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_raft::Replica;
 
-/// Upper bounds of the latency histogram, in seconds.
-const BUCKETS: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0];
-/// Maximum number of series of the request counter, which has the labels verb, resource and code. All kinds and
-/// subresources, combined with all verbs and the usual response codes, need fewer than 1,000 series. Beyond the limit,
-/// requests are counted under the resource `other`.
-const MAX_SERIES: usize = 4096;
-
-#[derive(Default)]
-struct Histogram {
-    /// Observations per bucket, not cumulative.
-    counts: [u64; BUCKETS.len()],
-    sum_seconds: f64,
-    total: u64,
-}
-
-impl Histogram {
-    fn add(&mut self, elapsed: Duration) {
-        let seconds = elapsed.as_secs_f64();
-        self.sum_seconds += seconds;
-        self.total += 1;
-        if let Some(bucket) = BUCKETS.iter().position(|bound| seconds <= *bound) {
-            self.counts[bucket] += 1;
-        }
-    }
-
-    fn write(&self, family: &mut Family<'_>, labels: &Labels) {
-        let buckets = BUCKETS.into_iter().zip(self.counts);
-        family.histogram(labels, buckets, self.sum_seconds, self.total);
-    }
-}
-
-#[derive(Default)]
-struct Series {
-    requests: BTreeMap<(&'static str, String, u16), u64>,
-    latency: BTreeMap<&'static str, Histogram>,
-    /// Latency by webhook name and by whether the call succeeded.
-    webhooks: BTreeMap<(String, bool), Histogram>,
-}
+pub(crate) use requests::{RequestMetrics, ResourceLabels};
 
 /// A function that writes metrics of the program that embeds the API server.
 type ExtraMetrics = Box<dyn Fn(&mut Encoder<'_>) + Send + Sync>;
@@ -55,7 +17,7 @@ type ExtraMetrics = Box<dyn Fn(&mut Encoder<'_>) + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct Metrics {
     pub extra: OnceLock<ExtraMetrics>,
-    rows: Mutex<Series>,
+    pub requests: RequestMetrics,
     connections: Arc<AtomicI64>,
     watchers: Arc<AtomicI64>,
     watch_events: AtomicU64,
@@ -92,37 +54,6 @@ impl Metrics {
     pub fn count_listed_objects(&self, count: usize) {
         self.listed_objects
             .fetch_add(count as u64, Ordering::Relaxed);
-    }
-
-    pub fn record(&self, verb: &'static str, resource: &str, code: u16, elapsed: Duration) {
-        let Ok(mut rows) = self.rows.lock() else {
-            return;
-        };
-        let full = rows.requests.len() >= MAX_SERIES;
-        let key = (verb, resource.to_owned(), code);
-        match rows.requests.get_mut(&key) {
-            Some(count) => *count += 1,
-            None if full => {
-                *rows
-                    .requests
-                    .entry((verb, "other".to_owned(), code))
-                    .or_default() += 1
-            }
-            None => {
-                rows.requests.insert(key, 1);
-            }
-        }
-        rows.latency.entry(verb).or_default().add(elapsed);
-    }
-
-    pub fn record_webhook(&self, name: &str, succeeded: bool, elapsed: Duration) {
-        let Ok(mut rows) = self.rows.lock() else {
-            return;
-        };
-        let key = (name.to_owned(), succeeded);
-        if rows.webhooks.len() < MAX_SERIES || rows.webhooks.contains_key(&key) {
-            rows.webhooks.entry(key).or_default().add(elapsed);
-        }
     }
 
     pub fn render(&self, replica: &Replica) -> String {
@@ -193,6 +124,18 @@ impl Metrics {
                 u64::from(status.leader.is_some()),
             ),
             (
+                "etcd_server_has_leader",
+                "The same as `trireme_raft_has_leader`.",
+                MetricType::Gauge,
+                u64::from(status.leader.is_some()),
+            ),
+            (
+                "etcd_server_is_leader",
+                "The same as `trireme_raft_is_leader`.",
+                MetricType::Gauge,
+                u64::from(status.leader == Some(status.id)),
+            ),
+            (
                 "trireme_raft_voters",
                 "Number of voting Raft members.",
                 MetricType::Gauge,
@@ -226,39 +169,6 @@ impl Metrics {
                 .family(name, MetricType::Gauge, help)
                 .sample(&Labels::new(), value);
         }
-        let Ok(rows) = self.rows.lock() else {
-            return;
-        };
-        let mut family = encoder.family(
-            "apiserver_request_total",
-            MetricType::Counter,
-            "Number of completed API requests.",
-        );
-        for ((verb, resource, code), count) in &rows.requests {
-            let labels = Labels::new()
-                .with("verb", verb)
-                .with("resource", resource)
-                .with("code", &code.to_string());
-            family.sample(&labels, count);
-        }
-        let mut family = encoder.family(
-            "apiserver_request_duration_seconds",
-            MetricType::Histogram,
-            "Time until the response headers are sent.",
-        );
-        for (verb, histogram) in &rows.latency {
-            histogram.write(&mut family, &Labels::new().with("verb", verb));
-        }
-        let mut family = encoder.family(
-            "apiserver_admission_webhook_admission_duration_seconds",
-            MetricType::Histogram,
-            "Duration of admission webhook calls, including those that failed or timed out.",
-        );
-        for ((webhook, succeeded), histogram) in &rows.webhooks {
-            let labels = Labels::new()
-                .with("name", webhook)
-                .with("answered", &succeeded.to_string());
-            histogram.write(&mut family, &labels);
-        }
+        self.requests.encode(encoder);
     }
 }

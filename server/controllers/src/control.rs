@@ -78,6 +78,8 @@ pub struct Configuration {
     pub additional_cidrs: Vec<IpRange>,
     /// Prefix length of each node's IPv4 pod CIDR.
     pub node_cidr_prefix: u8,
+    /// Whether to run the load balancer controller.
+    pub load_balancer: bool,
     /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
     pub ipv6: Option<Ipv6>,
 }
@@ -90,6 +92,7 @@ impl Default for Configuration {
             additional_cidrs: Vec::new(),
             node_cidr_prefix: 24,
             ipv6: None,
+            load_balancer: true,
         }
     }
 }
@@ -120,7 +123,7 @@ pub trait Controller: Send + Sync {
 
 /// Returns all built-in controllers.
 pub fn controllers(configuration: &Configuration) -> Vec<Box<dyn Controller>> {
-    vec![
+    let mut all: Vec<Box<dyn Controller>> = vec![
         Box::new(deployment::DeploymentController),
         Box::new(replicaset::ReplicaSetController),
         Box::new(replicationcontroller::ReplicationManager),
@@ -174,7 +177,9 @@ pub fn controllers(configuration: &Configuration) -> Vec<Box<dyn Controller>> {
         Box::new(resourceclaim::ResourceClaimController),
         Box::new(resourceclaimrelease::ResourceClaimReleaseController),
         Box::new(devicetaint::DeviceTaintEvictionController),
-    ]
+    ];
+    all.retain(|it| configuration.load_balancer || it.name() != trireme_model::metallb::CONTROLLER);
+    all
 }
 
 /// Returns true if the namespace exists and is not terminating.

@@ -58,8 +58,10 @@ impl MetricsPoller {
         if !namespaces.is_empty() {
             let (client, api, queries) = (client.clone(), api.clone(), metric_queries(view));
             self.running.spawn(async move {
-                let (pods, adapter_metrics) =
-                    tokio::join!(measure(client, namespaces), query_adapters(api, queries));
+                let (pods, adapter_metrics) = tokio::join!(
+                    measure(client, &api, namespaces),
+                    query_adapters(api.clone(), queries)
+                );
                 Usage {
                     pods,
                     query_adapters: adapter_metrics,
@@ -80,10 +82,22 @@ impl MetricsPoller {
 
 /// Returns the metrics of all pods in these namespaces. If listing a namespace's metrics fails, the namespace is
 /// omitted, and its autoscalers then report missing metrics.
-async fn measure(client: Client, namespaces: BTreeSet<String>) -> BTreeMap<ObjectKey, PodUsage> {
+async fn measure(
+    client: Client,
+    api: &Api,
+    namespaces: BTreeSet<String>,
+) -> BTreeMap<ObjectKey, PodUsage> {
     let lists = namespaces.into_iter().map(|namespace| {
         let client = client.clone();
         async move {
+            // An installed metrics-server takes precedence. Without its response, try the built-in API.
+            let path = format!("namespaces/{namespace}/pods");
+            if let Some(Ok(list)) = api
+                .fetch_from_group(kinds::POD_METRICS.group(), &path, &[])
+                .await
+            {
+                return list["items"].as_array().cloned().unwrap_or_default();
+            }
             let options = ListOptions {
                 namespace: Some(namespace),
                 ..ListOptions::default()
@@ -137,7 +151,7 @@ fn values(list: &Value) -> Vec<(String, i64)> {
 
 fn read(pod: &Value) -> Option<(ObjectKey, PodUsage)> {
     let until: Timestamp = pod["timestamp"].as_str()?.parse().ok()?;
-    let window: f64 = pod["window"].as_str()?.strip_suffix('s')?.parse().ok()?;
+    let window: SignedDuration = pod["window"].as_str()?.parse().ok()?;
     let amounts = |container: &Value| {
         let usage = container["usage"].as_object()?;
         let milli = |(resource, amount): (&String, &Value)| {
@@ -150,7 +164,7 @@ fn read(pod: &Value) -> Option<(ObjectKey, PodUsage)> {
     let containers = pod["containers"].as_array()?.iter().filter_map(amounts);
     let usage = PodUsage {
         until,
-        window: SignedDuration::try_from_secs_f64(window).ok()?,
+        window,
         containers: containers.collect(),
     };
     Some((ObjectKey::new(meta::namespace(pod), meta::name(pod)), usage))

@@ -5,6 +5,7 @@
 //! The loop has its own thread, and the writes have their own runtime, so that neither delays API requests.
 
 mod fair_queue;
+pub mod metrics;
 mod standby;
 mod work_queue;
 
@@ -106,6 +107,7 @@ pub struct ControlLoop {
     /// every change triggers a new pass, so without the pause the scheduler would starve all other work of CPU.
     scheduler_paused_until: Instant,
     metrics_poller: MetricsPoller,
+    pending_pods: metrics::PendingPods,
 }
 
 /// Propagates a task's panic to the caller. A panic is a bug, and the process must not keep running while one of its
@@ -127,18 +129,22 @@ impl ControlLoop {
         mut view: View,
     ) -> ControlLoop {
         view.set_node_grace_period(node_grace_period.try_into().unwrap_or_default());
+        let controllers = trireme_controllers::controllers(configuration);
+        let queue =
+            WorkQueue::new(Instant::now()).with_metrics(controllers.iter().map(|it| it.name()));
         ControlLoop {
             executor,
             heartbeats,
             inherited: Vec::new(),
             view,
             view_revision: 0,
-            controllers: trireme_controllers::controllers(configuration),
-            queue: WorkQueue::new(Instant::now()),
+            controllers,
+            queue,
             running: JoinSet::new(),
             running_binding_plans: 0,
             scheduler_paused_until: Instant::now(),
             metrics_poller: MetricsPoller::default(),
+            pending_pods: Default::default(),
         }
     }
 
@@ -230,6 +236,7 @@ impl ControlLoop {
             }
         }
         self.heartbeats.set_node_count(None);
+        metrics::QUEUE_DEPTH.clear();
         self.running.shutdown().await;
         self.metrics_poller.stop().await;
     }
@@ -283,6 +290,9 @@ impl ControlLoop {
     fn enqueue(&mut self, kind: &Kind, transition: &Transition) -> bool {
         let mut is_affected = false;
         let (before, after) = (transition.before.as_ref(), transition.after.as_ref());
+        if kind == kinds::POD {
+            self.pending_pods.observe(transition);
+        }
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER && before.is_none() {
             self.metrics_poller.poll_now();
         }
@@ -376,6 +386,7 @@ impl ControlLoop {
         let start = Instant::now();
         let mut plan = scheduler::plan(&self.view, rand::random());
         let mut pause = start.elapsed();
+        metrics::record_scheduling_round(&plan, pause);
         if self.queue.is_busy() {
             pause = pause.max(MAX_BUSY_SCHEDULER_PAUSE.min(pause * BUSY_SCHEDULER_PAUSE_FACTOR));
         }

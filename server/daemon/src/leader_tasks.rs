@@ -8,6 +8,7 @@ use trireme_api::Api;
 use trireme_client::{Client, ClientConfig, JoinToken};
 use trireme_dashboard::SharedView;
 use trireme_identity::CertificateAuthority;
+use trireme_model::components::Component;
 use trireme_raft::Replica;
 use trireme_xds_server::MeshSource;
 
@@ -29,6 +30,7 @@ pub struct LeaderInputs {
     pub mesh_changes: tokio::sync::watch::Receiver<u64>,
     pub heartbeats: Arc<HeartbeatService>,
     pub nodes: NodeOptions,
+    pub disabled: Vec<Component>,
     pub shared_view: SharedView,
 }
 
@@ -151,6 +153,7 @@ async fn run_leader_tasks(
         ipv6: identity.ipv6.parse().ok(),
         additional_cidrs: inputs.nodes.additional_cidrs,
         node_cidr_prefix: inputs.nodes.cidr_mask_size,
+        load_balancer: !inputs.disabled.contains(&Component::LoadBalancer),
     };
     let user = trireme_api::Identity::new(
         format!("system:server:{}", identity.name),

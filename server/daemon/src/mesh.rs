@@ -110,7 +110,14 @@ async fn list_and_watch(
         return error.to_string();
     }
     let revision = replica.revision();
-    let kinds = Mesh::watched();
+    let served = api.upgrade().map(|api| api.kinds());
+    let mut kinds = Mesh::watched().to_vec();
+    kinds.retain(|kind| {
+        served
+            .as_ref()
+            .is_none_or(|it| it.is_built_in(kind.group(), kind.plural()))
+    });
+    drop(served);
     let mut watch = match stored::watch(replica, revision) {
         Ok(watch) => watch,
         Err(error) => return error,
@@ -120,7 +127,7 @@ async fn list_and_watch(
         source.restart();
     }
     // Proxies receive no configuration until `complete` is called, so the list can be applied in parts.
-    for &kind in kinds {
+    for &kind in &kinds {
         if let Err(error) = load(replica, source, kind, revision, slice).await {
             return error;
         }

@@ -54,6 +54,8 @@ impl DaemonMetrics {
                 .sample(&Labels::new(), value);
         }
         self.write_certificates(encoder);
+        crate::control_loop::metrics::encode(encoder);
+        trireme_client::metrics::encode(encoder);
     }
 
     fn write_certificates(&self, encoder: &mut Encoder<'_>) {

@@ -14,6 +14,7 @@ use trireme_api::{ApiConfig, GrpcServices, Limits};
 use trireme_client::JoinToken;
 use trireme_dashboard::{Dashboard, SharedView};
 use trireme_identity::{OptionalClientAuth, ReloadableCertificate};
+use trireme_model::components::Component;
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::heartbeats_server::HeartbeatsServer;
 use trireme_proto::v1::mesh_server::MeshServer;
@@ -94,6 +95,7 @@ pub struct ServerOptions {
     pub service_cidr: Option<String>,
     pub cluster_domain: String,
     pub nodes: NodeOptions,
+    pub disabled: Vec<Component>,
     pub timing: Timing,
     /// How long a revision stays readable, for resuming watches and paginated lists.
     pub history: Duration,
@@ -251,7 +253,8 @@ pub async fn run(
             node_tls: Arc::new(node_tls(client_tls.clone())),
             service_account_key_pem,
             server_addresses: vec![],
-            mesh_gateways: true,
+            add_ons: true,
+            disabled: options.disabled.clone(),
             extra_grpc: services,
             open_grpc_methods: ANONYMOUS_METHODS.map(str::to_owned).to_vec(),
             client_verifier: Some(client_auth.clone()),
@@ -297,6 +300,7 @@ pub async fn run(
         mesh_changes: conditions,
         heartbeats,
         nodes: options.nodes,
+        disabled: options.disabled,
         shared_view,
     };
     tracing::info!(

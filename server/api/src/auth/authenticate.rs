@@ -210,3 +210,8 @@ fn bootstrap_identity(
     let groups = stored.and_then(|stored| bootstrap::groups(&stored, id, secret, clock::now()));
     Ok(groups.map(|groups| Identity::new(format!("system:bootstrap:{id}"), groups)))
 }
+
+pub(crate) fn seconds_until_expiry(certificate: &[u8]) -> Option<i64> {
+    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
+    Some(certificate.validity().not_after.timestamp() - crate::request::clock::now().as_second())
+}

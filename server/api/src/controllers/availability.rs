@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use trireme_metrics::Labels;
 use trireme_model::aggregation::{self, AVAILABLE, AvailableCondition};
 use trireme_model::kinds::{API_SERVICE, ENDPOINT_SLICE, SERVICE, set_definition_condition};
 use trireme_model::status::Status;
@@ -92,6 +93,14 @@ async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
             all_available &= condition.status == "True";
             if condition.is_reported(api_service) {
                 continue;
+            }
+            if condition.status != "True" && aggregation::is_available(api_service) {
+                let labels = Labels::of("name", &target.name).with("reason", condition.reason);
+                registry
+                    .metrics
+                    .requests
+                    .api_service_outages
+                    .add(&labels, 1);
             }
             update_condition(caller, target, api_service.clone(), &condition).await
         };

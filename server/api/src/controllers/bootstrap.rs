@@ -2,6 +2,8 @@
 
 mod classes;
 mod component_roles;
+mod disable;
+mod dns;
 mod gateways;
 mod rbac_reconcile;
 mod roles;
@@ -11,6 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use trireme_model::components::Component;
 use trireme_model::istio::host_ownership::{ENFORCE, MODE_ANNOTATION, SETTINGS_NAMESPACE};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
@@ -40,8 +43,9 @@ pub(crate) struct BootstrapConfig {
     pub cluster_domain: String,
     /// The endpoints of the `kubernetes` Service.
     pub server_addresses: Vec<SocketAddr>,
-    /// Whether to create the mesh's ingress and egress gateways.
-    pub mesh_gateways: bool,
+    /// Whether to create the objects that only a cluster with nodes needs: the mesh's gateways and the DNS Service.
+    pub add_ons: bool,
+    pub disabled: Vec<Component>,
 }
 
 /// Returns the bootstrap objects. Namespaces come first, because other objects are created in them.
@@ -93,11 +97,16 @@ pub(crate) async fn ensure(
         identity: &identity,
     };
     let mut all = objects();
-    if config.mesh_gateways {
-        all.extend(gateways::objects(
-            config.service_network,
-            &config.cluster_domain,
-        ));
+    if config.add_ons {
+        all.extend(gateways::settings());
+        for (component, objects) in
+            gateways::objects(config.service_network, &config.cluster_domain)
+        {
+            match config.disabled.contains(&component) {
+                true => _ = disable::remove(&caller, &objects).await,
+                false => all.extend(objects),
+            }
+        }
     }
     let served = registry.crds.kinds();
     for mut object in all {
@@ -130,8 +139,19 @@ pub(crate) async fn ensure(
             rbac_reconcile::reconcile(&caller, &role).await?;
         }
     }
-    classes::ensure(&caller, config.mesh_gateways).await?;
+    classes::ensure(&caller, config).await?;
     service_cidr::ensure(&caller, config.service_network).await?;
+    // A webhook or a full Service CIDR can fail these steps, which must not keep the controllers from starting.
+    if config.add_ons
+        && let Err(error) = dns::ensure(&caller, config.service_network).await
+    {
+        tracing::warn!(%error, "failed to create the kube-dns Service");
+    }
+    if config.disabled.contains(&Component::LoadBalancer)
+        && let Err(error) = disable::withdraw_addresses(&caller).await
+    {
+        tracing::warn!(%error, "failed to withdraw the addresses of the disabled load balancer");
+    }
     publish_servers(registry, config.service_network, &config.server_addresses).await
 }
 

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use serde_json::{Value, json};
+use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_model::aggregation::documents;
 use trireme_model::kinds::Kinds;
 use trireme_model::status::Status;
@@ -64,7 +65,32 @@ pub(crate) async fn serve(
         Route::Metrics => {
             let mut text = handler.metrics.render(handler.registry.store.replica())
                 + &handler.flow_control.render();
+            let mut encoder = Encoder::new(&mut text);
+            handler.registry.aggregation.encode_metrics(&mut encoder);
+            trireme_metrics::process::encode(&mut encoder, GIT_VERSION, |path| {
+                std::fs::read_to_string(path).ok()
+            });
             text.extend(handler.auditor.audit().map(|audit| audit.metrics()));
+            Ok(respond::bytes(
+                StatusCode::OK,
+                "text/plain; version=0.0.4",
+                text,
+            ))
+        }
+        Route::HealthMetrics => {
+            let (mut text, health) = (String::new(), handler.registry.store.health().await);
+            let mut encoder = Encoder::new(&mut text);
+            let mut family = encoder.family(
+                "kubernetes_healthcheck",
+                MetricType::Gauge,
+                "1 if the check passes.",
+            );
+            for check in Check::ALL {
+                family.sample(
+                    &Labels::of("name", check.as_str()).with("type", "readyz"),
+                    u8::from(health.problem(check).is_none()),
+                );
+            }
             Ok(respond::bytes(
                 StatusCode::OK,
                 "text/plain; version=0.0.4",

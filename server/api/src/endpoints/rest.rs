@@ -20,6 +20,7 @@ use crate::endpoints::streaming::Streaming;
 use crate::endpoints::{list_body, nonresource, proxy, stream_proxy, transform, watch_body};
 use crate::filters::flowcontrol::{FlowControl, Permit};
 use crate::filters::{audit, flowcontrol};
+use crate::metrics::ResourceLabels;
 use crate::registry::verb::create::CreateRequest;
 use crate::registry::verb::list::{ListRequest, parse_match};
 use crate::registry::verb::patch::{ApplyRequest, PatchRequest, PatchType};
@@ -45,7 +46,7 @@ const PATCH_TYPES: &[&str] = &[
 /// classification and its audit event.
 struct RequestRecord {
     verb: &'static str,
-    resource: String,
+    resource: ResourceLabels,
     /// The API Priority and Fairness classification, if the request went through flow control.
     classification: Option<Arc<Classification>>,
     audit_entry: Option<audit::Entry>,
@@ -62,7 +63,13 @@ impl RequestRecord {
     ) -> Result<Permit, Status> {
         let arrival = flow_control.enqueue(caller.identity, info.verb, info.flow_target(), seats);
         self.classification = Some(arrival.classification.clone());
-        arrival.permit().await
+        arrival.permit().await.inspect_err(|status| {
+            caller
+                .registry
+                .metrics
+                .requests
+                .record_termination(&self.resource, status.code)
+        })
     }
 }
 
@@ -75,7 +82,7 @@ pub(crate) async fn handle(
     let name = audit::assign_id(&mut request);
     let mut record = RequestRecord {
         verb: "other",
-        resource: String::new(),
+        resource: ResourceLabels::default(),
         classification: None,
         audit_entry: None,
     };
@@ -90,6 +97,12 @@ pub(crate) async fn handle(
         ));
         audit::collect_annotations(dispatched).await
     };
+    if result.is_err() {
+        handler
+            .metrics
+            .requests
+            .record_termination(&record.resource, 504);
+    }
     let mut response = match result {
         Ok(Ok(response)) => response,
         Ok(Err(status)) => respond::failure(&status),
@@ -101,7 +114,7 @@ pub(crate) async fn handle(
             0,
         )),
     };
-    handler.metrics.record(
+    handler.metrics.requests.record(
         record.verb,
         &record.resource,
         response.status().as_u16(),
@@ -163,7 +176,7 @@ async fn dispatch(
     record.audit_entry = audit::begin(&handler.auditor, impersonator.as_ref(), &identity, &request);
     if let Some(remote) = handler.registry.aggregation.remote_for_path(&path) {
         record.verb = "connect";
-        record.resource = remote.name.clone();
+        record.resource = ResourceLabels::aggregated(&remote.name);
         let segments = route::segments(&path)?;
         segments
             .iter()
@@ -171,6 +184,12 @@ async fn dispatch(
         let info = RequestInfo::parse(&request, &segments);
         // A request that is proxied to an extension API server holds one API Priority and Fairness seat until the
         // response headers arrive. Long-running requests take no seat.
+        record.verb = [
+            "get", "list", "watch", "create", "update", "patch", "delete",
+        ]
+        .into_iter()
+        .find(|it| *it == info.verb)
+        .unwrap_or(record.verb);
         let _permit = match info.is_long_running() {
             true => None,
             false => Some(
@@ -231,10 +250,7 @@ async fn dispatch(
         }
         caller.authorize("get", &target, None).await?;
     }
-    record.resource = match target.subresource_name() {
-        "" => target.kind.plural().to_owned(),
-        part => format!("{}/{part}", target.kind.plural()),
-    };
+    record.resource = target.metric_labels();
     let params = Params::parse(request.uri().query());
     // Long-running requests have no timeout, and the query of a proxied request belongs to its backend.
     let is_stream = route::is_long_running(target.subresource_name());

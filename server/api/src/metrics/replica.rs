@@ -13,6 +13,7 @@ pub(super) fn write(encoder: &mut Encoder<'_>, replica: &Replica, status: &Repli
     write_health(encoder, replica, status);
     let measurements = replica.measurements();
     write_storage(encoder, &measurements);
+    trireme_raft::metrics::encode(encoder);
     write_network(encoder, &measurements, status);
 }
 
@@ -40,14 +41,17 @@ fn write_health(encoder: &mut Encoder<'_>, replica: &Replica, status: &ReplicaSt
 fn write_storage(encoder: &mut Encoder<'_>, measurements: &Measurements) {
     let bounds = SYNC_BUCKETS_MS.map(|bound_ms| bound_ms as f64 / 1000.0);
     let help = "Time taken to sync the Raft log to disk.";
-    encoder
-        .family("trireme_disk_fsync_duration_seconds", Histogram, help)
-        .histogram(
+    for name in [
+        "trireme_disk_fsync_duration_seconds",
+        "etcd_disk_wal_fsync_duration_seconds",
+    ] {
+        encoder.family(name, Histogram, help).histogram(
             &Labels::new(),
             bounds.into_iter().zip(measurements.sync_counts),
             measurements.sync_total.as_secs_f64(),
             measurements.sync_counts.iter().sum(),
         );
+    }
     for (name, kind, help, value) in [
         (
             "trireme_store_size_bytes",
@@ -60,6 +64,22 @@ fn write_storage(encoder: &mut Encoder<'_>, measurements: &Measurements) {
             Gauge,
             "The store quota, or 0 if there is none.",
             measurements.quota_bytes,
+        ),
+        (
+            "etcd_mvcc_db_total_size_in_bytes",
+            Gauge,
+            "The same as `trireme_store_size_bytes`.",
+            measurements.store_bytes,
+        ),
+        (
+            "etcd_server_quota_backend_bytes",
+            Gauge,
+            "The store quota, or the largest 64-bit integer if there is none.",
+            if measurements.quota_bytes == 0 {
+                u64::MAX
+            } else {
+                measurements.quota_bytes
+            },
         ),
         (
             "trireme_store_scrubs_total",

@@ -4,6 +4,7 @@ mod request_info;
 
 pub(crate) use request_info::RequestInfo;
 
+use crate::metrics::ResourceLabels;
 use percent_encoding::percent_decode_str;
 use trireme_model::kinds::{Kind, Kinds, Subresource};
 use trireme_model::status::Status;
@@ -20,6 +21,15 @@ pub(crate) struct Target {
 }
 
 impl Target {
+    pub fn metric_labels(&self) -> ResourceLabels {
+        ResourceLabels::new(
+            &self.kind,
+            self.subresource_name(),
+            self.namespace.is_some(),
+            !self.name.is_empty(),
+        )
+    }
+
     pub fn object(kind: &Kind, namespace: &str, name: &str) -> Target {
         Target {
             kind: kind.clone(),
@@ -82,6 +92,8 @@ pub(crate) enum Route {
     },
     Version,
     Metrics,
+    /// The results of the health checks, as metrics.
+    HealthMetrics,
     /// `/`, which lists the served paths.
     Index,
     /// The discovery path `/api`, which lists the versions of the core API group.
@@ -165,6 +177,7 @@ pub(crate) fn parse(kinds: &Kinds, path: &str) -> Result<Route, Status> {
         ["readyz", check @ ..] if is_health_check(check) => Ok(Route::Health { ready: true }),
         ["version"] => Ok(Route::Version),
         ["metrics"] => Ok(Route::Metrics),
+        ["metrics", "slis"] => Ok(Route::HealthMetrics),
         [".well-known", "openid-configuration"] => Ok(Route::TokenDiscovery),
         ["openid", "v1", "jwks"] => Ok(Route::TokenKeys),
         ["openapi", "v2"] => Ok(Route::OpenApiV2),

@@ -67,7 +67,7 @@ impl Api {
         let store = Store::new(config.replica, config.limits.max_object_bytes);
         let egress = Egress::new(store.clone(), config.node_tls);
         let metrics = Arc::new(Metrics::default());
-        let crds = Arc::new(CrdCache::start(store.clone()));
+        let crds = Arc::new(CrdCache::start(store.clone(), config.disabled.clone()));
         let aggregation = Aggregation::start(store.clone(), egress.clone());
         let authorizer = Arc::new(Authorizer::start(store.clone()));
         let authenticator = Arc::new(Authenticator::new(
@@ -123,7 +123,8 @@ impl Api {
                 service_network,
                 cluster_domain: config.cluster_domain.clone(),
                 server_addresses: config.server_addresses,
-                mesh_gateways: config.mesh_gateways,
+                add_ons: config.add_ons,
+                disabled: config.disabled,
             },
             mesh_jwks: MeshJwksClient {
                 store,

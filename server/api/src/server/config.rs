@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use trireme_identity::OptionalClientAuth;
+use trireme_model::components::Component;
 use trireme_raft::Replica;
 
 use crate::config::Limits;
@@ -24,8 +25,9 @@ pub struct ApiConfig {
     pub service_account_key_pem: String,
     /// The servers' addresses for in-cluster clients, published as the endpoints of the `kubernetes` Service.
     pub server_addresses: Vec<SocketAddr>,
-    /// Whether to create the mesh's ingress and egress gateways in `istio-system`.
-    pub mesh_gateways: bool,
+    /// Whether to create the objects that only a cluster with nodes needs: the mesh's gateways and the DNS Service.
+    pub add_ons: bool,
+    pub disabled: Vec<Component>,
     /// Additional gRPC services on the same port, such as `trireme.v1.Cluster`.
     pub extra_grpc: GrpcServices,
     /// gRPC methods that allow anonymous calls, such as `/trireme.v1.Cluster/Join`.

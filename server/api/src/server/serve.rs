@@ -164,6 +164,14 @@ async fn serve_tls(
         }
         verified.is_ok()
     });
+    if let Some(remaining) =
+        trusted_chain.and_then(|chain| authenticate::seconds_until_expiry(chain.first()?))
+    {
+        let metrics = &port.api.handler.metrics.requests;
+        metrics
+            .client_certificates
+            .observe(&Default::default(), remaining as f64);
+    }
     let identity = trusted_chain
         .and_then(|chain| chain.first())
         .map(|certificate| authenticate::from_certificate(certificate));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_model::Value;
+use trireme_model::components::Component;
 use trireme_model::kinds::custom::ParsedCrd;
 use trireme_model::kinds::{CUSTOM_RESOURCE_DEFINITION, Kinds};
 use trireme_model::status::Status;
@@ -31,11 +32,15 @@ pub(crate) struct CrdCache {
 
 impl CrdCache {
     /// Loads the CRDs from the local replica and starts watching them.
-    pub fn start(store: Store) -> CrdCache {
-        let kinds = watch::Sender::new(Kinds::built_in());
+    pub fn start(store: Store, disabled: Vec<Component>) -> CrdCache {
+        let kinds = watch::Sender::new(match disabled.is_empty() {
+            true => Kinds::built_in(),
+            false => Arc::new(Kinds::without(&disabled, []).0),
+        });
         let (sender, synced_revision) = watch::channel(0);
         let table = CrdWatcher {
             crds: BTreeMap::new(),
+            disabled,
             kinds: kinds.clone(),
             synced_revision: sender,
         };
@@ -89,6 +94,7 @@ impl CrdCache {
 
 /// The parsed CRDs, from which the served kinds are built.
 struct CrdWatcher {
+    disabled: Vec<Component>,
     crds: BTreeMap<Bytes, (Revision, Option<ParsedCrd>)>,
     kinds: watch::Sender<Arc<Kinds>>,
     synced_revision: watch::Sender<Revision>,
@@ -124,7 +130,8 @@ impl CrdWatcher {
     fn publish(&mut self, changed: bool, revision: Revision) {
         if changed {
             let crds = self.crds.values();
-            let (kinds, rejected) = Kinds::serving(crds.filter_map(|(_, it)| it.as_ref()));
+            let (kinds, rejected) =
+                Kinds::without(&self.disabled, crds.filter_map(|(_, it)| it.as_ref()));
             for error in rejected {
                 // A CRD is ignored if, for example, its kind is already built in, as Istio's kinds are.
                 tracing::debug!(%error, "ignoring a CRD because its kind cannot be added to the served API resources");

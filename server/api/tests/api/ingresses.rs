@@ -19,7 +19,7 @@ fn service(name: &str) -> Value {
 
 #[tokio::test]
 async fn default_ingress_class_is_created_once() {
-    let cluster = Cluster::with(|config| config.mesh_gateways = true).await;
+    let cluster = Cluster::with(|config| config.add_ons = true).await;
     let path = format!("{CLASSES}/trireme");
     let class = cluster.get(&path).await.ok();
     assert_eq!(class["spec"]["controller"], "trireme.dev/ingress");
@@ -144,7 +144,7 @@ async fn a_deleted_class_of_another_controller_is_recorded() {
 
 #[tokio::test]
 async fn a_deleted_gateway_class_is_not_created_again() {
-    let cluster = Cluster::with(|config| config.mesh_gateways = true).await;
+    let cluster = Cluster::with(|config| config.add_ons = true).await;
     let path = "/apis/gateway.networking.k8s.io/v1/gatewayclasses/istio";
     cluster.call("DELETE", path, Value::Null).await.ok();
     cluster.api.ensure_bootstrap().await.unwrap();

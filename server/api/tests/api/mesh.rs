@@ -396,7 +396,7 @@ async fn pods_are_injected_in_labelled_namespaces() {
 
 #[tokio::test]
 async fn every_cluster_has_its_gateways() {
-    let cluster = Cluster::with(|config| config.mesh_gateways = true).await;
+    let cluster = Cluster::with(|config| config.add_ons = true).await;
     let services = "/api/v1/namespaces/istio-system/services";
     let ingress = cluster
         .get(&format!("{services}/istio-ingressgateway"))

@@ -163,7 +163,18 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
             object: object_value(&updated),
         },
     );
-    intent.event = event;
+    let missing = old
+        .active
+        .iter()
+        .flatten()
+        .find(|it| jobs.iter().all(|job| job.metadata.uid != it.uid));
+    intent.event = event.or_else(|| {
+        Some(normal(
+            cron,
+            "MissingJob",
+            format!("Active job went missing: {}", missing?.name.as_ref()?),
+        ))
+    });
     Some(intent)
 }
 

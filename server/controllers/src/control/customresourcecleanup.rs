@@ -62,10 +62,11 @@ impl Controller for CrdFinalizerController {
         else {
             return plan;
         };
+        let overlaps = overlaps(view, definition);
         let watched = view.kinds().watchable();
         let custom_kind = watched
             .iter()
-            .find(|kind| kind.crd_name() == Some(key.name.as_str()));
+            .find(|kind| !overlaps && kind.crd_name() == Some(key.name.as_str()));
         let remaining = custom_kind
             .map(|kind| view.keys(kind, None))
             .unwrap_or_default();
@@ -73,7 +74,7 @@ impl Controller for CrdFinalizerController {
             delete(view, kind, &remaining, &mut plan);
         }
         let established = definition.is_condition_true("Established");
-        let overlaps = overlaps(view, definition);
+
         let deleted = definition.metadata.deletion_timestamp.as_ref();
         let since = deleted.map_or(view.now(), |at| at.0);
         let (status, reason, message) = if !remaining.is_empty() {
@@ -138,8 +139,7 @@ impl Controller for CrdFinalizerController {
 /// not be deleted with the CRD.
 fn overlaps(view: &View, definition: &CrdSummary) -> bool {
     let plural = definition.names["plural"].as_str().unwrap_or_default();
-    let served = view.kinds().find(&definition.group, "", plural);
-    served.is_some_and(|kind| !kind.is_from_crd())
+    view.kinds().is_built_in(&definition.group, plural)
 }
 
 /// Deletes the custom resources that are not already terminating.

@@ -2,7 +2,8 @@
 //!
 //! If an address pool applies to a Service, the Service gets its own IP from that pool. Otherwise the Service is
 //! exposed on the node IPs, which all such Services share. In that case, a node's IP is withdrawn when the node is
-//! lost, and a port that another Service already uses is rejected.
+//! lost, or when a pod on the node has one of the Service's ports as a host port. A port that another Service already
+//! uses is rejected.
 
 mod pool;
 mod ports;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service, ServiceSpec};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::metallb::{self, ADDRESS_FROM_POOL};
+use trireme_model::metallb::{self, ADDRESS_FROM_POOL, PORTS_ERROR};
 
 use super::nodelifecycle::ready_status;
 use super::servicecondition::{DesiredCondition, conditions};
@@ -23,11 +24,9 @@ use crate::key::ObjectKey;
 use crate::view::{Object, View, in_namespace};
 use pool::Allocation;
 
-const NAME: &str = "service-load-balancer-controller";
+const NAME: &str = metallb::CONTROLLER;
 /// Label that excludes a node from load balancers.
 const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// The type of the standard Kubernetes Service condition that reports ports that a load balancer could not expose.
-const PORTS_ERROR: &str = "LoadBalancerPortsError";
 /// The `loadBalancerClass` that exposes a Service on the node IPs even if address pools exist.
 const NODES_CLASS: &str = "trireme.io/nodes";
 /// Maximum number of nodes whose IPs a Service lists. Every agent receives the list and has a rule for each IP, so the
@@ -189,6 +188,7 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
                 let nodes = view.nodes().filter(|node| {
                     let name = name_of(node);
                     hosts.as_ref().is_none_or(|hosts| hosts.contains(name))
+                        && !ports::is_used_by_pod(view, service, name)
                 });
                 let families = backend::ip_families(service);
                 let addresses = nodes
@@ -248,7 +248,7 @@ impl Controller for LoadBalancerController {
             }
             return own.into_iter().collect();
         }
-        if kind == kinds::IP_ADDRESS_POOL {
+        if kind == kinds::IP_ADDRESS_POOL || ports::host_ports_changed(before, after) {
             return load_balancers(view).collect();
         }
         if kind == kinds::NAMESPACE {

@@ -89,6 +89,7 @@ impl<'a> CycleState<'a> {
     /// Updates this pod's topology spread and inter-pod affinity counts to simulate the preemption of the pod `other`
     /// on `node`. Pass `by` = -1 to remove `other`, and `by` = 1 to add it back.
     pub fn adjust(&mut self, cluster: &Cluster<'_>, other: &Pod, node: usize, by: i32) {
+        self.volumes.adjust(other, by);
         if self.hard_spread.iter().all(|it| it.has_label(node)) {
             for constraint in &mut self.hard_spread {
                 constraint.adjust(cluster, self.spec, other, node, by);

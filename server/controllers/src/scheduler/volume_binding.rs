@@ -66,7 +66,10 @@ pub(super) struct PodVolumes {
     binding_in_progress: bool,
     /// True if a PVC is bound to a PV that does not exist.
     lost: bool,
-    in_use: bool,
+    /// The pod's `ReadWriteOncePod` PVCs.
+    exclusive_claims: BTreeSet<ObjectKey>,
+    /// How often other pods use one of `exclusive_claims`.
+    exclusive_uses: i32,
     /// The nodes on which the pod's volumes would exceed a CSI driver's maximum number of volumes.
     nodes_over_limit: BTreeSet<String>,
     /// The names of the PVs that the current scheduling pass has already assigned to the PVCs of other pods.
@@ -176,8 +179,9 @@ impl PodVolumes {
                     && other.metadata.uid != pod.metadata.uid
             };
             if has_mode(claim, "ReadWriteOncePod") {
-                pod_volumes.in_use |= cluster.mounted.contains(&key)
-                    || view.pods_mounting(&key).any(|other| mounts_it(&other));
+                pod_volumes.exclusive_uses += i32::from(cluster.mounted.contains(&key))
+                    + view.pods_mounting(&key).filter(mounts_it).count() as i32;
+                pod_volumes.exclusive_claims.insert(key.clone());
             }
             if let Some(volume) = bound_volume(claim) {
                 pod_volumes.binding_in_progress |= phase_of(claim) != Some("Bound");
@@ -204,13 +208,22 @@ impl PodVolumes {
         pod_volumes
     }
 
+    /// Accounts for the removal (`by` is -1) or return (1) of another pod during preemption.
+    pub fn adjust(&mut self, other: &Pod, by: i32) {
+        let shared = self
+            .exclusive_claims
+            .iter()
+            .filter(|key| claims_of(other).any(|(claim, _)| claim == **key));
+        self.exclusive_uses += by * shared.count() as i32;
+    }
+
     /// Returns true if the pod's volumes do not restrict its placement.
     pub fn is_unconstrained(&self) -> bool {
         self.claim_error.is_none()
             && self.bound.is_empty()
             && self.unbound.is_empty()
             && self.nodes_over_limit.is_empty()
-            && !self.in_use
+            && self.exclusive_uses == 0
             && !self.lost
     }
 
@@ -219,7 +232,7 @@ impl PodVolumes {
         if self.is_unconstrained() {
             return Ok(());
         }
-        if self.in_use {
+        if self.exclusive_uses > 0 {
             return Err(Rejection::ClaimInUse);
         }
         let name = node.metadata.name.as_deref().unwrap_or_default();

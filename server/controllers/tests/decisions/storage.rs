@@ -431,3 +431,28 @@ fn pending_gang_does_not_count_towards_volume_limits() {
     }
     assert_eq!(node_or_message(&world, "single").unwrap(), "a");
 }
+
+#[test]
+fn higher_priority_pod_preempts_the_user_of_its_read_write_once_pod_claim() {
+    let mut world = world(5, &["a"]);
+    world
+        .create(
+            kinds::PERSISTENT_VOLUME_CLAIM,
+            claim("own", "local-path", &["ReadWriteOncePod"]),
+        )
+        .unwrap();
+    world
+        .create(kinds::POD, pod("low", &["own"], "10m"))
+        .unwrap();
+    world
+        .create(kinds::POD, pod("bystander", &[], "10m"))
+        .unwrap();
+    world.settle();
+    let mut high = pod("high", &["own"], "10m");
+    high["spec"]["priority"] = 1000.into();
+    world.create(kinds::POD, high).unwrap();
+    world.settle();
+    for name in ["high", "bystander"] {
+        assert_eq!(node_or_message(&world, name), Ok("a".to_owned()));
+    }
+}

@@ -10,9 +10,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trireme_metrics::Labels;
 use trireme_state::Revision;
 
 use super::fair_queue::{FairQueue, Stage, WorkItem};
+use super::metrics::{QUEUE_ADDS, QUEUE_DEPTH, QUEUE_DURATION};
 
 /// Maximum number of plans that one controller executes concurrently. Each plan sends several writes at a time, so this
 /// fills a batch of Raft entries. A controller whose writes hang does not hold up the others.
@@ -42,7 +44,9 @@ enum State {
     Batched {
         until: Instant,
     },
-    Ready,
+    Ready {
+        since: Instant,
+    },
     /// The item's plan is running, or the view does not include its writes yet. `requeue` applies afterwards.
     Writing {
         requeue: Option<Urgency>,
@@ -50,6 +54,8 @@ enum State {
 }
 
 pub struct WorkQueue {
+    /// The metric labels of each controller.
+    labels: Vec<Labels>,
     now: Instant,
     created_at: Instant,
     states: HashMap<WorkItem, State>,
@@ -78,6 +84,7 @@ impl WorkQueue {
         WorkQueue {
             now,
             created_at: now,
+            labels: Vec::new(),
             states: HashMap::new(),
             ready: FairQueue::default(),
             batched: VecDeque::new(),
@@ -91,6 +98,16 @@ impl WorkQueue {
             busy_until: now,
             in_progress: Default::default(),
             period_start: now,
+        }
+    }
+
+    /// Enables metrics, given the names of the controllers in order.
+    pub fn with_metrics<'a>(self, names: impl Iterator<Item = &'a str>) -> WorkQueue {
+        WorkQueue {
+            labels: names
+                .map(|name| Labels::of("name", name.trim_end_matches("-controller")))
+                .collect(),
+            ..self
         }
     }
 
@@ -117,7 +134,7 @@ impl WorkQueue {
     pub fn add(&mut self, item: WorkItem, urgency: Urgency) {
         match self.states.get_mut(&item) {
             Some(State::Writing { requeue }) => return *requeue = (*requeue).max(Some(urgency)),
-            Some(State::Ready) => return,
+            Some(State::Ready { .. }) => return,
             Some(State::Batched { .. }) if urgency == Urgency::MayBatch => return,
             Some(State::Batched { .. }) | None => {}
         }
@@ -129,7 +146,12 @@ impl WorkQueue {
             self.states.insert(item.clone(), State::Batched { until });
             self.batched.push_back((until, item));
         } else {
-            self.states.insert(item.clone(), State::Ready);
+            self.states
+                .insert(item.clone(), State::Ready { since: self.now });
+            if let Some(labels) = self.labels.get(item.0) {
+                QUEUE_ADDS.add(labels, 1);
+                QUEUE_DEPTH.add(labels, 1);
+            }
             let stage = match self.in_progress.iter().any(|it| it.contains(&item)) {
                 true => Stage::InProgress,
                 false => Stage::New,
@@ -202,7 +224,12 @@ impl WorkQueue {
         let item = self
             .ready
             .pop(|controller| has_slot(controller) && may_run(controller))?;
-        self.states.remove(&item);
+        if let Some(State::Ready { since }) = self.states.remove(&item)
+            && let Some(labels) = self.labels.get(item.0)
+        {
+            QUEUE_DEPTH.add(labels, -1);
+            QUEUE_DURATION.observe(labels, since.elapsed().as_secs_f64());
+        }
         Some(item)
     }
 

@@ -100,3 +100,17 @@ pub(super) fn creates_webhook_pod(review: &Review<'_>, client: &Value) -> bool {
         && LabelSelector::from_json(&serde_json::json!({ "matchLabels": selector }))
             .is_ok_and(|selector| selector.matches(&labels))
 }
+
+/// Returns true for the validation webhook of Istio's `base` chart if istiod's Service does not exist. The built-in mesh
+/// takes istiod's place, and has already validated the object.
+pub(super) fn is_absent_istiod(review: &Review<'_>, webhook: &str, client: &Value) -> bool {
+    let [namespace, name] =
+        ["namespace", "name"].map(|field| client["service"][field].as_str().unwrap_or_default());
+    webhook == "validation.istio.io"
+        && name.starts_with("istiod")
+        && review.kind().group().ends_with(".istio.io")
+        && matches!(
+            review.context().store.read(&SERVICE.key(namespace, name)),
+            Ok(None)
+        )
+}

@@ -176,6 +176,7 @@ impl Webhook {
         let elapsed = started.elapsed();
         context
             .metrics
+            .requests
             .record_webhook(&self.name, read.is_ok(), elapsed);
         self.record_outcome(read.as_ref().err(), elapsed);
         read
@@ -209,10 +210,11 @@ impl Webhook {
 
     /// Decides whether a request is admitted after the call to this webhook failed. It is rejected if the webhook's
     /// `failurePolicy` is `Fail`, unless it is an essential write by a system component or creates one of the webhook's
-    /// own pods.
+    /// own pods, or the webhook belongs to an istiod that is not installed.
     fn handle_failure(&self, review: &Review<'_>, error: String) -> Result<(), Status> {
         let exempt = exemptions::is_essential_write(review)
-            || exemptions::creates_webhook_pod(review, &self.client);
+            || exemptions::creates_webhook_pod(review, &self.client)
+            || exemptions::is_absent_istiod(review, &self.name, &self.client);
         match self.fail_closed && !exempt {
             true => Err(Status::internal(format!(
                 "failed calling webhook {:?}: {error}",

@@ -64,7 +64,7 @@ impl BuiltinPlugin for Ambient {
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let (kind, object, old) = (review.kind(), review.object(), review.old());
         let store = &review.context().store;
-        let mut is_enrolled = false;
+        let (mut is_enrolled, mut has_node_proxy) = (false, false);
         // Errors while computing a warning are ignored, so that they do not fail the write.
         let warnings = if let Some((path, pod)) = pod_or_template(kind, object) {
             let before = old.and_then(|old| pod_or_template(kind, old));
@@ -79,6 +79,7 @@ impl BuiltinPlugin for Ambient {
                 && candidate.is_requested(is_ambient(&labels))
                 && sidecar_injection::should_inject(review.namespace(), &labels, pod);
             is_enrolled = is_ambient(&labels) && candidate.is_enrolled(true);
+            has_node_proxy = candidate.is_enrolled(is_ambient(&labels));
             pod_warnings(path, pod, candidate, is_ambient(&labels))
         } else if *kind == *DESTINATION_RULE {
             destination_rule_warnings(store, object).unwrap_or_default()
@@ -97,6 +98,9 @@ impl BuiltinPlugin for Ambient {
         };
         if is_enrolled && review.creates() && *review.kind() == *POD {
             meta::set_annotation(review.object_mut(), ENROLLED_AT_CREATION, "true");
+        }
+        if has_node_proxy && review.creates() && *review.kind() == *POD {
+            sidecar_injection::metrics_merging::advertise_proxy(review.object_mut());
         }
         for warning in warnings {
             review.warn(warning);

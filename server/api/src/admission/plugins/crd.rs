@@ -1,5 +1,6 @@
 //! CRD lifecycle admission: rejects the creation of custom resources whose CRD is terminating.
 
+use trireme_model::istio::gateway_api::is_experimental_crd;
 use trireme_model::kinds::CUSTOM_RESOURCE_DEFINITION;
 use trireme_model::status::Status;
 
@@ -35,4 +36,12 @@ impl BuiltinPlugin for CrdLifecycle {
         review.require_revision(key, stored.mod_revision);
         Ok(())
     }
+}
+
+/// Returns a warning if the CRD under review has no effect because its resource is built in.
+pub(super) fn built_in_warning(review: &Review<'_>) -> Option<String> {
+    let (plural, group) = review.name().split_once('.')?;
+    let is_ignored = review.context().crds.kinds().is_built_in(group, plural)
+        && !is_experimental_crd(review.object());
+    is_ignored.then(|| format!("{plural}.{group} is built in and continues to be served unchanged: this CustomResourceDefinition has no effect"))
 }

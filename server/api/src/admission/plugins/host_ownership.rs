@@ -35,7 +35,14 @@ impl BuiltinPlugin for HostClaims {
 
     fn handles(&self, review: &Review<'_>) -> bool {
         (review.creates() || review.operation() == Operation::Update)
-            && CLAIMING_KINDS.contains(&review.kind())
+            && CLAIMING_KINDS
+                .iter()
+                .any(|it| it.storage() == review.kind().storage())
+            && review
+                .context()
+                .crds
+                .kinds()
+                .is_built_in(review.kind().group(), review.kind().plural())
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {

@@ -7,17 +7,19 @@ use std::collections::BTreeSet;
 
 use serde::de::DeserializeOwned;
 use trireme_model::Value;
+use trireme_model::istio::proxy_config::ProxySettings;
+use trireme_model::istio::qualify_gateway;
 use trireme_model::istio::{
     Destination, DestinationRule, DestinationRuleSpec, HttpRoute, Object, ServiceEntry,
     ServiceEntrySpec, VirtualService, VirtualServiceSpec,
 };
 use trireme_model::kinds::{
-    DESTINATION_RULE, GATEWAY, Kind, SERVICE, SERVICE_ENTRY, VIRTUAL_SERVICE,
+    CUSTOM_RESOURCE_DEFINITION, DESTINATION_RULE, GATEWAY, Kind, SERVICE, SERVICE_ENTRY,
+    VIRTUAL_SERVICE,
 };
 use trireme_model::status::Status;
 use trireme_model::validate;
 
-use super::sidecar_injection::proxy_config;
 use crate::admission::review::Review;
 use crate::admission::{AdmissionContext, BuiltinPlugin};
 
@@ -49,6 +51,11 @@ impl BuiltinPlugin for Warnings {
         for warning in unsupported_settings(kind, &review.object) {
             review.warn(warning);
         }
+        if kind == CUSTOM_RESOURCE_DEFINITION
+            && let Some(warning) = super::crd::built_in_warning(review)
+        {
+            review.warn(warning);
+        }
         if kind.is_istio() {
             for warning in warnings(review.context(), kind, &review.object) {
                 review.warn(warning);
@@ -62,8 +69,7 @@ impl BuiltinPlugin for Warnings {
 /// installed.
 fn unsupported_settings(kind: &Kind, object: &Value) -> Vec<String> {
     let pod = match (kind.group(), kind.kind()) {
-        ("extensions.istio.io", name)
-        | ("networking.istio.io", name @ ("ProxyConfig" | "WorkloadGroup")) => {
+        ("extensions.istio.io", name) | ("networking.istio.io", name @ "WorkloadGroup") => {
             return vec![format!(
                 "Trireme's mesh does not support {name}; this object has no effect"
             )];
@@ -73,7 +79,7 @@ fn unsupported_settings(kind: &Kind, object: &Value) -> Vec<String> {
         ("" | "apps" | "batch", _) => &object["spec"]["template"],
         _ => return Vec::new(),
     };
-    proxy_config::read(&pod["metadata"]).warnings
+    ProxySettings::default().apply_annotation(&pod["metadata"])
 }
 
 /// Returns warnings for the dangling references of a new or changed object. Store errors are ignored, so that they do
@@ -111,10 +117,9 @@ fn check_virtual_service(lookup: &Lookup<'_>, object: &VirtualService, found: &m
         }
     }
     for (index, gateway) in object.spec.gateways.iter().enumerate() {
-        let (own, name) = gateway
-            .split_once('/')
-            .unwrap_or((namespace, gateway.as_str()));
-        if gateway != MESH && !name.contains('.') && !lookup.exists(GATEWAY, own, name) {
+        let qualified = qualify_gateway(gateway, namespace);
+        let (own, name) = qualified.split_once('/').unwrap_or_default();
+        if gateway != MESH && !lookup.exists(GATEWAY, own, name) {
             found.push(format!(
                 "spec.gateways[{index}]: Referenced gateway not found: \"{own}/{name}\""
             ));

@@ -9,8 +9,8 @@
 //! defaults of the injected proxy container. If the pod also has the annotation `inject.istio.io/templates: gateway`,
 //! the container runs as a gateway instead of a sidecar (Istio's gateway injection).
 
-mod metrics_merging;
-pub(super) mod proxy_config;
+pub(super) mod metrics_merging;
+mod proxy_config;
 pub(crate) mod template;
 mod user_volumes;
 
@@ -81,6 +81,12 @@ fn inject(context: &AdmissionContext, pod: &mut Value) -> Result<(), Status> {
         .map(|namespace| meta::labels(&namespace))
         .unwrap_or_default();
     if !should_inject(&namespace, &labels, pod) {
+        // The pods of the built-in gateways already have their proxy.
+        let first = &pod["spec"]["containers"][0];
+        if first["name"] == CONTAINER && first["image"] == IMAGE {
+            metrics_merging::advertise_proxy(pod);
+            proxy_config::apply(&proxy_config::resolve(&context.store, pod)?, pod);
+        }
         return Ok(());
     }
     let errors = validate_traffic_annotations(pod);
@@ -91,7 +97,9 @@ fn inject(context: &AdmissionContext, pod: &mut Value) -> Result<(), Status> {
         pod,
         context.service_network.api_address(),
         &context.cluster_domain,
-    )
+    )?;
+    proxy_config::apply(&proxy_config::resolve(&context.store, pod)?, pod);
+    Ok(())
 }
 
 const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
@@ -269,8 +277,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
         requests,
         limits,
     });
-    let mut variables = proxy_config::read(&pod["metadata"]).variables;
-    variables.extend(metrics_merging::redirect_scrapes(pod));
+    let variables = metrics_merging::redirect_scrapes(pod);
     if let Some(env) = container["env"].as_array_mut() {
         env.extend(
             variables

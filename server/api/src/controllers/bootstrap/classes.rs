@@ -4,6 +4,7 @@
 //! have been created.
 
 use serde_json::{Value, json};
+use trireme_model::components::Component;
 use trireme_model::ingress::CONTROLLER;
 use trireme_model::istio::gateway_api;
 use trireme_model::kinds::{
@@ -13,7 +14,7 @@ use trireme_model::meta;
 use trireme_model::status::Status;
 use trireme_model::volumes::LOCAL_PATH;
 
-use super::{MAX_ATTEMPTS, ensure_object};
+use super::{BootstrapConfig, MAX_ATTEMPTS, disable, ensure_object};
 use crate::registry::verb::Caller;
 use crate::registry::verb::update::{UpdateRequest, update};
 use crate::request::params::WriteOptions;
@@ -71,19 +72,41 @@ fn gateways() -> [Value; 2] {
     })
 }
 
-pub(super) async fn ensure(caller: &Caller<'_>, mesh_gateways: bool) -> Result<(), Status> {
-    create_once(caller, STORAGE_CREATED, STORAGE_CLASS, &[storage()]).await?;
-    // Create the default IngressClass and GatewayClasses only if the mesh's gateways are enabled, because those
-    // gateways implement them.
-    if mesh_gateways {
-        create_once(caller, INGRESS_CREATED, INGRESS_CLASS, &[ingress()]).await?;
-        create_once(caller, GATEWAY_CREATED, GATEWAY_CLASS, &gateways()).await?;
+pub(super) async fn ensure(caller: &Caller<'_>, config: &BootstrapConfig) -> Result<(), Status> {
+    let is_enabled = |component| !config.disabled.contains(&component);
+    sync(
+        caller,
+        is_enabled(Component::LocalStorage),
+        STORAGE_CREATED,
+        STORAGE_CLASS,
+        &[storage()],
+    )
+    .await?;
+    if config.add_ons {
+        sync(
+            caller,
+            is_enabled(Component::IngressGateway),
+            INGRESS_CREATED,
+            INGRESS_CLASS,
+            &[ingress()],
+        )
+        .await?;
+        sync(
+            caller,
+            is_enabled(Component::GatewayApi),
+            GATEWAY_CREATED,
+            GATEWAY_CLASS,
+            &gateways(),
+        )
+        .await?;
     }
     Ok(())
 }
 
-async fn create_once(
+/// Creates the classes when their component is first enabled, and deletes them when it is disabled.
+async fn sync(
     caller: &Caller<'_>,
+    is_enabled: bool,
     marker: &str,
     kind: &Kind,
     classes: &[Value],
@@ -91,15 +114,25 @@ async fn create_once(
     let target = Target::object(NAMESPACE, "", MARKER_NAMESPACE);
     for _ in 0..MAX_ATTEMPTS {
         let namespace = caller.registry.store.read_value(&target.key())?;
-        let Some(mut object) = namespace.filter(|it| meta::annotation(it, marker).is_none()) else {
+        let Some(mut object) =
+            namespace.filter(|it| meta::annotation(it, marker).is_some() != is_enabled)
+        else {
             return Ok(());
         };
         // Create the classes first, and only then set the annotation on `kube-system` that records their creation. If
         // the server crashes in between, the annotation is missing, so both steps are retried.
-        for class in classes {
-            ensure_object(caller, kind, class.clone()).await?;
+        if is_enabled {
+            for class in classes {
+                ensure_object(caller, kind, class.clone()).await?;
+            }
+            meta::set_annotation(&mut object, marker, "true");
+        } else if disable::remove(caller, classes).await {
+            let mut annotations = meta::annotations(&object);
+            annotations.remove(marker);
+            meta::set_annotations(&mut object, &annotations);
+        } else {
+            return Ok(());
         }
-        meta::set_annotation(&mut object, marker, "true");
         let request = UpdateRequest {
             target: target.clone(),
             object,

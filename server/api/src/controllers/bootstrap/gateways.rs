@@ -7,6 +7,7 @@
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
+use trireme_model::components::Component;
 
 use crate::admission::plugins::service::ServiceNetwork;
 use crate::admission::plugins::sidecar_injection::template::{
@@ -26,6 +27,7 @@ trustDomain: cluster.local
 ";
 
 struct Gateway {
+    component: Component,
     name: &'static str,
     /// Value of the `istio` label, which Gateways use as their selector.
     istio: &'static str,
@@ -36,12 +38,14 @@ struct Gateway {
 
 const GATEWAYS: [Gateway; 2] = [
     Gateway {
+        component: Component::IngressGateway,
         name: "istio-ingressgateway",
         istio: "ingressgateway",
         service_type: "LoadBalancer",
         replicas: 2,
     },
     Gateway {
+        component: Component::EgressGateway,
         name: "istio-egressgateway",
         istio: "egressgateway",
         service_type: "ClusterIP",
@@ -49,9 +53,9 @@ const GATEWAYS: [Gateway; 2] = [
     },
 ];
 
-/// Returns the gateway objects, starting with their namespace.
-pub(crate) fn objects(network: ServiceNetwork, cluster_domain: &str) -> Vec<Value> {
-    let mut objects = vec![
+/// Returns the mesh's namespace and MeshConfig.
+pub(crate) fn settings() -> [Value; 2] {
+    [
         json!({
             "apiVersion": "v1", "kind": "Namespace",
             "metadata": { "name": NAMESPACE },
@@ -61,11 +65,15 @@ pub(crate) fn objects(network: ServiceNetwork, cluster_domain: &str) -> Vec<Valu
             "metadata": { "name": "istio", "namespace": NAMESPACE },
             "data": { "mesh": MESH },
         }),
-    ];
-    for gateway in &GATEWAYS {
-        objects.extend(gateway.objects(network, cluster_domain));
-    }
-    objects
+    ]
+}
+
+/// Returns the objects of each gateway.
+pub(crate) fn objects(
+    network: ServiceNetwork,
+    cluster_domain: &str,
+) -> [(Component, [Value; 3]); 2] {
+    GATEWAYS.map(|it| (it.component, it.objects(network, cluster_domain)))
 }
 
 impl Gateway {

@@ -25,6 +25,7 @@ use super::{add_warnings, status};
 use crate::endpoints::Handler;
 use crate::filters::audit::{AuditResponse, CompletionGuard, Entry, Impersonator, Origin, Peer};
 use crate::filters::flowcontrol::{Arrival, Permit};
+use crate::metrics::ResourceLabels;
 use crate::registry::verb::create::CreateRequest;
 use crate::registry::verb::list::VersionMatch;
 use crate::registry::verb::patch::{ApplyRequest, PatchRequest, PatchType};
@@ -49,7 +50,7 @@ struct Call {
     identity: Identity,
     agent: String,
     verb: &'static str,
-    resource: String,
+    resource: ResourceLabels,
     started: tokio::time::Instant,
     peer: Option<Peer>,
     /// The authenticated user, if the call uses impersonation.
@@ -167,10 +168,7 @@ impl Call {
         if !verbs.contains(&self.kubernetes_verb()) {
             return Err(Status::method_not_allowed_here());
         }
-        self.resource = match target.subresource_name() {
-            "" => target.kind.plural().to_owned(),
-            part => format!("{}/{part}", target.kind.plural()),
-        };
+        self.resource = target.metric_labels();
         self.audit_entry = self.begin_audit(self.kubernetes_verb(), &target);
         Ok(target)
     }
@@ -296,9 +294,12 @@ impl Call {
 
     fn record_metrics<T>(&self, result: &Result<T, Status>) {
         let code = result.as_ref().map_or_else(|status| status.code, |_| 200);
-        self.handler
-            .metrics
-            .record(self.verb, &self.resource, code, self.started.elapsed());
+        self.handler.metrics.requests.record(
+            self.kubernetes_verb(),
+            &self.resource,
+            code,
+            self.started.elapsed(),
+        );
     }
 
     fn into_response<T>(self, result: Result<T, Status>) -> Result<Response<T>, GrpcStatus> {
@@ -351,7 +352,7 @@ impl Service {
             identity,
             agent,
             verb,
-            resource: String::new(),
+            resource: ResourceLabels::default(),
             started: tokio::time::Instant::now(),
             peer: request.extensions().get::<Peer>().copied(),
             impersonator: request.extensions().get::<Impersonator>().cloned(),

@@ -13,6 +13,7 @@ use trireme_state::Revision;
 
 use super::{Caller, Selection, parse_version};
 use crate::registry::{component_status, resource_metrics};
+use crate::request::respond::field_order;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 use crate::storage::store::Freshness;
@@ -119,13 +120,19 @@ impl Listing {
             self.metadata()
         );
         let mut out = head.into_bytes();
+        // As in Kubernetes, only custom resources repeat their type in a list.
+        let is_typed_by_list = !self.kind.is_custom();
         // Reserve the space up front to avoid repeated reallocation.
         out.reserve(self.items.iter().map(|item| item.json_bytes() + 1).sum());
         for (index, item) in self.items.iter().enumerate() {
             if index > 0 {
                 out.push(b',');
             }
+            let start = out.len();
             item.write_json(&mut out);
+            if is_typed_by_list {
+                field_order::remove_type(&mut out, start);
+            }
         }
         out.extend_from_slice(b"]}");
         out

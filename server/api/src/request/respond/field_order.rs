@@ -3,6 +3,7 @@
 
 use serde::{Serialize, Serializer};
 use serde_json::Value;
+use std::ops::Range;
 
 const STATUS: &[&str] = &[
     "kind",
@@ -55,26 +56,73 @@ pub(super) fn status(status: &Value) -> Vec<u8> {
 
 /// Moves the `kind` field to the start of a compact JSON object, in place.
 pub(crate) fn kind_first(json: &mut [u8]) {
-    const KIND: &[u8] = b",\"kind\":\"";
-    let (mut depth, mut in_text, mut at) = (0, false, 0);
-    while let Some(byte) = json.get(at).copied() {
-        match byte {
-            b'\\' => at += 1,
-            b'"' => in_text = !in_text,
-            _ if in_text => {}
-            b'{' => depth += 1,
-            b'}' => depth -= 1,
-            b',' if depth == 1 && json[at..].starts_with(KIND) => {
-                if let Some(name) = json[at + KIND.len()..].iter().position(|it| *it == b'"') {
-                    let length = KIND.len() + name + 1;
-                    // Turn `,"kind":"…"` into `"kind":"…",`, and then rotate that text to just after the opening brace.
-                    json[at..at + length].rotate_left(1);
-                    json[1..at + length].rotate_right(length);
+    let found = string_members(json, &[KIND]).next();
+    if let Some(member) = found.filter(|it| it.start > 0) {
+        json[member.clone()].rotate_left(1);
+        json[1..member.end].rotate_right(member.len());
+    }
+}
+
+const KIND: &[u8] = b"\"kind\":\"";
+const API_VERSION: &[u8] = b"\"apiVersion\":\"";
+
+/// Removes `kind` and `apiVersion` from the compact JSON object at `json[start..]`, which must have other members too.
+pub(crate) fn remove_type(json: &mut Vec<u8>, start: usize) {
+    let found = {
+        let mut members = string_members(&json[start..], &[KIND, API_VERSION]);
+        [members.next(), members.next()]
+    };
+    for member in found.into_iter().flatten().rev() {
+        json.drain(start + member.start..start + member.end);
+    }
+    json[start] = b'{';
+}
+
+/// Finds the top-level members that start with one of `prefixes` and whose values have no escapes. Each range includes
+/// the preceding comma or brace.
+fn string_members(json: &[u8], prefixes: &[&[u8]]) -> impl Iterator<Item = Range<usize>> {
+    let (mut depth, mut at) = (0, 0);
+    std::iter::from_fn(move || {
+        loop {
+            match *json.get(at)? {
+                b'{' => depth += 1,
+                b'}' => depth -= 1,
+                b'"' => {
+                    let start = at;
+                    let prefix = prefixes
+                        .iter()
+                        .find(|it| depth == 1 && json[at..].starts_with(it));
+                    at += prefix.map_or(1, |it| it.len());
+                    while *json.get(at)? != b'"' {
+                        at += if json[at] == b'\\' { 2 } else { 1 };
+                    }
+                    if prefix.is_some() {
+                        at += 1;
+                        return Some(start - 1..at);
+                    }
                 }
-                return;
+                _ => {}
             }
-            _ => {}
+            at += 1;
         }
-        at += 1;
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removes_only_the_top_level_type() {
+        let rest = r#""data":{"kind":"a\"}","x":"\\"}"#;
+        for object in [
+            format!(r#"{{"apiVersion":"v1","kind":"K",{rest}}}"#),
+            format!(r#"{{"apiVersion":"v1",{rest},"kind":"K"}}"#),
+            format!(r#"{{{rest},"apiVersion":"v1","kind":"K"}}"#),
+        ] {
+            let mut json = format!("[{object}").into_bytes();
+            remove_type(&mut json, 1);
+            assert_eq!(String::from_utf8(json).unwrap(), format!("[{{{rest}}}"));
+        }
     }
 }

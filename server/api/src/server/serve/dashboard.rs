@@ -150,9 +150,9 @@ async fn handle_query(
         Ok(json) => respond::bytes(StatusCode::OK, "application/json", json),
         Err(status) => respond::failure(&status),
     };
-    handler.metrics.record(
+    handler.metrics.requests.record(
         "dashboard",
-        "",
+        &Default::default(),
         response.status().as_u16(),
         started.elapsed(),
     );

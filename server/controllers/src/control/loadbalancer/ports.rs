@@ -9,7 +9,7 @@ use trireme_model::metallb;
 
 use super::{has_other_class, ingress_ips, is_load_balancer, pool};
 use crate::key::ObjectKey;
-use crate::view::View;
+use crate::view::{Object, View};
 
 /// The ports that a `LoadBalancer` Service needs on the shared node IPs. `has_addresses` is true if the Service is
 /// already exposed on those IPs.
@@ -66,4 +66,45 @@ pub(super) fn find_conflict(view: &View, service: &Service) -> Option<String> {
             format!("port {port}/{protocol} on the nodes is already used by service {key}")
         })
     })
+}
+
+/// Returns true if a pod on the node has one of the Service's ports as a host port, other than on loopback.
+pub(super) fn is_used_by_pod(view: &View, service: &Service, node: &str) -> bool {
+    let mut used = view
+        .usage_of(node)
+        .into_iter()
+        .flat_map(|usage| usage.host_ports.keys());
+    used.any(|(protocol, address, number)| {
+        let mut ports = service
+            .spec
+            .iter()
+            .flat_map(|spec| spec.ports.iter().flatten());
+        !address
+            .parse()
+            .is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+            && ports
+                .any(|it| it.port == *number && it.protocol.as_deref().unwrap_or("TCP") == protocol)
+    })
+}
+
+/// Returns true if a pod with host ports may have started or stopped occupying them.
+pub(super) fn host_ports_changed(before: Option<&Object>, after: Option<&Object>) -> bool {
+    let occupation = |object: Option<&Object>| {
+        let pod = object?.pod()?;
+        let spec = pod.spec.as_ref()?;
+        let containers = spec
+            .containers
+            .iter()
+            .chain(spec.init_containers.iter().flatten());
+        let has_host_port = containers
+            .flat_map(|it| it.ports.iter().flatten())
+            .any(|it| it.host_port > Some(0));
+        has_host_port.then(|| {
+            (
+                spec.node_name.is_some(),
+                pod.status.as_ref().and_then(|it| it.phase.clone()),
+            )
+        })
+    };
+    occupation(before) != occupation(after)
 }

@@ -43,3 +43,13 @@ pub(super) fn redirect_scrapes(pod: &mut Value) -> Option<(&'static str, String)
         )
     })
 }
+
+/// Points Prometheus at a proxy that cannot merge metrics, unless the pod has scrape annotations of its own.
+pub(crate) fn advertise_proxy(pod: &mut Value) {
+    if !meta::annotations(pod)
+        .keys()
+        .any(|name| name.starts_with("prometheus.io/"))
+    {
+        redirect_scrapes(pod);
+    }
+}

@@ -1,74 +1,86 @@
-//! The annotation `proxy.istio.io/config`, which sets fields of Istio's ProxyConfig for one pod.
+//! Resolves the proxy settings of a new pod, and writes them into the pod.
 
-use serde_json::{Map, Value};
-use trireme_formats::duration::Duration;
+use serde_json::{Value, json};
+use trireme_model::istio::mesh_config::{CONFIG_MAP, MeshConfig, NAMESPACE};
+use trireme_model::istio::proxy_config::{OVERRIDES_ANNOTATION, Overrides, ProxySettings};
+use trireme_model::kinds::{self, PROXY_CONFIG};
+use trireme_model::meta;
+use trireme_model::status::Status;
 
-const ANNOTATION: &str = "proxy.istio.io/config";
-/// The annotation is parsed on the request's thread. Real values have a few hundred bytes.
-const MAX_BYTES: usize = 16 * 1024;
+use super::CONTAINER_LISTS;
+use super::template::CONTAINER;
+use crate::storage::store::{Store, Stored};
 
-#[derive(Default)]
-pub(crate) struct ProxyConfig {
-    /// Environment variables for the proxy container.
-    pub variables: Vec<(&'static str, String)>,
-    /// One warning for each setting that has no effect.
-    pub warnings: Vec<String>,
-}
-
-/// Reads the annotation from the metadata of a pod or pod template.
-pub(crate) fn read(metadata: &Value) -> ProxyConfig {
-    let mut config = ProxyConfig::default();
-    let Some(text) = metadata["annotations"][ANNOTATION].as_str() else {
-        return config;
+/// Merges the settings in Istio's order of rising precedence: MeshConfig, the root namespace's ProxyConfig, the
+/// namespace's ProxyConfig, the pod's annotation, and a ProxyConfig that selects the pod. Among equals, the oldest applies.
+pub(super) fn resolve(store: &Store, pod: &Value) -> Result<ProxySettings, Status> {
+    let config_map = store
+        .read_value(&kinds::CONFIG_MAP.key(NAMESPACE, CONFIG_MAP))?
+        .unwrap_or_default();
+    let mesh: Value = trireme_yaml::from_str(MeshConfig::text_of(&config_map).unwrap_or_default())
+        .unwrap_or_default();
+    let specs = |namespace: &str| -> Result<Vec<Value>, Status> {
+        let (mut all, _) = store.read_prefix(&PROXY_CONFIG.prefix(Some(namespace)))?;
+        all.sort_by_key(|it| it.create_revision);
+        all.iter()
+            .map(|it| Ok(Stored::new(it).value()?["spec"].take()))
+            .collect()
     };
-    if text.len() > MAX_BYTES {
-        config.ignore("the value", &format!("it exceeds {MAX_BYTES} bytes"));
-        return config;
+    // `None` if the ProxyConfig has no selector.
+    let selects = |spec: &Value| {
+        let labels = spec["selector"]["matchLabels"]
+            .as_object()
+            .filter(|it| !it.is_empty())?;
+        Some(
+            labels
+                .iter()
+                .all(|(name, value)| pod["metadata"]["labels"][name] == *value),
+        )
+    };
+    let (root, own) = (
+        specs(mesh["rootNamespace"].as_str().unwrap_or(NAMESPACE))?,
+        specs(meta::namespace(pod))?,
+    );
+    let mut settings = ProxySettings::from_mesh_config(&mesh["defaultConfig"]);
+    for spec in [&root, &own]
+        .iter()
+        .filter_map(|all| all.iter().find(|it| selects(it).is_none()))
+    {
+        settings.apply_resource(spec);
     }
-    match trireme_yaml::from_str::<Option<Map<String, Value>>>(text) {
-        Ok(fields) => fields
-            .iter()
-            .flatten()
-            .for_each(|(name, value)| config.set(name, value)),
-        Err(error) => config.ignore("the value", &error.to_string()),
+    settings.apply_annotation(&pod["metadata"]);
+    if let Some(spec) = own.iter().find(|it| selects(it) == Some(true)) {
+        settings.apply_resource(spec);
     }
-    config
+    Ok(settings)
 }
 
-impl ProxyConfig {
-    fn set(&mut self, name: &str, value: &Value) {
-        const UNSUPPORTED: &str = "Trireme does not support it in this annotation";
-        match (name, value) {
-            ("concurrency", _) => match value.as_u64().filter(|threads| *threads > 0) {
-                Some(threads) => self
-                    .variables
-                    .push(("PROXY_CONCURRENCY", threads.to_string())),
-                None => self.ignore(name, "it must be a positive integer"),
-            },
-            ("terminationDrainDuration", _) => {
-                match value.as_str().unwrap_or("").parse::<Duration>() {
-                    Ok(duration) => {
-                        let seconds = duration.as_millis().div_ceil(1000).to_string();
-                        self.variables
-                            .push(("TERMINATION_DRAIN_DURATION_SECONDS", seconds));
-                    }
-                    Err(_) => self.ignore(name, "it must be a duration such as 30s"),
-                }
-            }
-            // A native sidecar always starts before the application.
-            ("holdApplicationUntilProxyStarts", Value::Bool(true)) => {}
-            ("proxyMetadata", Value::Object(entries)) => {
-                for key in entries.keys() {
-                    self.ignore(&format!("{name}.{key}"), UNSUPPORTED);
-                }
-            }
-            _ => self.ignore(name, UNSUPPORTED),
-        }
+/// Writes the settings into the pod. Variables that the proxy container already has are kept.
+pub(super) fn apply(settings: &ProxySettings, pod: &mut Value) {
+    if settings.overrides != Overrides::default()
+        || meta::annotation(pod, OVERRIDES_ANNOTATION).is_some()
+    {
+        meta::set_annotation(
+            pod,
+            OVERRIDES_ANNOTATION,
+            &json!(settings.overrides).to_string(),
+        );
     }
-
-    fn ignore(&mut self, setting: &str, reason: &str) {
-        self.warnings.push(format!(
-            "annotation {ANNOTATION}: {setting} has no effect: {reason}"
-        ));
+    for list in CONTAINER_LISTS {
+        let containers = pod["spec"]
+            .get_mut(list)
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten();
+        for env in containers
+            .filter(|it| it["name"] == CONTAINER)
+            .filter_map(|it| it.get_mut("env")?.as_array_mut())
+        {
+            for (name, value) in &settings.variables {
+                if env.iter().all(|it| it["name"] != *name) {
+                    env.push(json!({"name": name, "value": value}));
+                }
+            }
+        }
     }
 }

@@ -262,19 +262,17 @@ fn each_proxy_setting_is_applied_or_reported() {
     for (text, values, warnings) in [
         ("", "", 0),
         ("holdApplicationUntilProxyStarts: true", "", 0),
-        ("concurrency: 2\r\ntracing: {}\r\n", "2", 1),
+        ("concurrency: 2\r\nimage: {}\r\n", "2", 1),
         (r#"{"terminationDrainDuration": "1m0.5s"}"#, "61", 0),
         ("{concurrency: 0, terminationDrainDuration: 5}", "", 2),
         ("proxyMetadata: {A: a, B: b}", "", 2),
         ("{", "", 1),
         (&" ".repeat(20_000), "", 1),
     ] {
-        let config = proxy_config::read(&json!({"annotations": {"proxy.istio.io/config": text}}));
-        let found: String = config.variables.into_iter().map(|it| it.1).collect();
-        assert_eq!(
-            (&*found, config.warnings.len()),
-            (values, warnings),
-            "{text}"
-        );
+        let mut config = trireme_model::istio::proxy_config::ProxySettings::default();
+        let reported =
+            config.apply_annotation(&json!({"annotations": {"proxy.istio.io/config": text}}));
+        let found: String = config.variables.into_values().collect();
+        assert_eq!((&*found, reported.len()), (values, warnings), "{text}");
     }
 }

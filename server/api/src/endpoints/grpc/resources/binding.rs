@@ -6,6 +6,7 @@ use trireme_model::status::Status;
 use trireme_proto::v1;
 
 use super::{Call, value_message};
+use crate::metrics::ResourceLabels;
 use crate::registry::subresource;
 use crate::registry::verb::Outcome;
 use crate::request::params::WriteOptions;
@@ -19,7 +20,7 @@ pub(super) async fn bind(
     call: &mut Call,
     request: v1::BindRequest,
 ) -> Result<v1::BindReply, Status> {
-    call.resource = "pods/binding".to_owned();
+    call.resource = ResourceLabels::new(trireme_model::kinds::POD, "binding", true, true);
     let options = call.options(false, request.field_manager, v1::Validation::Strict.into());
     let (call, options) = (&*call, &options);
     let refusals = futures_util::stream::iter(request.bindings)

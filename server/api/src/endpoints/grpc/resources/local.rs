@@ -77,7 +77,7 @@ impl LocalClient {
                 LocalVerb::MergePatch(_) => "patch",
                 LocalVerb::Delete { .. } => "delete",
             },
-            resource: String::new(),
+            resource: Default::default(),
             started: tokio::time::Instant::now(),
             peer: Some(Peer(Ipv4Addr::LOCALHOST.into())),
             impersonator: None,
