@@ -24,6 +24,7 @@ pub mod wait;
 pub use cluster::Cluster;
 pub use external_host::ExternalHost;
 pub use kubectl::Kubectl;
+pub use process::ChildGuard;
 pub use registry::Registry;
 pub use rest::Rest;
 pub use wait::eventually;

@@ -199,3 +199,13 @@ fn stat(pid: i32) -> Option<Vec<String>> {
     let fields = text.rsplit_once(") ")?.1.split_whitespace();
     Some(fields.map(str::to_owned).collect())
 }
+
+/// A child process that is killed when the guard is dropped.
+pub struct ChildGuard(pub std::process::Child);
+
+impl Drop for ChildGuard {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

@@ -2,10 +2,11 @@
 
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::ChildGuard;
 use e2e::cluster::trireme;
 use e2e::{Cluster, Kubectl, eventually, http};
 use nix::sys::signal::{Signal, kill};
@@ -330,17 +331,6 @@ fn check_services(kubectl: &Kubectl) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// A child process that is killed when dropped.
-struct ChildGuard(Child);
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        // Ignore errors, because the child process may have exited already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 /// Checks requests from servers to nodes: logs, proxying, metrics and port forwarding.

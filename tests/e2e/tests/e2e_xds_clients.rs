@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::ChildGuard;
 use e2e::kubectl::peers;
 use e2e::{Cluster, Kubectl, eventually, http};
 use serde_json::Value;
@@ -200,16 +201,6 @@ spec:
         ports: [{{containerPort: 8080}}]
 "
     )
-}
-
-/// A child process that is killed when dropped.
-struct ChildGuard(Child);
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 struct Fixture {

@@ -1,4 +1,8 @@
-//! End-to-end tests of what log shippers, backup agents and Prometheus expect from a node and from a sidecar.
+//! End-to-end tests of what third-party software expects from a cluster.
+
+mod components;
+mod mesh;
+mod prometheus;
 
 use std::time::Duration;
 
@@ -14,13 +18,14 @@ struct Fixture {
 }
 
 #[test]
-fn add_ons_find_logs_volumes_and_metrics() -> Result<()> {
+fn cluster_works_with_add_ons() -> Result<()> {
     let registry = Registry::start(83, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     let mirrors = json!({"mirrors": {registry.host(): {"endpoint": [format!("http://{}", registry.host())]}}});
     let registries = registry.scratch_file("registries.yaml", &mirrors.to_string())?;
     let registries = registries.to_str().context("path is not valid UTF-8")?;
-    let cluster = Cluster::up(&["--servers=1", "--nodes=2", "--registries", registries])?;
+
+    let mut cluster = Cluster::up(&["--servers=1", "--nodes=2", "--registries", registries])?;
     let fixture = Fixture {
         kubectl: cluster.kubectl("1.37")?,
         image,
@@ -31,10 +36,21 @@ fn add_ons_find_logs_volumes_and_metrics() -> Result<()> {
         fixture.check_node_metrics()?;
         fixture.check_claim()?;
         fixture.check_sidecar()?;
-        fixture.check_invalid_requests()
+        fixture.check_invalid_requests()?;
+        mesh::check(&fixture)?;
+        components::check_defaults(&fixture, &cluster)?;
+        prometheus::check(&fixture, &cluster)
     };
     all().with_context(|| cluster.logs())?;
+    components::check_disabling(&fixture, &mut cluster).with_context(|| cluster.logs())?;
     cluster.down()
+}
+
+fn address(cluster: &Cluster, machine: &str) -> Result<String> {
+    Ok(cluster.machine(machine)?["address"]
+        .as_str()
+        .context("the machine has no address")?
+        .to_owned())
 }
 
 fn pod_path(name: &str, port: u16) -> String {
@@ -72,8 +88,17 @@ impl Fixture {
         Ok(output)
     }
 
+    fn wait_in(&self, pod: &str, script: &str, expected: &str) -> Result<String> {
+        self.wait_for(&["exec", pod, "--", "sh", "-c", script], expected)
+    }
+
     fn wait_in_agent(&self, script: &str, expected: &str) -> Result<String> {
-        self.wait_for(&["exec", "agent", "--", "sh", "-c", script], expected)
+        self.wait_in("agent", script, expected)
+    }
+
+    /// Runs kubectl with arguments that contain no spaces.
+    fn run(&self, arguments: &str) -> Result<String> {
+        self.kubectl.ok(&arguments.split(' ').collect::<Vec<_>>())
     }
 
     fn start_pods(&self) -> Result<()> {
@@ -159,14 +184,14 @@ impl Fixture {
         let mut pod = self.pod("app", script);
         pod["metadata"]["annotations"] = json!({
             "sidecar.istio.io/inject": "true", "prometheus.io/port": "8080", "prometheus.io/path": "/own",
-            "proxy.istio.io/config": "{concurrency: 2, tracing: {}}",
+            "proxy.istio.io/config": "{concurrency: 2, image: {}}",
         });
         pod["spec"]["shareProcessNamespace"] = true.into();
         let applied = self
             .kubectl
             .with_input(&["apply", "-f", "-"], &pod.to_string())?;
         let warnings = String::from_utf8_lossy(&applied.stderr);
-        ensure!(warnings.contains("tracing has no effect"), "{warnings}");
+        ensure!(warnings.contains("image has no effect"), "{warnings}");
         let merged = pod_path("app", 15020) + "/stats/prometheus";
         let page = self.wait_for(&["get", "--raw", &merged], "\norders_total 7")?;
         ensure!(page.contains("# TYPE istio_"), "{page}");
@@ -196,8 +221,15 @@ impl Fixture {
             let error = self.kubectl.fails(&["get", "--raw", path])?;
             ensure!(error.contains(expected), "{path}: {error}");
         }
+        ensure!(
+            self.run("get --raw /api/v1/namespaces")?
+                .matches("\"kind\"")
+                .count()
+                == 1,
+            "list items have a kind"
+        );
         let proxied = pod_path("app", 15021) + "/healthz/ready?timeout=foo";
-        for path in ["/readyz/etcd", "/readyz/quorum", &proxied] {
+        for path in ["/readyz/etcd", "/readyz/quorum", "/metrics/slis", &proxied] {
             self.kubectl.ok(&["get", "--raw", path])?;
         }
         Ok(())
