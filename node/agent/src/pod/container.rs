@@ -243,6 +243,9 @@ fn volume_mounts(
             (MountSource::Bind { path, sub_path }, found.read_only)
         } else {
             let path = volumes::host_path(directory, volume);
+            if sub_path.is_none() && volumes::payload::is_api_volume(volume) {
+                create_nested_mount_points(container, &mount.mount_path, &path)?;
+            }
             (
                 MountSource::Bind { path, sub_path },
                 volumes::is_read_only(volume),
@@ -257,6 +260,26 @@ fn volume_mounts(
         });
     }
     Ok(mounts)
+}
+
+/// Creates a directory in `volume` for each of the container's mounts below `mount_path`.
+fn create_nested_mount_points(
+    container: &Container,
+    mount_path: &str,
+    volume: &Path,
+) -> Result<(), StartFailure> {
+    let parent = Path::new("/").join(mount_path);
+    for other in container.volume_mounts.iter().flatten() {
+        if let Ok(relative) = Path::new("/").join(&other.mount_path).strip_prefix(&parent) {
+            volumes::atomic::create_mount_point(volume, relative).map_err(|error| {
+                StartFailure::Config(format!(
+                    "failed to create the mount point {:?}: {error}",
+                    other.mount_path
+                ))
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Filters the mounts that allocated devices require (`edits`). Drops each one whose destination is already used by one

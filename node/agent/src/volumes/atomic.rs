@@ -108,11 +108,27 @@ fn update_links(directory: &Path, payload: &Payload) -> io::Result<()> {
         let entry = entry?;
         let name = PathBuf::from(entry.file_name());
         let hidden = name.to_string_lossy().starts_with("..");
-        if !hidden && !top_level_names.contains(&name) {
+        if !hidden && !top_level_names.contains(&name) && entry.file_type()?.is_symlink() {
             std::fs::remove_file(entry.path())?;
         }
     }
     Ok(())
+}
+
+/// Creates the mount point of another volume inside this one. The runtime cannot, because this volume is read-only in
+/// the container. Paths that belong to the payload are left alone.
+pub(crate) fn create_mount_point(directory: &Path, relative: &Path) -> io::Result<()> {
+    let Ok(relative) = check_path(&relative.to_string_lossy()) else {
+        return Ok(());
+    };
+    if relative
+        .iter()
+        .next()
+        .is_some_and(|first| directory.join(first).is_symlink())
+    {
+        return Ok(());
+    }
+    std::fs::create_dir_all(directory.join(relative))
 }
 
 fn matches_payload(directory: &Path, payload: &Payload) -> bool {
@@ -158,6 +174,19 @@ mod tests {
             .iter()
             .map(|(path, text)| (PathBuf::from(path), file(text)))
             .collect()
+    }
+
+    #[test]
+    fn mount_points_stay_inside_the_volume_and_survive_updates() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("volume");
+        write(&root, &payload(&[("key", "1")]), None).unwrap();
+        for path in ["", "a/b", "key", "../outside"] {
+            create_mount_point(&root, Path::new(path)).unwrap();
+        }
+        write(&root, &payload(&[("key", "2")]), None).unwrap();
+        assert!(root.join("a/b").is_dir() && root.join("key").is_file());
+        assert!(!parent.path().join("outside").exists());
     }
 
     #[test]

@@ -106,14 +106,18 @@ impl Fixture {
         agent["spec"]["hostNetwork"] = true.into();
         agent["spec"]["volumes"] = json!([
             {"name": "logs", "hostPath": {"path": "/var/log"}},
+            {"name": "config", "configMap": {"name": "kube-root-ca.crt"}},
             {"name": "pods", "hostPath": {"path": "/var/lib/kubelet/pods"}},
         ]);
         agent["spec"]["containers"][0]["volumeMounts"] = json!([
             {"name": "logs", "mountPath": "/var/log"},
+            {"name": "config", "mountPath": "/config"},
+            {"name": "config", "mountPath": "/config/nested"},
             {"name": "pods", "mountPath": "/pods", "mountPropagation": "HostToContainer"},
         ]);
         self.kubectl.apply(&agent.to_string())?;
         self.wait_in_agent("hostname", "node-1")?;
+        self.wait_in_agent("ls /config/nested", "ca.crt")?;
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
     "spec": {"accessModes": ["ReadWriteOncePod"], "resources": {"requests": {"storage": "1Gi"}}}});
         self.kubectl.apply(&claim.to_string())?;
