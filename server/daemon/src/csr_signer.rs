@@ -105,7 +105,7 @@ mod tests {
         let signed = status("client auth");
         let pem = STANDARD.decode(signed["certificate"].as_str().unwrap());
         let pem = String::from_utf8(pem.unwrap()).unwrap();
-        assert_eq!(certificates(&pem).unwrap().len(), 2);
+        assert_eq!(certificates(&pem).unwrap().len(), 1);
         let rejected = status("server auth");
         assert!(rejected["certificate"].is_null());
         assert_eq!(rejected["conditions"][0]["type"], "Approved");

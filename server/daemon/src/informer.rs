@@ -338,7 +338,7 @@ mod tests {
         let all = watched.iter().map(|kind| (kind.prefix(None), kind.clone()));
         let kinds: BTreeMap<String, Kind> = all.collect();
         for kind in &watched {
-            assert!(kind.serves_stored_form(), "{}", kind.group_resource());
+            assert!(kind.stored() == *kind, "{}", kind.group_resource());
             let namespace = if kind.is_namespaced() { "zz" } else { "" };
             let key = kind.key(namespace, "zz");
             assert_eq!(kind_of(&kinds, key.as_bytes()).as_ref(), Some(kind));

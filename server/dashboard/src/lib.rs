@@ -8,14 +8,14 @@
 //!
 //! Invariants:
 //! - A query stays active for only a few seconds, so clients must poll. Permissions are rechecked on every poll, and
-//!   any server can respond to a poll. While no query is active, no timer runs and proxies collect nothing for the
-//!   dashboard.
+//!   any server can respond to a poll. While no query is active, proxies report only the totals for the last hour's
+//!   history.
 //! - A proxy's reports are attributed to the namespace of its token, regardless of the namespace that the reports
 //!   claim.
 //! - All state is bounded and in memory.
 //!
-//! There is deliberately no history (use Prometheus and a trace collector), no sessions or cookies, and no separate
-//! permission model.
+//! There is deliberately no persistent history (use Prometheus and a trace collector), no sessions or cookies, and no
+//! separate permission model.
 
 #![forbid(unsafe_code)]
 

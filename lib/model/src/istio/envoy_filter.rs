@@ -1,8 +1,9 @@
-//! Istio's EnvoyFilter resource, limited to the patches that Istio's rate limiting documentation uses.
+//! Istio's EnvoyFilter resource, limited to rate limits and request header limits.
 //!
-//! Validation (`validate::istio`) accepts three types of patch. The first adds the Envoy cluster of a rate limit
+//! Validation (`validate::istio`) accepts four types of patch. The first adds the Envoy cluster of a rate limit
 //! service. The second adds the HTTP filter `envoy.filters.http.local_ratelimit` or `envoy.filters.http.ratelimit`. The
-//! third adds the settings and descriptors of those filters to routes and virtual hosts.
+//! third adds the settings and descriptors of those filters to routes and virtual hosts. The fourth sets the header
+//! limits of the HTTP connection manager.
 
 use serde_json::{Map, Value};
 

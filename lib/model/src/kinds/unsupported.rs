@@ -33,11 +33,6 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
          audit",
     ),
     (
-        "gateway.networking.k8s.io",
-        "tcproutes",
-        "use an Istio Gateway with a VirtualService to route TCP connections into the cluster",
-    ),
-    (
         "custom.metrics.k8s.io",
         "",
         "install a metrics adapter that registers an APIService for this group",

@@ -311,3 +311,20 @@ async fn write_migrates_object_to_storage_version() {
     cluster.call("PUT", newer, seen).await.ok();
     assert_eq!(stored_object(&cluster, key)["apiVersion"], "example.com/v2");
 }
+
+#[tokio::test]
+async fn crd_for_built_in_kind_gets_a_warning() {
+    let cluster = Cluster::start().await;
+    for (group, expected) in [("metallb.io", true), ("example.com", false)] {
+        let mut crd = definition();
+        crd["metadata"]["name"] = format!("ipaddresspools.{group}").into();
+        crd["spec"]["group"] = group.into();
+        crd["spec"]["names"] = json!({"plural": "ipaddresspools", "kind": "IPAddressPool"});
+        let response = cluster.call("POST", CRDS, crd).await;
+        assert_eq!(
+            warnings(&response).concat().contains("is built in"),
+            expected
+        );
+        response.ok();
+    }
+}

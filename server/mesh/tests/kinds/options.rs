@@ -81,7 +81,6 @@ fn unsupported_options_are_reported() {
     );
     unsupported.sort();
     let expected = [
-        "defaultConfig.concurrency",
         "defaultConfig.proxyMetadata.A",
         "extensionProviders[0].zipkin",
         "ingressClass",

@@ -191,19 +191,6 @@ mod tests {
     }
 
     #[test]
-    fn crd_for_built_in_kind_gets_a_warning() {
-        let crd_in_group =
-            |group: &str| json!({"spec": {"group": group, "names": {"plural": "ipaddresspools"}}});
-        let warnings = CustomResourceDefinition.warnings(&crd_in_group("metallb.io"));
-        assert!(warnings[0].starts_with("ipaddresspools.metallb.io is built in"));
-        assert!(
-            CustomResourceDefinition
-                .warnings(&crd_in_group("example.com"))
-                .is_empty()
-        );
-    }
-
-    #[test]
     fn deletion_waits_for_custom_resources() {
         let mut object =
             json!({"status": {"conditions": [{"type": "Established", "status": "True"}]}});

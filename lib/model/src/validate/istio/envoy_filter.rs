@@ -1,5 +1,5 @@
-//! EnvoyFilter validation. Only rate limiting patches are supported. Any other patch is rejected with a message that
-//! suggests an alternative.
+//! EnvoyFilter validation. Only rate limits and header limits are supported. Any other patch is rejected with a message
+//! that suggests an alternative.
 
 use serde_json::{Map, Value};
 
