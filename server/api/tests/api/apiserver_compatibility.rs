@@ -364,3 +364,20 @@ async fn json_field_order_matches_kubernetes() {
     assert!(found.starts_with(br#"{"kind":"ConfigMap","#));
     assert_eq!(serde_json::from_slice::<Value>(&found).unwrap(), created);
 }
+
+#[tokio::test]
+async fn strategic_patch_of_scale_ignores_the_kind() {
+    let cluster = Cluster::start().await;
+    cluster
+        .call("POST", DEPLOYMENTS, deployment("a"))
+        .await
+        .ok();
+    let path = format!("{DEPLOYMENTS}/a/scale");
+    let body = json!({"kind": "Deployment", "metadata": {"name": "a"}, "spec": {"replicas": 5}});
+    let scaled = cluster
+        .patch(&path, "strategic-merge-patch+json", body)
+        .await
+        .ok();
+    assert_eq!(scaled["kind"], "Scale");
+    assert_eq!(scaled["spec"]["replicas"], 5);
+}

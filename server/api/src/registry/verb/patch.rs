@@ -68,6 +68,11 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
             guaranteed_update(caller.registry, &edit.write, |decisions, current| {
                 let mut scale =
                     patched(kind, patch_type, &strategy::scale_of(kind, current), &patch)?;
+                // kube-apiserver ignores the type in a strategic merge patch. Ansible sends the kind of the scaled object.
+                if let (PatchType::Strategic, Some(fields)) = (patch_type, scale.as_object_mut()) {
+                    fields.insert("apiVersion".to_owned(), "autoscaling/v1".into());
+                    fields.insert("kind".to_owned(), "Scale".into());
+                }
                 check_type_of("autoscaling/v1", "Scale", &scale)?;
                 let warnings = schema::check_patched_type(
                     SCALE_DEFINITION,
