@@ -132,6 +132,8 @@ pub(super) fn history(
             name: Some(name.clone()),
             namespace: Some(parent.namespace().to_owned()),
             labels: Some(labels),
+            // `kubectl rollout history` reads the change cause from here.
+            annotations: parent.metadata.annotations.clone(),
             owner_references: Some(vec![controller_reference(parent.kind, parent.metadata)]),
             ..ObjectMeta::default()
         },

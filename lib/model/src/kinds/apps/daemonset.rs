@@ -26,6 +26,13 @@ pub static ROW: Row = Row {
     )
 };
 
+/// The annotation that counts changes of the pod template. Clients such as Ansible use it to find the previous revision.
+const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+
+fn template_generation(object: &Value) -> Option<i64> {
+    meta::annotation(object, TEMPLATE_GENERATION)?.parse().ok()
+}
+
 struct DaemonSet;
 
 impl Rules for DaemonSet {
@@ -40,6 +47,22 @@ impl Rules for DaemonSet {
             default(rolling, "maxSurge", 0);
         }
         template(spec);
+    }
+
+    fn prepare_create(&self, object: &mut Value) {
+        let generation = template_generation(object).unwrap_or(1).max(1);
+        meta::set_annotation(object, TEMPLATE_GENERATION, &generation.to_string());
+    }
+
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        // Earlier releases did not store the annotation.
+        let previous = template_generation(old).unwrap_or_else(|| meta::generation(old));
+        let is_changed = new["spec"]["template"] != old["spec"]["template"];
+        meta::set_annotation(
+            new,
+            TEMPLATE_GENERATION,
+            &previous.saturating_add(is_changed.into()).to_string(),
+        );
     }
 
     fn tracks_generation(&self) -> bool {
@@ -220,6 +243,17 @@ mod tests {
             DaemonSet.validate(&object, &mut errors);
             let found: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(found, expected, "{rolling}");
+        }
+    }
+
+    #[test]
+    fn template_generation_counts_template_changes() {
+        let mut old = json!({"spec": {"template": "a"}});
+        DaemonSet.prepare_create(&mut old);
+        for (template, expected) in [("a", 1), ("b", 2)] {
+            let mut new = json!({"spec": {"template": template, "minReadySeconds": 1}});
+            DaemonSet.prepare_update(&mut new, &old);
+            assert_eq!(template_generation(&new), Some(expected));
         }
     }
 }
