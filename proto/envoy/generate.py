@@ -50,6 +50,7 @@ MESSAGES = {
         "AuthorizationRequest AuthorizationResponse BufferSettings ExtAuthz HttpService",
     "envoy.extensions.filters.http.fault.v3": "FaultAbort HTTPFault",
     "envoy.extensions.filters.http.grpc_stats.v3": "FilterConfig",
+    "envoy.extensions.filters.http.grpc_web.v3": "GrpcWeb",
     "envoy.extensions.filters.http.jwt_authn.v3":
         "JwtAuthentication JwtClaimToHeader JwtHeader JwtProvider JwtRequirement JwtRequirementAndList "
         "JwtRequirementOrList RequirementRule",

@@ -16,6 +16,8 @@ pub const NONE: &str = "none";
 /// A node may learn of the pod before its Namespace watch delivers that label. The marker tells the node to fetch the
 /// Namespace from the API server instead of using its cached copy.
 pub const ENROLLED_AT_CREATION: &str = "mesh.trireme.io/created-ambient";
+/// The annotation that keeps a pod's own `prometheus.io/` settings, so that the node proxy can merge its metrics.
+pub const APPLICATION_METRICS: &str = "mesh.trireme.io/application-metrics";
 /// Pod condition set by the node. True while the pod's traffic is redirected through the node proxy.
 pub const CONDITION: &str = "mesh.trireme.io/Ambient";
 /// The name of the proxy container in sidecar and gateway pods.

@@ -130,6 +130,8 @@ pub struct Exchange {
     remote: std::net::SocketAddr,
     internal: bool,
     grpc: bool,
+    /// The encoding of the response, if the request was translated from gRPC-Web.
+    grpc_web: Option<crate::grpc_web::Encoding>,
     /// Whether the request arrived with an `x-envoy-*` header that controls proxy behavior, such as retries or
     /// timeouts.
     has_control_headers: bool,
@@ -249,6 +251,12 @@ impl Exchange {
     #[must_use]
     pub fn is_grpc(&self) -> bool {
         self.grpc
+    }
+
+    /// Returns the gRPC-Web encoding to apply to the response body, if any.
+    #[must_use]
+    pub fn grpc_web(&self) -> Option<crate::grpc_web::Encoding> {
+        self.grpc_web
     }
 
     /// Returns true if the exchange has finished.

@@ -46,6 +46,7 @@ pub mod exchange;
 pub mod fault;
 pub mod flags;
 pub mod format;
+pub mod grpc_web;
 mod hash;
 pub mod head;
 mod header_change;

@@ -107,7 +107,7 @@ async fn accept(listener: Box<dyn Listener>, scope: Scope, control: Control) {
                             if let Some(app) = app
                                 && let Body::Full(page) = &mut reply.response.body
                             {
-                                *page = app.merge(page, &request.headers).await.into();
+                                *page = app.merge(page, &request.headers).await;
                             }
                             reply
                         }

@@ -3,12 +3,15 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bytes::Bytes;
 use http::header::ACCEPT;
 use http::{HeaderValue, StatusCode};
 use http_body::Body as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
@@ -26,13 +29,26 @@ const TIMEOUT_SHARE: f64 = 0.9;
 /// The response is buffered, so that a failure cannot leave a partial line. This is about 300,000 series.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// Limits concurrent scrapes, because port 15020 has no authentication. Two allow for a pair of Prometheus replicas.
-static SCRAPE_PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(2);
+const MAX_CONCURRENT_SCRAPES: usize = 2;
 
 /// The application's metrics endpoint.
 #[derive(Clone)]
 pub struct AppMetrics {
     port: u16,
     request: RequestHead,
+    permits: Arc<Semaphore>,
+}
+
+/// A merged page. It keeps its permit until it has been sent, so that slow clients cannot accumulate pages in memory.
+struct Page {
+    text: Vec<u8>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Page {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
 }
 
 impl AppMetrics {
@@ -49,7 +65,11 @@ impl AppMetrics {
                 ACCEPT,
                 HeaderValue::from_static("text/plain;version=0.0.4,*/*;q=0.1"),
             );
-            Some(Self { port, request })
+            Some(Self {
+                port,
+                request,
+                permits: Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES)),
+            })
         };
         let parsed = parse();
         if parsed.is_none() {
@@ -62,7 +82,7 @@ impl AppMetrics {
     }
 
     /// Returns the proxy's metrics, `page`, followed by the application's. `headers` are those of Prometheus' request.
-    pub async fn merge(&self, page: &[u8], headers: &Headers) -> Vec<u8> {
+    pub async fn merge(&self, page: &[u8], headers: &Headers) -> Bytes {
         let seconds = headers
             .get(TIMEOUT_HEADER)
             .and_then(|it| it.to_str().ok()?.parse().ok());
@@ -82,11 +102,18 @@ impl AppMetrics {
         Encoder::new(&mut status)
             .family("trireme_application_up", MetricType::Gauge, "")
             .sample(&Labels::new(), u8::from(scraped.is_ok()));
-        [page, status.as_bytes(), &scraped.unwrap_or_default()].concat()
+        let own = [page, status.as_bytes()].concat();
+        match scraped {
+            Ok(mut merged) => {
+                merged.text.splice(..0, own);
+                Bytes::from_owner(merged)
+            }
+            Err(_) => own.into(),
+        }
     }
 
-    async fn scrape(&self) -> anyhow::Result<Vec<u8>> {
-        let _permit = SCRAPE_PERMITS.acquire().await?;
+    async fn scrape(&self) -> anyhow::Result<Page> {
+        let permit = self.permits.clone().acquire_owned().await?;
         let options = ConnectOptions::default();
         let stream = match System
             .connect((Ipv4Addr::LOCALHOST, self.port).into(), options)
@@ -115,6 +142,9 @@ impl AppMetrics {
                 "the response exceeds {MAX_RESPONSE_BYTES} bytes"
             );
         }
-        Ok(text)
+        Ok(Page {
+            text,
+            _permit: permit,
+        })
     }
 }

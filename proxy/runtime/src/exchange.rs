@@ -3,7 +3,9 @@
 //! it records metrics and the access log entry. One task handles a request from its head to its last byte. Dropping
 //! that task counts as a disconnect by the client.
 
-use std::any::Any;
+mod grpc_web;
+mod tracked_body;
+
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use std::task::{Context as Task, Poll};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, DATE, EXPECT, HOST, UPGRADE};
 use http::{HeaderName, HeaderValue, Method};
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::{Body as _, Frame};
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Authorizer, HttpProtocol};
 use trireme_proxy_core::exchange::{
@@ -25,7 +27,7 @@ use trireme_proxy_core::retry_backoff::ResetReason;
 use trireme_proxy_core::upstream::LiveConfig;
 
 use crate::attempt::{Attempt, Failure, Progress, UpstreamResponse};
-use crate::body::{Body, Response, Timed};
+use crate::body::{Body, Response};
 use crate::deadline::Deadline;
 use crate::ext_authz::{self, BodyPrefix};
 use crate::h1::BodyError;
@@ -37,6 +39,7 @@ use crate::replay::{BodyProgress, MAX_RECORDED_BYTES, Recorder};
 use crate::telemetry::istio::Peer;
 use crate::worker::CreatePoolError;
 use crate::{mirror, rate_limit};
+use tracked_body::TrackedBody;
 
 /// The header that carries the client workload's metadata to the proxy of the server workload. The header is valid for
 /// one hop only.
@@ -368,6 +371,9 @@ impl InFlight {
             return;
         }
         let arrival = recorder.progress(task);
+        if recorder.has_invalid_base64() && !self.exchange.is_done() {
+            return self.on(Event::InvalidBase64);
+        }
         let before = std::mem::replace(&mut self.request_body, arrival);
         if arrival.bytes != before.bytes {
             self.exchange.touch(self.now);
@@ -544,12 +550,17 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
     } else {
         let upgraded = upgrade.is_some();
         in_flight.clock_is_fresh = !upgraded;
-        Body::Timed(Box::pin(TrackedBody {
+        let encoding = in_flight.exchange.grpc_web();
+        let body = Body::Timed(Box::pin(TrackedBody {
             inner: body,
             running: in_flight,
             upgraded,
             _guard: guard,
-        }))
+        }));
+        match encoding {
+            Some(encoding) => grpc_web::encode_response(encoding, body),
+            None => body,
+        }
     };
     Reply {
         response: Response {
@@ -578,6 +589,10 @@ pub fn handle(
         head.headers.remove(EXPECT);
         body.send_continue();
     }
+    let body = match ended {
+        true => body,
+        false => grpc_web::decode_request(&http.connection.hcm.filters, &head, body),
+    };
     let mut effects = Vec::with_capacity(4);
     let now = http.worker.now();
     let exchange = with_context(&http, now, |context| {
@@ -654,124 +669,5 @@ impl http_body::Body for AbortedBody {
         _task: &mut Task<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         Poll::Ready(Some(Err(BodyError::Cancelled)))
-    }
-}
-
-/// A response body that reports data, trailers and errors to the request state machine while the body is streamed to
-/// the client.
-struct TrackedBody {
-    inner: Body,
-    running: Box<InFlight>,
-    upgraded: bool,
-    _guard: Option<Box<dyn Any>>,
-}
-
-impl TrackedBody {
-    fn end(&mut self, event: Event<'_>) {
-        self.running.on(event);
-        self.running.run_effects();
-        if self.running.exchange.is_done() {
-            self.running.finish();
-        }
-    }
-
-    /// Handles the request's timeouts while the response body is streaming. The `deadline` function returns when the
-    /// next relevant timeout expires. Returns `Ready` when the request has been aborted.
-    fn poll_aborted(
-        &mut self,
-        deadline: fn(&Exchange) -> Option<Nanos>,
-        task: &mut Task<'_>,
-    ) -> Poll<()> {
-        let in_flight = &mut self.running;
-        while !matches!(
-            in_flight.run_effects(),
-            Some(DownstreamAction::Abort | DownstreamAction::Local(_))
-        ) {
-            std::task::ready!(in_flight.poll_time(deadline(&in_flight.exchange), task));
-        }
-        in_flight.finish();
-        Poll::Ready(())
-    }
-
-    fn failed(&mut self, error: &BodyError) {
-        let reset_reason = match error {
-            BodyError::Connection(_) => ResetReason::ConnectionTermination,
-            BodyError::Truncated | BodyError::Chunk(_) | BodyError::Length => {
-                ResetReason::ProtocolError
-            }
-            BodyError::Reset(_) | BodyError::Cancelled => ResetReason::RemoteReset,
-        };
-        self.end(Event::UpstreamReset(reset_reason, ""));
-    }
-}
-
-impl http_body::Body for TrackedBody {
-    type Data = Bytes;
-    type Error = BodyError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        task: &mut Task<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let this = &mut *self;
-        if this.running.finished {
-            return Poll::Ready(None);
-        }
-        this.running.refresh_clock();
-        match Pin::new(&mut this.inner).poll_frame(task) {
-            Poll::Ready(None) => {
-                this.end(Event::ResponseEnd);
-                Poll::Ready(None)
-            }
-            Poll::Ready(Some(Ok(frame))) => {
-                if let Some(data) = frame.data_ref() {
-                    this.running.response_bytes += data.len() as u64;
-                    this.running.exchange.touch(this.running.now);
-                    // If this is the last chunk of the body, reuse its timestamp for the end-of-response event. As in
-                    // Envoy, a response ends when its last chunk is passed downstream.
-                    this.running.clock_is_fresh = this.inner.is_end_stream();
-                } else if let Some(trailers) = frame.trailers_ref() {
-                    this.running.on(Event::Trailers(&trailers.into()));
-                }
-                Poll::Ready(Some(Ok(frame)))
-            }
-            Poll::Ready(Some(Err(error))) => {
-                this.failed(&error);
-                Poll::Ready(Some(Err(error)))
-            }
-            Poll::Pending => {
-                this.running.check_request_body(task);
-                this.poll_aborted(Exchange::deadline, task)
-                    .map(|()| Some(Err(BodyError::Cancelled)))
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        !self.upgraded && self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
-    }
-}
-
-impl Timed for TrackedBody {
-    fn poll_expired(mut self: Pin<&mut Self>, task: &mut Task<'_>) -> Poll<()> {
-        // As in Envoy, route timeouts stop applying once the upstream's last byte has arrived.
-        if self.inner.is_received() {
-            self.poll_aborted(Exchange::downstream_deadline, task)
-        } else {
-            self.poll_aborted(Exchange::deadline, task)
-        }
-    }
-}
-
-impl Drop for TrackedBody {
-    fn drop(&mut self) {
-        if !self.running.finished && (self.upgraded || self.inner.is_end_stream()) {
-            self.running.refresh_clock();
-            self.end(Event::ResponseEnd);
-        }
     }
 }

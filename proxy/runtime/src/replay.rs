@@ -116,6 +116,11 @@ impl Recorder {
         self.0.borrow().source.send_continue();
     }
 
+    /// Returns true if reading the body failed because it is not valid base64.
+    pub(crate) fn has_invalid_base64(&self) -> bool {
+        matches!(self.0.borrow().failed, Some(BodyError::Base64))
+    }
+
     /// Raises the buffer limit to at least `bytes`, unless recording has already stopped.
     pub fn raise_limit(&self, bytes: usize) {
         let mut recording = self.0.borrow_mut();
@@ -196,6 +201,7 @@ impl Recording {
             }
             Some(Err(error)) => {
                 self.failed = Some(error.clone());
+                self.wake();
                 Poll::Ready(Some(Err(error)))
             }
             Some(Ok(frame)) => {

@@ -432,6 +432,7 @@ fn chains_of(
                 class: ListenerClass::Gateway,
                 stat_prefix,
                 routes: Routes::Rds(server.route_name.clone()),
+                protocol: server.protocol,
                 port,
                 workload,
             },

@@ -210,6 +210,8 @@ pub enum HttpFilter {
         /// The authorization service and the filter's settings.
         authorizer: Arc<Authorizer>,
     },
+    /// The filter that translates gRPC-Web to gRPC.
+    GrpcWeb,
     /// The router filter, which is the last in the chain.
     Router(RouterFilter),
     /// An Envoy HTTP filter that this proxy accepts but does not run as part of the filter chain, such as Istio's

@@ -43,6 +43,7 @@ impl Exchange {
             .and_then(|it| span::begin(it, &mut head.headers, context.rng));
         let mut exchange = Exchange {
             grpc: head.is_grpc(),
+            grpc_web: None,
             connection: connection.clone(),
             head,
             remote: arrival.remote,
@@ -102,6 +103,13 @@ impl Exchange {
         }
         match event {
             Event::RequestEnd => self.request_end(context, effects),
+            Event::InvalidBase64 => {
+                let message = "Bad gRPC-web request, invalid base64 data.";
+                self.reply(
+                    LocalReply::new(400, message, "grpc_base_64_decode_failed"),
+                    effects,
+                );
+            }
             Event::BodyTooLarge => self.body_too_large(context, effects),
             Event::Attached(lease) => {
                 self.touch(context.now);

@@ -33,6 +33,8 @@ pub enum Event<'a> {
     RequestEnd,
     /// The request body exceeds the buffer limit. The body is still forwarded, but is no longer buffered.
     BodyTooLarge,
+    /// The body of a gRPC-Web text request is not valid base64.
+    InvalidBase64,
     /// The attempt was assigned a stream on an upstream connection.
     Attached(Lease),
     /// A circuit breaker of the connection pool rejected the attempt.

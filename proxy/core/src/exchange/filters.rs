@@ -73,6 +73,11 @@ impl Exchange {
                 HttpFilter::ExtAuthz { authorizer, .. } => {
                     self.ext_authz_filter(index, authorizer, effects)
                 }
+                HttpFilter::GrpcWeb => {
+                    self.grpc_web = crate::grpc_web::translate_request(&mut self.head.headers);
+                    self.grpc |= self.grpc_web.is_some();
+                    FilterStatus::Continue
+                }
                 HttpFilter::Router(_) => break,
                 HttpFilter::Other(_) => FilterStatus::Continue,
             };

@@ -191,7 +191,10 @@ impl Exchange {
                 .get(&GRPC_STATUS)
                 .and_then(|value| value.to_str().ok())
                 .and_then(|value| value.parse().ok());
-            status = 200;
+            match self.grpc_web {
+                Some(encoding) => headers.insert(CONTENT_TYPE, encoding.content_type()),
+                None => status = 200,
+            }
             body = Cow::Borrowed(b"");
         } else if body.is_empty() {
             headers.remove(CONTENT_TYPE);

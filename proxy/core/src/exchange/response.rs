@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use http::header::SET_COOKIE;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, SET_COOKIE};
 use http::{HeaderName, HeaderValue};
 
 use super::connection::Context;
@@ -120,6 +120,16 @@ impl Exchange {
                 head.headers
                     .insert(ATTEMPT_COUNT, HeaderValue::from(self.attempts()));
             }
+        }
+        // A response that is not gRPC, such as an error page, passes unchanged.
+        self.grpc_web = self.grpc_web.filter(|_| {
+            head.headers
+                .get(CONTENT_TYPE)
+                .is_some_and(|it| crate::head::is_grpc_type(it.as_bytes()))
+        });
+        if let Some(encoding) = self.grpc_web {
+            head.headers.insert(CONTENT_TYPE, encoding.content_type());
+            head.headers.remove(CONTENT_LENGTH);
         }
         self.add_filter_headers(&mut head.headers);
         hop::mutate_response_headers(&self.connection, &self.head, &mut head.headers);

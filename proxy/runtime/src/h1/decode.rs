@@ -23,6 +23,9 @@ pub enum BodyError {
     /// The body is longer or shorter than its `Content-Length`.
     #[error("the body length does not match Content-Length")]
     Length,
+    /// The body of a gRPC-Web text request is not valid base64.
+    #[error("the body is not valid base64")]
+    Base64,
     /// The request that this body belongs to was cancelled.
     #[error("cancelled")]
     Cancelled,

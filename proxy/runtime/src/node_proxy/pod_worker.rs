@@ -26,6 +26,7 @@ use trireme_xds::NodeType;
 
 use super::States;
 use crate::admin::{self, Scope};
+use crate::app_metrics::AppMetrics;
 use crate::cli;
 use crate::graceful_shutdown::Drain;
 use crate::net::{Marked, Net, Resolver};
@@ -120,7 +121,8 @@ impl PodWorker {
         let drain = Drain::new();
         let worker = Worker::new(shared.clone(), net.clone(), drain.clone());
         let control = admin::Control {
-            app_metrics: None,
+            app_metrics: variable("ISTIO_PROMETHEUS_ANNOTATIONS")
+                .and_then(|text| AppMetrics::parse(&text)),
             shared: shared.clone(),
             drain,
             // Nothing watches this token, so requests to `/quitquitquit` have no effect. Unlike a sidecar container,

@@ -10,6 +10,7 @@ use crate::pb::envoy::extensions::filters::http::cors::v3::Cors;
 use crate::pb::envoy::extensions::filters::http::ext_authz::v3::ExtAuthz;
 use crate::pb::envoy::extensions::filters::http::fault::v3::HttpFault;
 use crate::pb::envoy::extensions::filters::http::grpc_stats::v3::FilterConfig as GrpcStats;
+use crate::pb::envoy::extensions::filters::http::grpc_web::v3::GrpcWeb;
 use crate::pb::envoy::extensions::filters::http::jwt_authn::v3::JwtAuthentication;
 use crate::pb::envoy::extensions::filters::http::local_ratelimit::v3::LocalRateLimit;
 use crate::pb::envoy::extensions::filters::http::ratelimit::v3::RateLimit;
@@ -86,6 +87,8 @@ fn typed(name: Arc<str>, any: &Any) -> ParseResult<Vec<HttpFilter>> {
         HttpFilter::ExtAuthz { name, authorizer }
     } else if url == type_url::<rbac::Rbac>() {
         return rbac_filters(&name, &unpack(any)?);
+    } else if url == type_url::<GrpcWeb>() {
+        HttpFilter::GrpcWeb
     } else if url == type_url::<GrpcStats>() {
         HttpFilter::Other(name)
     } else {

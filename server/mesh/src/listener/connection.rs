@@ -9,6 +9,7 @@ use crate::mesh_config::{ForwardClientCertDetails, Normalization};
 use crate::proto::{
     ads, boolean, core, duration, extensions, hcm, http_filter, no_timeout, route, uint,
 };
+use crate::protocol::Protocol;
 use crate::view::View;
 use crate::workload::Workload;
 
@@ -32,6 +33,7 @@ pub struct ManagerOptions<'a> {
     pub routes: Routes,
     /// The listener's port, used to select port-specific filters.
     pub port: u32,
+    pub protocol: Protocol,
     pub workload: &'a Workload,
 }
 
@@ -60,6 +62,20 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
         // Fault injection and CORS are configured on client-side routes, so inbound listeners do not need these
         // filters.
         filters.clear();
+    }
+    if manager.protocol == Protocol::GrpcWeb {
+        let filter = http_filter(
+            "envoy.filters.http.grpc_web",
+            &extensions::filters::http::grpc_web::v3::GrpcWeb::default(),
+        );
+        // Sidecars of earlier releases lack this filter, and would otherwise reject the listener.
+        filters.insert(
+            0,
+            hcm::HttpFilter {
+                is_optional: true,
+                ..filter
+            },
+        );
     }
     let mut replies =
         (manager.class == ListenerClass::Inbound).then(app_unreachable::local_reply_config);

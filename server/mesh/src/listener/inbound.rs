@@ -271,7 +271,7 @@ fn port_manager(
         view,
         workload,
     );
-    build(view, workload, port.number, routes)
+    build(view, workload, port.number, port.protocol, routes)
 }
 
 fn passthrough_manager(
@@ -289,13 +289,14 @@ fn passthrough_manager(
         view,
         workload,
     );
-    build(view, workload, 0, routes)
+    build(view, workload, 0, Protocol::Http, routes)
 }
 
 fn build(
     view: &View,
     workload: &Workload,
     port: u32,
+    protocol: Protocol,
     routes: route::RouteConfiguration,
 ) -> crate::proto::hcm::HttpConnectionManager {
     manager(
@@ -304,6 +305,7 @@ fn build(
             class: ListenerClass::Inbound,
             stat_prefix: format!("inbound_{}", name(ANY_ADDRESS, port)),
             routes: Routes::Inline(routes),
+            protocol,
             port,
             workload,
         },

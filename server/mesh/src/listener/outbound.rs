@@ -366,6 +366,7 @@ fn http_chain(
             class: ListenerClass::Outbound,
             stat_prefix: format!("outbound_{}", name(bind, service_port.number)),
             routes: Routes::Rds(rds),
+            protocol: service_port.protocol,
             port: service_port.number,
             workload,
         },

@@ -124,7 +124,8 @@ pub fn fault(fault: &HttpFaultInjection) -> Option<fault_filter::HttpFault> {
             percentage: Some(
                 it.percentage
                     .as_ref()
-                    .map_or_else(hundred_percent, fractional_percent),
+                    .map(fractional_percent)
+                    .unwrap_or_default(),
             ),
             fault_delay_secifier: Some(delay::fault_delay::FaultDelaySecifier::FixedDelay(
                 duration(it.fixed_delay?)?,
@@ -142,7 +143,8 @@ pub fn fault(fault: &HttpFaultInjection) -> Option<fault_filter::HttpFault> {
             percentage: Some(
                 it.percentage
                     .as_ref()
-                    .map_or_else(hundred_percent, fractional_percent),
+                    .map(fractional_percent)
+                    .unwrap_or_default(),
             ),
             error_type: Some(error),
             ..fault_filter::FaultAbort::default()

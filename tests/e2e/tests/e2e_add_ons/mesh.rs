@@ -125,7 +125,11 @@ pub fn check(fixture: &Fixture) -> Result<()> {
 
 /// Checks that sidecars, both kinds of gateway and ambient pods point Prometheus at their proxy.
 fn check_scrape_annotations(fixture: &Fixture) -> Result<()> {
-    let mut pod = fixture.pod("ambient", "exec sleep 1000");
+    let mut pod = fixture.pod(
+        "ambient",
+        "echo orders_total 7 > /tmp/metrics; exec httpd -f -p 8080 -h /tmp",
+    );
+    pod["metadata"]["annotations"] = json!({"prometheus.io/port": "8080"});
     pod["metadata"]["labels"] = json!({"istio.io/dataplane-mode": "ambient"});
     fixture.kubectl.apply(&pod.to_string())?;
     fixture.wait_for(
@@ -134,7 +138,7 @@ fn check_scrape_annotations(fixture: &Fixture) -> Result<()> {
             "--raw",
             &(pod_path("ambient", 15020) + "/stats/prometheus"),
         ],
-        "# TYPE",
+        "orders_total 7",
     )?;
     for selector in [
         "istio.io/dataplane-mode",

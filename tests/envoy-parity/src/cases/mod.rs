@@ -6,6 +6,7 @@ mod dns;
 mod ext_authz;
 mod fault_injection;
 mod global_rate_limit;
+mod grpc_web;
 mod headers;
 mod http2;
 mod jwt;
@@ -46,6 +47,7 @@ pub fn all() -> Vec<Case> {
         protocols::cases(),
         global_rate_limit::cases(),
         http2::cases(),
+        grpc_web::cases(),
         connections::cases(),
         dns::cases(),
         tls::cases(),

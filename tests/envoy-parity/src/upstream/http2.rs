@@ -149,6 +149,7 @@ async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedRes
     }
     match kind {
         "reset" => bail!("reset as planned"),
+        "grpc" => return grpc(&format!("host {host}"), 0),
         "hang" => tokio::time::sleep(MAX_HANG_DURATION).await,
         _ => {}
     }

@@ -277,6 +277,9 @@ fn fault(fault: Option<&HttpFaultInjection>, path: &str, report: &mut Report) {
 
 fn fault_delay(delay: &FaultDelay, path: &str, report: &mut Report) {
     percentage(delay.percentage.as_ref(), path, report);
+    if delay.percentage.is_none() {
+        report.warn(path, "percentage is not set, so no request is delayed");
+    }
     if delay.exponential_delay.is_some() {
         let detail = "exponentialDelay not supported yet";
         report.forbidden(format!("{path}.exponentialDelay"), detail);
@@ -287,6 +290,9 @@ fn fault_delay(delay: &FaultDelay, path: &str, report: &mut Report) {
 
 fn fault_abort(abort: &FaultAbort, path: &str, report: &mut Report) {
     percentage(abort.percentage.as_ref(), path, report);
+    if abort.percentage.is_none() {
+        report.warn(path, "percentage is not set, so no request is aborted");
+    }
     if let Some(status) = &abort.grpc_status {
         if grpc_status(status).is_none() {
             let detail = format!(

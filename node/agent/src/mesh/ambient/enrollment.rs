@@ -59,6 +59,7 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String>
             "POD_NAME": pod.metadata.name,
             "POD_NAMESPACE": pod.metadata.namespace,
             "INSTANCE_IP": member.ip,
+            "ISTIO_PROMETHEUS_ANNOTATIONS": pod.metadata.annotations.as_ref().and_then(|it| it.get(ambient::APPLICATION_METRICS)),
             "SERVICE_ACCOUNT": pod.spec.as_ref().map(|it| &it.service_account_name),
             "CLUSTER_DOMAIN": ambient.context.config.cluster_domain,
             "DISCOVERY_ADDRESS": SocketAddr::new(api, API_PORT).to_string(),

@@ -99,8 +99,13 @@ impl BuiltinPlugin for Ambient {
         if is_enrolled && review.creates() && *review.kind() == *POD {
             meta::set_annotation(review.object_mut(), ENROLLED_AT_CREATION, "true");
         }
-        if has_node_proxy && review.creates() && *review.kind() == *POD {
-            sidecar_injection::metrics_merging::advertise_proxy(review.object_mut());
+        if has_node_proxy
+            && review.creates()
+            && *review.kind() == *POD
+            && let Some((_, original)) =
+                sidecar_injection::metrics_merging::redirect_scrapes(review.object_mut())
+        {
+            meta::set_annotation(review.object_mut(), ambient::APPLICATION_METRICS, &original);
         }
         for warning in warnings {
             review.warn(warning);

@@ -13,7 +13,7 @@ const FALSE: [&str; 6] = ["0", "f", "F", "false", "False", "FALSE"];
 
 /// Rewrites the annotations. Returns the environment variable that tells the proxy their original values, if the
 /// application has metrics.
-pub(super) fn redirect_scrapes(pod: &mut Value) -> Option<(&'static str, String)> {
+pub(crate) fn redirect_scrapes(pod: &mut Value) -> Option<(&'static str, String)> {
     let annotations = meta::annotations(pod);
     let get = |name: &str| annotations.get(name).map_or("", String::as_str);
     let [scrape, port, path, scheme] =
@@ -45,7 +45,7 @@ pub(super) fn redirect_scrapes(pod: &mut Value) -> Option<(&'static str, String)
 }
 
 /// Points Prometheus at a proxy that cannot merge metrics, unless the pod has scrape annotations of its own.
-pub(crate) fn advertise_proxy(pod: &mut Value) {
+pub(super) fn advertise_proxy(pod: &mut Value) {
     if !meta::annotations(pod)
         .keys()
         .any(|name| name.starts_with("prometheus.io/"))
