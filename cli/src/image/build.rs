@@ -30,6 +30,9 @@ pub struct Options {
     /// Value for an ARG instruction; with only NAME, the value comes from the environment
     #[arg(long = "build-arg", value_name = "NAME=VALUE")]
     arguments: Vec<String>,
+    /// Additional context for FROM and `--from`: a directory, a Git URL or docker-image://IMAGE; can be repeated
+    #[arg(long = "build-context", value_name = "NAME=SOURCE", value_parser = named_context)]
+    named_contexts: Vec<(String, String)>,
     /// Build stage to stop at
     #[arg(long, value_name = "STAGE")]
     target: Option<String>,
@@ -39,10 +42,10 @@ pub struct Options {
     /// Secret for `RUN --mount=type=secret`, as id=ID,src=FILE or id=ID,env=VARIABLE; can be repeated
     #[arg(long = "secret", value_name = "SECRET")]
     secrets: Vec<String>,
-    /// SSH agent for `RUN --mount=type=ssh`, as `default` or ID=SOCKET; can be repeated
+    /// SSH agent for `RUN --mount=type=ssh`, as `default`, ID=SOCKET or ID=KEY_FILE; can be repeated
     #[arg(long = "ssh", value_name = "AGENT")]
     ssh_agents: Vec<String>,
-    /// Allow `RUN --network=host` or `RUN --security=insecure`
+    /// Allow `RUN --network=host`, `RUN --security=insecure` or `RUN --device`
     #[arg(long, value_name = "ENTITLEMENT", value_delimiter = ',')]
     allow: Vec<Entitlement>,
 }
@@ -53,6 +56,16 @@ enum Entitlement {
     HostNetwork,
     #[value(name = "security.insecure")]
     Privileged,
+    Device,
+}
+
+fn named_context(flag: &str) -> Result<(String, String)> {
+    match flag.split_once('=') {
+        Some((name, source)) if !name.is_empty() && !source.is_empty() => {
+            Ok((name.to_owned(), source.to_owned()))
+        }
+        _ => bail!("expected NAME=SOURCE"),
+    }
 }
 
 impl Options {
@@ -79,10 +92,11 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<()> {
     let secrets = options.secrets.iter().map(|it| build_secrets::secret(it));
+    let mut key_agents = Vec::new();
     let agents = options
         .ssh_agents
         .iter()
-        .map(|it| build_secrets::ssh_agent(it));
+        .map(|it| build_secrets::ssh_agent(it, &mut key_agents));
     let build_options = BuildOptions {
         arguments: options.arguments(),
         dockerfile: options.file.map(|file| match file == Path::new("-") {
@@ -91,6 +105,7 @@ pub async fn run(
         }),
         context: options.context,
         tags: options.tags,
+        named_contexts: options.named_contexts.into_iter().collect(),
         target: options.target,
         no_cache: options.no_cache,
         secrets: secrets.collect::<Result<_>>()?,
@@ -98,7 +113,12 @@ pub async fn run(
         allow_host_network: options.allow.contains(&Entitlement::HostNetwork),
         allow_privileged: options.allow.contains(&Entitlement::Privileged),
     };
-    let sandbox = BuildSandbox::new(&stores.directory, shutdown.clone());
+    let sandbox = BuildSandbox::new(
+        &stores.directory,
+        build_options.arguments.get("BUILDKIT_SANDBOX_HOSTNAME"),
+        options.allow.contains(&Entitlement::Device),
+        shutdown.clone(),
+    );
     let mut building = stores.store.build(&build_options, &sandbox);
     let built = tokio::select! {
         built = &mut building => built.map_err(anyhow::Error::from),

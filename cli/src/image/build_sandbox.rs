@@ -41,6 +41,9 @@ const MOUNTED: [&str; 3] = ["proc", "dev", "sys"];
 pub struct BuildSandbox {
     /// The directory that contains one subdirectory for each build that uses this image store.
     directory: PathBuf,
+    hostname: String,
+    /// Permits `RUN --device`.
+    allow_devices: bool,
     shutdown: CancellationToken,
     resources: OnceCell<SandboxResources>,
     /// True while a Dockerfile `RUN` step is starting or running. If the build is interrupted during that time, the
@@ -91,9 +94,16 @@ impl Console {
 }
 
 impl BuildSandbox {
-    pub fn new(store: &Path, shutdown: CancellationToken) -> Self {
+    pub fn new(
+        store: &Path,
+        hostname: Option<&String>,
+        allow_devices: bool,
+        shutdown: CancellationToken,
+    ) -> Self {
         BuildSandbox {
             directory: store.join("runs"),
+            hostname: hostname.map_or(POD, String::as_str).to_owned(),
+            allow_devices,
             shutdown,
             resources: OnceCell::new(),
             busy: AtomicBool::new(false),
@@ -132,7 +142,7 @@ impl BuildSandbox {
             // The runtime stores each step's environment, which can contain secrets.
             std::fs::set_permissions(staging_dir.path(), PermissionsExt::from_mode(0o700))?;
             let runtime = runtime(staging_dir.path()).await?;
-            match prepare(&runtime, staging_dir.path()).await {
+            match prepare(&runtime, staging_dir.path(), &self.hostname).await {
                 Ok((sandbox, uplink)) => Ok(SandboxResources {
                     staging_dir,
                     runtime,
@@ -155,7 +165,8 @@ impl BuildSandbox {
             resources.runtime.delete(&id(before)).await?;
         }
         let id = id(number);
-        let spec = resources.spec(&id, request);
+        let edits = trireme_node::build_step_edits(&request.devices, self.allow_devices)?;
+        let spec = resources.spec(&id, &self.hostname, request, edits);
         let log = spec.log.path.clone();
         resources.runtime.create_and_start(&spec).await.map_err(|error| {
             let advice = match &error {
@@ -227,7 +238,13 @@ fn container_mount(mount: RunMount) -> Mount {
 }
 
 impl SandboxResources {
-    fn spec(&self, id: &str, request: RunRequest) -> ContainerSpec {
+    fn spec(
+        &self,
+        id: &str,
+        hostname: &str,
+        request: RunRequest,
+        edits: trireme_node::ContainerEdits,
+    ) -> ContainerSpec {
         let mount = |target: &str, path: PathBuf| RunMount {
             source: RunMountSource::Bind(path),
             target: target.into(),
@@ -247,12 +264,14 @@ impl SandboxResources {
             RunNetwork::Host => None,
         };
         let mut env = request.env;
+        env.retain(|(name, _)| !edits.environment.contains_key(name));
+        env.extend(edits.environment);
         let mut set = |name: &str, value: &str| {
             if !env.iter().any(|(known, _)| known == name) {
                 env.push((name.to_owned(), value.to_owned()));
             }
         };
-        set("HOSTNAME", POD);
+        set("HOSTNAME", hostname);
         set("HOME", request.user.home.as_deref().unwrap_or("/"));
         ContainerSpec {
             id: id.to_owned(),
@@ -266,15 +285,15 @@ impl SandboxResources {
             user: User {
                 uid: request.user.uid,
                 gid: request.user.gid,
-                supplemental_gids: request.user.supplemental_gids,
+                supplemental_gids: [request.user.supplemental_gids, edits.groups].concat(),
             },
             capabilities: Default::default(),
             privileged: request.privileged,
             read_only_rootfs: false,
             no_new_privileges: false,
-            mounts: mounts.map(container_mount).collect(),
-            devices: Vec::new(),
-            hooks: Vec::new(),
+            mounts: mounts.map(container_mount).chain(edits.mounts).collect(),
+            devices: edits.nodes,
+            hooks: edits.hooks,
             limits: Limits::default(),
             oom_score_adj: 0,
             tty: false,
@@ -389,10 +408,14 @@ async fn runtime(directory: &Path) -> Result<Runtime> {
     Ok(Runtime::open(config).await?)
 }
 
-async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, BuildNetwork)> {
+async fn prepare(
+    runtime: &Runtime,
+    directory: &Path,
+    hostname: &str,
+) -> Result<(PodSandbox, BuildNetwork)> {
     let sandbox = SandboxSpec {
         pod_uid: POD.to_owned(),
-        hostname: POD.to_owned(),
+        hostname: hostname.to_owned(),
         qos: Qos::BestEffort,
         limits: Limits::default(),
         host_network: false,
@@ -407,7 +430,7 @@ async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, Bui
     let uplink = uplink.context("failed to create the build network")?;
     for (name, text) in [
         ("hosts", HOSTS),
-        ("hostname", POD),
+        ("hostname", hostname),
         ("resolv.conf", uplink.resolv_conf.as_str()),
     ] {
         std::fs::write(directory.join(name), text)?;

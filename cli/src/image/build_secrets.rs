@@ -1,10 +1,11 @@
 //! The `--secret` and `--ssh` flags of `trireme image build`, in the syntax of `docker build`.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -50,9 +51,48 @@ pub fn secret(flag: &str) -> Result<(String, Vec<u8>)> {
     Ok((id.to_owned(), value))
 }
 
-/// Returns the ID and the socket of an SSH agent.
-pub fn ssh_agent(flag: &str) -> Result<(String, PathBuf)> {
+/// An `ssh-agent` for key files. It exits when its standard input closes, even if the build is killed.
+pub struct KeyAgent(Child);
+
+impl KeyAgent {
+    fn start(key_files: &str) -> Result<(KeyAgent, PathBuf)> {
+        let script = r#"ssh-add -q -- "$@" </dev/null && echo "$SSH_AUTH_SOCK" && cat; kill "$SSH_AGENT_PID""#;
+        let child = Command::new("ssh-agent")
+            .args(["sh", "-c", script, "sh"])
+            .args(key_files.split(','))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
+        let mut agent =
+            KeyAgent(child.context("failed to start ssh-agent; install openssh-client")?);
+        let socket = agent
+            .0
+            .stdout
+            .as_mut()
+            .and_then(|output| BufReader::new(output).lines().next());
+        Ok((
+            agent,
+            socket
+                .with_context(|| format!("ssh-add failed to load {key_files}"))??
+                .into(),
+        ))
+    }
+}
+
+impl Drop for KeyAgent {
+    fn drop(&mut self) {
+        let _ = self.0.wait();
+    }
+}
+
+/// Returns the ID and the socket of an SSH agent. For key files, starts an agent and adds it to `started`.
+pub fn ssh_agent(flag: &str, started: &mut Vec<KeyAgent>) -> Result<(String, PathBuf)> {
     let (id, socket) = match flag.split_once('=') {
+        Some((id, files)) if files.split(',').all(|it| PathBuf::from(it).is_file()) => {
+            let (agent, socket) = KeyAgent::start(files)?;
+            started.push(agent);
+            (id, Some(socket))
+        }
         Some((id, socket)) => (id, Some(socket.into())),
         None => (flag, std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from)),
     };
@@ -60,7 +100,7 @@ pub fn ssh_agent(flag: &str) -> Result<(String, PathBuf)> {
         .with_context(|| format!("--ssh {id}: SSH_AUTH_SOCK is not set; use --ssh {id}=SOCKET"))?;
     ensure!(
         socket.metadata().is_ok_and(|it| it.file_type().is_socket()),
-        "--ssh {id}: {} is not a socket; start ssh-agent, and load the key with ssh-add",
+        "--ssh {id}: {} is neither a socket nor a key file; start ssh-agent, and load the key with ssh-add",
         socket.display()
     );
     Ok((id.to_owned(), std::path::absolute(socket)?))
@@ -95,10 +135,33 @@ mod tests {
             assert!(error.contains(message), "{error}");
         }
         assert!(
-            ssh_agent("a=/dev/null")
+            ssh_agent("a=/dev/null", &mut Vec::new())
                 .unwrap_err()
                 .to_string()
                 .contains("ssh-add")
         );
+    }
+
+    #[test]
+    fn a_key_file_is_served_by_an_agent() {
+        let directory = tempfile::tempdir().unwrap();
+        let key = directory.path().join("key");
+        if Command::new("ssh-keygen")
+            .args(["-q", "-t", "ed25519", "-N", "", "-f"])
+            .arg(&key)
+            .status()
+            .is_err()
+        {
+            return trireme_skip::skip("requires openssh-client");
+        }
+        let mut started = Vec::new();
+        let (_, socket) = ssh_agent(&format!("a={}", key.display()), &mut started).unwrap();
+        let listed = Command::new("ssh-add")
+            .arg("-L")
+            .env("SSH_AUTH_SOCK", socket)
+            .output()
+            .unwrap();
+        assert!(listed.stdout.starts_with(b"ssh-ed25519"));
+        assert!(ssh_agent(&format!("a={}.pub", key.display()), &mut started).is_err());
     }
 }

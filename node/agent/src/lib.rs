@@ -64,6 +64,7 @@ mod volumes;
 
 pub use config::{AgentConfig, BuiltinImage};
 pub use context::metrics::count_renewal_errors;
+pub use devices::{ContainerEdits, cdi::build_step_edits};
 pub use error::AgentError;
 pub use host::kubelet_dir::PRIVATE_LOG_DIR;
 pub use host::pod_logs::remove_pod_logs;

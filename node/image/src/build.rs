@@ -17,7 +17,9 @@ mod copy_job;
 mod copying;
 mod draft;
 pub(crate) mod executor;
+mod git;
 mod mounts;
+mod named_context;
 mod pack;
 mod remote;
 mod root;
@@ -44,6 +46,7 @@ pub(crate) use cache::sweep as sweep_cache;
 pub(crate) use cache_mount::prune as prune_cache_mounts;
 use draft::{Draft, Layer};
 use executor::{BuildExecutor, Progress};
+use named_context::{NamedContext, NamedContexts};
 use root::Root;
 use sources::SourceTree;
 use stage::StageBuilder;
@@ -56,6 +59,8 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 pub struct BuildOptions {
     /// The build context directory.
     pub context: PathBuf,
+    /// Additional contexts by name: a directory, a Git URL or `docker-image://IMAGE`.
+    pub named_contexts: BTreeMap<String, String>,
     /// Path of the Dockerfile. Defaults to `Dockerfile` in the build context.
     pub dockerfile: Option<PathBuf>,
     /// Tags to apply to the image.
@@ -107,6 +112,7 @@ struct Builder<'a> {
     executor: &'a dyn BuildExecutor,
     escape: char,
     context: SourceTree,
+    named_contexts: NamedContexts,
     stages: Vec<Stage<'a>>,
     /// Values of the predefined `ARG`s and of the `ARG`s declared before the first `FROM`.
     globals: BTreeMap<String, String>,
@@ -160,6 +166,9 @@ impl ImageStore {
                 message: it.message,
             };
             let parsed = dockerfile::parse(&bytes).map_err(line_error)?;
+            for warning in &parsed.warnings {
+                executor.on_progress(Progress::Warning(&line_error(warning.clone()).to_string()));
+            }
             let ignored = context::load_ignore_rules(&context, &dockerfile_path)?;
             let mut builder = Builder {
                 store: self,
@@ -172,6 +181,7 @@ impl ImageStore {
                     ignore_rules: Arc::new(ignored),
                     owner: copying::Owner::ROOT,
                 },
+                named_contexts: NamedContexts::open(&self.inner, options).await?,
                 stages: stages(&parsed.instructions),
                 globals: platform_args(),
                 used_args: BTreeSet::new(),
@@ -421,6 +431,9 @@ impl<'a> Builder<'a> {
     /// if it names no stage.
     fn base_stage(&self, number: usize) -> Option<usize> {
         let image = self.expand(self.stages[number].image, &self.globals).ok()?;
+        if self.named_contexts.get(&image).is_some() {
+            return None;
+        }
         let stage_name = image.to_lowercase();
         let stages = &self.stages[..number];
         stages
@@ -432,6 +445,7 @@ impl<'a> Builder<'a> {
     fn source_stages(&self, instructions: &[Instruction], number: usize) -> Vec<usize> {
         let names = instructions.iter().flat_map(Instruction::source_images);
         names
+            .filter(|name| self.named_contexts.get(name).is_none())
             .filter_map(|name| self.find_stage(name, number))
             .collect()
     }
@@ -450,6 +464,15 @@ impl<'a> Builder<'a> {
 
     /// Returns the files of an image, or of a stage before stage `number`.
     async fn source_tree(&self, name: &str, number: usize) -> Result<SourceTree, String> {
+        match self.named_contexts.get(name) {
+            Some(NamedContext::Files(tree)) => return Ok(tree.clone()),
+            Some(NamedContext::Image(image)) => {
+                return Ok(SourceTree::image(
+                    self.directories(&self.image(image).await?),
+                ));
+            }
+            None => {}
+        }
         let layers = match self
             .find_stage(name, number)
             .and_then(|it| self.built.get(&it))
@@ -483,9 +506,11 @@ impl<'a> Builder<'a> {
                 ));
             }
         }
-        match image.as_str() {
-            "scratch" => Ok(StageBuilder::new(Draft::scratch())),
-            name => self.image(name).await.map(StageBuilder::new),
+        match self.named_contexts.get(&image) {
+            Some(NamedContext::Files(_)) => StageBuilder::from_context(self, number, image).await,
+            Some(NamedContext::Image(name)) => self.image(name).await.map(StageBuilder::new),
+            None if image == "scratch" => Ok(StageBuilder::new(Draft::scratch())),
+            None => self.image(&image).await.map(StageBuilder::new),
         }
     }
 

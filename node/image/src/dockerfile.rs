@@ -7,6 +7,8 @@
 //! Parsing returns either the instructions or one [`DockerfileError`]. The error has the line number and a suggested
 //! fix.
 
+mod checks;
+mod device;
 mod flags;
 mod instruction;
 mod lines;
@@ -16,6 +18,8 @@ pub(crate) mod pattern;
 mod text;
 pub(crate) mod words;
 
+pub use device::RunDevice;
+pub(crate) use flags::boolean;
 pub use instruction::RunNetwork;
 pub(crate) use instruction::{
     Command, CopyArgs, Instruction, InstructionKind, RunArgs, SCRIPT_PATH, Source, parse_trigger,
@@ -45,13 +49,16 @@ pub(crate) struct Dockerfile {
     pub escape: char,
     /// The instructions, of which there is at least one. Only `ARG`s can precede the first `FROM`.
     pub instructions: Vec<Instruction>,
+    /// The findings of the build checks.
+    pub warnings: Vec<DockerfileError>,
 }
 
 pub(crate) fn parse(bytes: &[u8]) -> Result<Dockerfile, DockerfileError> {
     let text = text::decode(bytes)?;
     let (escape, lines) = lines::logical_lines(&text)?;
     let instructions = lines
-        .into_iter()
+        .iter()
+        .cloned()
         .map(|line| instruction::read(line, escape))
         .collect::<Result<Vec<_>, _>>()?;
     let Some(first) = instructions
@@ -74,6 +81,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Dockerfile, DockerfileError> {
     }
     Ok(Dockerfile {
         escape,
+        warnings: checks::run(&text, &lines, &instructions, escape)?,
         instructions,
     })
 }

@@ -48,7 +48,7 @@ pub use build::executor::{
 pub use build::{BuildError, BuildOptions};
 pub use config::ImageConfig;
 pub use credentials::{Credential, PullSecrets};
-pub use dockerfile::RunNetwork;
+pub use dockerfile::{RunDevice, RunNetwork};
 pub use error::ImageError;
 pub use program::{ProgramLayer, program_layer};
 pub use pull::PullProgress;

@@ -12,7 +12,7 @@ use trireme_proto::deviceplugin::ContainerAllocateResponse;
 /// response. They are checkpointed with the pod and applied at every container start.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ContainerEdits {
+pub struct ContainerEdits {
     pub environment: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
     pub nodes: Vec<Device>,

@@ -8,6 +8,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use trireme_container::{Device, Hook, Mount, MountSource, Propagation};
+use trireme_image::RunDevice;
 use trireme_model::schema;
 
 /// The CDI spec directories: `/var/run/cdi` for specs that device drivers generate, and `/etc/cdi` for specs that
@@ -67,23 +68,7 @@ pub(crate) fn resolve(
     if names.is_empty() {
         return Ok(());
     }
-    let (mut files, mut read_error) = (Vec::new(), String::new());
-    let entries = directories
-        .iter()
-        .flat_map(std::fs::read_dir)
-        .flatten()
-        .flatten();
-    for path in entries.map(|entry| entry.path()) {
-        if path
-            .extension()
-            .is_some_and(|it| it == "json" || it == "yaml")
-        {
-            match read(&path) {
-                Ok(content) => files.push((path, content)),
-                Err(cause) => read_error = format!("; {} cannot be read: {cause}", path.display()),
-            }
-        }
-    }
+    let (files, read_error) = read_specs(directories);
     let mut used = BTreeSet::new();
     for name in &names {
         let (kind, device_name) = name.split_once('=').unwrap_or_default();
@@ -181,6 +166,89 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
     Ok(())
 }
 
+/// Returns the spec files and their content, and a message about a file that cannot be read.
+fn read_specs(directories: &[impl AsRef<Path>]) -> (Vec<(PathBuf, Value)>, String) {
+    let (mut files, mut read_error) = (Vec::new(), String::new());
+    let entries = directories
+        .iter()
+        .flat_map(std::fs::read_dir)
+        .flatten()
+        .flatten();
+    for path in entries.map(|entry| entry.path()) {
+        if path
+            .extension()
+            .is_some_and(|it| it == "json" || it == "yaml")
+        {
+            match read(&path) {
+                Ok(content) => files.push((path, content)),
+                Err(cause) => read_error = format!("; {} cannot be read: {cause}", path.display()),
+            }
+        }
+    }
+    (files, read_error)
+}
+
+/// Returns the container edits for the devices of a Dockerfile's `RUN --device`. Unless `is_allowed`, only devices with
+/// BuildKit's `autoallow` annotation can be used.
+pub fn build_step_edits(
+    requests: &[RunDevice],
+    is_allowed: bool,
+) -> std::io::Result<ContainerEdits> {
+    let mut edits = ContainerEdits::default();
+    for request in requests {
+        edits
+            .named
+            .extend(select(request, is_allowed, &DIRECTORIES).map_err(std::io::Error::other)?);
+    }
+    resolve(
+        &mut edits,
+        &DIRECTORIES,
+        Path::new(kubelet_dir::KUBELET_DIR),
+    )
+    .map_err(std::io::Error::other)?;
+    Ok(edits)
+}
+
+/// Returns the full names of the devices that a build step requests.
+fn select(
+    request: &RunDevice,
+    is_allowed: bool,
+    directories: &[impl AsRef<Path>],
+) -> Result<Vec<String>, String> {
+    let (files, read_error) = read_specs(directories);
+    let mut names = Vec::new();
+    for (_, spec) in &files {
+        let kind = spec["kind"].as_str().unwrap_or_default();
+        for device in spec["devices"].as_array().into_iter().flatten() {
+            let annotation = |key: &str| {
+                [device, spec].into_iter().find_map(|it| {
+                    it["annotations"].get(format!("org.mobyproject.buildkit.device.{key}"))
+                })
+            };
+            let name = format!("{kind}={}", device["name"].as_str().unwrap_or_default());
+            let is_selected = request.name == name
+                || request.name.strip_suffix("=*") == Some(kind)
+                || (request.name == kind && names.is_empty())
+                || annotation("class").is_some_and(|class| *class == request.name);
+            if is_selected
+                && !is_allowed
+                && !annotation("autoallow").is_some_and(|it| it == true || it == "true")
+            {
+                return Err(format!("--device={name} requires --allow device"));
+            }
+            names.extend(is_selected.then_some(name));
+        }
+    }
+    if names.is_empty() && request.required {
+        return Err(format!(
+            "the required CDI device {} is not defined in {}{read_error}",
+            request.name,
+            DIRECTORIES.join(" or ")
+        ));
+    }
+    Ok(names)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,5 +296,39 @@ devices:
         assert!(of(&["a"]).unwrap_err().contains("also defined in"));
         write(0, "newer.yaml", &CARDS.replace("=all", "=driver"));
         assert_eq!(of(&["a"]).unwrap().environment["FROM"], "driver");
+    }
+
+    #[test]
+    fn build_steps_select_devices_by_kind_name_or_class() {
+        let directory = tempfile::tempdir().unwrap();
+        let public = "- {name: c, annotations: {org.mobyproject.buildkit.device.class: x, org.mobyproject.buildkit.device.autoallow: true}}";
+        std::fs::write(
+            directory.path().join("cards.yaml"),
+            CARDS.to_owned() + public,
+        )
+        .unwrap();
+        let of = |name: &str, required, is_allowed| {
+            select(
+                &RunDevice {
+                    name: name.to_owned(),
+                    required,
+                },
+                is_allowed,
+                &[&directory],
+            )
+        };
+        assert_eq!(
+            of("example.com/card", true, true).unwrap(),
+            ["example.com/card=a"]
+        );
+        assert_eq!(of("example.com/card=*", true, true).unwrap().len(), 4);
+        assert_eq!(of("x", true, false).unwrap(), ["example.com/card=c"]);
+        assert!(
+            of("example.com/card=b", true, false)
+                .unwrap_err()
+                .contains("--allow device")
+        );
+        assert!(of("absent", false, false).unwrap().is_empty());
+        assert!(of("absent", true, true).is_err());
     }
 }

@@ -16,7 +16,7 @@ pub(crate) mod registration;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use allocation::ContainerEdits;
+pub use allocation::ContainerEdits;
 
 use crate::context::NodeContext;
 use crate::context::pod_index::PodIndex;

@@ -9,7 +9,7 @@
 use std::path::{Path, PathBuf};
 
 /// The kubelet directory as it appears in the manifests of device plugins and CSI drivers.
-const KUBELET_DIR: &str = "/var/lib/kubelet";
+pub(crate) const KUBELET_DIR: &str = "/var/lib/kubelet";
 const LOG_DIR: &str = "/var/log";
 /// If a node's data directory has a subdirectory of this name, the node and its pods use it in place of `/var/log`.
 pub const PRIVATE_LOG_DIR: &str = "var-log";

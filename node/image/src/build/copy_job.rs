@@ -51,7 +51,7 @@ impl Input {
         args: &CopyArgs,
         checksum: Option<&str>,
     ) -> Result<Input, String> {
-        let remote = match Remote::parse(source) {
+        let remote = match Remote::parse(source)? {
             Some(_) if !args.is_add => {
                 return Err("COPY cannot read from a URL; use ADD".to_owned());
             }
@@ -78,21 +78,19 @@ impl Input {
             Remote::File(url) => {
                 let name =
                     remote::download(url, &scratch.content(), checksum, &options.secrets).await?;
-                (CONTENT, Some(name))
+                (CONTENT.to_owned(), Some(name))
             }
             Remote::Git(repository) => {
                 repository
-                    .check_out(scratch.path(), checksum, options.ssh_agents.get("default"))
+                    .check_out(scratch.path(), checksum, options)
                     .await?;
-                if !args.keep_git_dir {
-                    tree.ignore_rules = Arc::new(IgnoreRules::from_patterns(["**/.git"])?);
-                }
+                tree.ignore_rules = Arc::new(repository.ignore_rules(args.keep_git_dir)?);
                 (repository.directory, None)
             }
         };
         Ok(Input {
             tree,
-            pattern: pattern.to_owned(),
+            pattern,
             unpacks: args.unpack == Some(true),
             name,
             scratch: Some(scratch),

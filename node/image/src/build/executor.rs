@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use futures_util::future::BoxFuture;
 
-use crate::dockerfile::RunNetwork;
+use crate::dockerfile::{RunDevice, RunNetwork};
 use crate::user::ResolvedUser;
 
 /// A `RUN` command to execute in an image's rootfs.
@@ -20,6 +20,7 @@ pub struct RunRequest {
     pub mounts: Vec<RunMount>,
     pub network: RunNetwork,
     pub privileged: bool,
+    pub devices: Vec<RunDevice>,
 }
 
 #[derive(Debug, Clone)]

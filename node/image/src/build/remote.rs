@@ -1,69 +1,36 @@
-//! Remote sources of `ADD`: files at HTTP URLs, and Git repositories.
+//! Remote sources of `ADD`: recognizes their URLs, and downloads files over HTTP.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, LAST_MODIFIED};
 
 use super::copying::DEFAULT_MTIME;
+use super::git::Repository;
 use crate::digest::Hashing;
 use crate::registry::{chain, client_builder};
 use crate::unpack::MAX_LAYER_BYTES;
 
-/// Timeout of one Git command. It allows for a shallow clone of a large repository over a slow link.
-const GIT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// The environment of Git. It hides the caller's configuration and keys, and the host's repositories, from the Dockerfile.
-const GIT_ENVIRONMENT: [(&str, &str); 5] = [
-    ("HOME", "/nonexistent"),
-    ("GIT_CONFIG_NOSYSTEM", "1"),
-    ("GIT_TERMINAL_PROMPT", "0"),
-    ("GIT_ALLOW_PROTOCOL", "http:https:ssh:git"),
-    (
-        "GIT_SSH_COMMAND",
-        "ssh -F /dev/null -o BatchMode=yes -o IdentityFile=/dev/null",
-    ),
-];
-
 pub(super) enum Remote<'a> {
     File(&'a str),
-    Git(Repository<'a>),
-}
-
-/// The parts of `URL#REFERENCE:DIRECTORY`.
-pub(super) struct Repository<'a> {
-    url: &'a str,
-    reference: &'a str,
-    pub directory: &'a str,
+    Git(Repository),
 }
 
 impl Remote<'_> {
     /// Returns `None` if `source` is a local path.
-    pub fn parse(source: &str) -> Option<Remote<'_>> {
+    pub fn parse(source: &str) -> Result<Option<Remote<'_>>, String> {
         let starts_with = |prefixes: &[&str]| prefixes.iter().any(|it| source.starts_with(it));
-        let (url, fragment) = source.split_once('#').unwrap_or((source, ""));
+        let url = source.split(['?', '#']).next().unwrap_or_default();
         let is_http = starts_with(&["http://", "https://"]);
-        if starts_with(&["git@", "git://", "ssh://"])
-            || (is_http && url.split('?').next()?.ends_with(".git"))
-        {
-            let (reference, directory) = fragment.split_once(':').unwrap_or((fragment, ""));
-            let reference = if reference.is_empty() {
-                "HEAD"
-            } else {
-                reference
-            };
-            return Some(Remote::Git(Repository {
-                url,
-                reference,
-                directory,
-            }));
+        if starts_with(&["git@", "git://", "ssh://"]) || (is_http && url.ends_with(".git")) {
+            return Ok(Some(Remote::Git(Repository::parse(source)?)));
         }
-        is_http.then_some(Remote::File(source))
+        Ok(is_http.then_some(Remote::File(source)))
     }
 }
 
@@ -138,93 +105,4 @@ async fn request(
         request = request.bearer_auth(String::from_utf8_lossy(token.trim_ascii()));
     }
     request.send().await?.error_for_status()
-}
-
-impl Repository<'_> {
-    /// Checks out the commit and its submodules into the empty directory `path`. `checksum` is a prefix of the commit ID.
-    pub async fn check_out(
-        &self,
-        path: &Path,
-        checksum: Option<&str>,
-        ssh_agent: Option<&PathBuf>,
-    ) -> Result<(), String> {
-        if self.url.contains('?') {
-            return Err("a Git URL cannot have a query; use URL#REFERENCE:DIRECTORY".to_owned());
-        }
-        for arguments in [
-            &["init", "--quiet", "--template="][..],
-            &["remote", "add", "--", "origin", self.url],
-            &[
-                "fetch",
-                "--quiet",
-                "--depth=1",
-                "--",
-                "origin",
-                self.reference,
-            ],
-            &["checkout", "--quiet", "FETCH_HEAD"],
-        ] {
-            git(path, ssh_agent, arguments).await?;
-        }
-        let commit = git(path, None, &["rev-parse", "HEAD"]).await?;
-        if checksum.is_some_and(|prefix| !commit.starts_with(&prefix.to_lowercase())) {
-            return Err(format!(
-                "--checksum does not match the commit, which is {commit}"
-            ));
-        }
-        git(
-            path,
-            ssh_agent,
-            &[
-                "submodule",
-                "update",
-                "--quiet",
-                "--init",
-                "--recursive",
-                "--depth=1",
-            ],
-        )
-        .await?;
-        // With `--keep-git-dir`, the configuration becomes part of the image, so it must not contain credentials.
-        if let Ok(mut url) = Url::parse(self.url)
-            && url.scheme().starts_with("http")
-            && url.set_username("").and(url.set_password(None)).is_ok()
-        {
-            git(path, None, &["remote", "set-url", "origin", url.as_str()]).await?;
-            git(path, None, &["submodule", "sync", "--quiet", "--recursive"]).await?;
-        }
-        Ok(())
-    }
-}
-
-/// Runs Git and returns its output.
-async fn git(
-    directory: &Path,
-    ssh_agent: Option<&PathBuf>,
-    arguments: &[&str],
-) -> Result<String, String> {
-    let inherited = std::env::vars_os().filter(|(name, _)| {
-        name == "PATH" || name.to_string_lossy().to_lowercase().ends_with("_proxy")
-    });
-    // The caller's umask must not determine the modes of the files.
-    let running = tokio::process::Command::new("sh")
-        .args(["-c", r#"umask 022 && exec git "$@""#, "sh"])
-        .args(arguments)
-        .current_dir(directory)
-        .env_clear()
-        .envs(inherited)
-        .envs(GIT_ENVIRONMENT)
-        .envs(ssh_agent.map(|socket| ("SSH_AUTH_SOCK", socket)))
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output();
-    let cause = match tokio::time::timeout(GIT_TIMEOUT, running).await {
-        Ok(Ok(output)) if output.status.success() => {
-            return Ok(String::from_utf8_lossy(output.stdout.trim_ascii()).into_owned());
-        }
-        Ok(Ok(output)) => String::from_utf8_lossy(output.stderr.trim_ascii()).into_owned(),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("timed out after {} minutes", GIT_TIMEOUT.as_secs() / 60),
-    };
-    Err(format!("git {} failed: {cause}", arguments[0]))
 }

@@ -33,7 +33,13 @@ const PROXY_ARGS: [&str; 5] = [
 
 /// Returns true if a `--build-arg` takes effect without a matching `ARG`.
 pub(super) fn is_predefined_arg(name: &str) -> bool {
-    PROXY_ARGS.contains(&name.to_uppercase().as_str()) || name == "SOURCE_DATE_EPOCH"
+    PROXY_ARGS.contains(&name.to_uppercase().as_str())
+        || [
+            "SOURCE_DATE_EPOCH",
+            "BUILDKIT_CACHE_MOUNT_NS",
+            "BUILDKIT_SANDBOX_HOSTNAME",
+        ]
+        .contains(&name)
 }
 
 #[derive(Clone)]
@@ -48,6 +54,24 @@ impl StageBuilder {
             draft,
             arguments: BTreeMap::new(),
         }
+    }
+
+    /// Starts a stage whose base is the files of a named context.
+    pub async fn from_context(
+        builder: &Builder<'_>,
+        stage: usize,
+        name: String,
+    ) -> Result<Self, String> {
+        let text = format!("FROM {name}");
+        let everything = CopyArgs {
+            from: Some(name),
+            sources: vec![Source::Path(".".to_owned())],
+            target: "/".to_owned(),
+            ..CopyArgs::default()
+        };
+        let mut base = StageBuilder::new(Draft::scratch());
+        base.copy(builder, stage, &everything, &text).await?;
+        Ok(base)
     }
 
     /// Returns the `ARG` and `ENV` variables that are substituted in the build stage's next instruction. `ENV` takes
@@ -176,7 +200,12 @@ impl StageBuilder {
         let lower = builder.root_of(&self.draft);
         let mut planned = Vec::new();
         for flag in &run.mounts {
-            let mount = flag.resolve(&|word| builder.expand(word, &env))?;
+            let mut mount = flag.resolve(&|word| builder.expand(word, &env))?;
+            if mount.kind == MountType::Cache
+                && let Some(namespace) = builder.options.arguments.get("BUILDKIT_CACHE_MOUNT_NS")
+            {
+                mount.id = format!("{namespace}/{}", mount.id);
+            }
             let source = match mount.from.as_str() {
                 "" => (mount.kind == MountType::Bind).then(|| builder.context.clone()),
                 name => Some(builder.source_tree(name, stage).await?),
@@ -185,7 +214,13 @@ impl StageBuilder {
         }
         let key = Key::of(&(
             "run",
-            (&planned, &run.script, run.network, run.privileged),
+            (
+                &planned,
+                &run.script,
+                run.network,
+                run.privileged,
+                &run.devices,
+            ),
             &args,
             &env,
             &cwd,
@@ -221,6 +256,7 @@ impl StageBuilder {
             mounts: std::mem::take(&mut mounts.list),
             network: run.network,
             privileged: run.privileged,
+            devices: run.devices.clone(),
         };
         let result = builder
             .executor

@@ -3,7 +3,7 @@
 use super::words;
 
 /// Flags that can be given more than once.
-const REPEATABLE: [&str; 2] = ["mount", "exclude"];
+const REPEATABLE: [&str; 3] = ["mount", "exclude", "device"];
 
 /// The flags of one instruction, with quotes removed and variables not yet expanded.
 pub(super) struct Flags(Vec<(String, String)>);
@@ -56,7 +56,7 @@ impl Flags {
 }
 
 /// Parses the value of a Boolean option. An option without a value is true.
-pub(super) fn boolean(name: &str, value: &str) -> Result<bool, String> {
+pub(crate) fn boolean(name: &str, value: &str) -> Result<bool, String> {
     match value.to_lowercase().as_str() {
         "" | "true" | "t" | "1" => Ok(true),
         "false" | "f" | "0" => Ok(false),

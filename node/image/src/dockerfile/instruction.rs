@@ -1,5 +1,6 @@
 //! Parses individual Dockerfile instructions.
 
+use super::device::RunDevice;
 use super::flags::Flags;
 use super::lines::{self, Line};
 use super::mount::MountFlag;
@@ -74,6 +75,7 @@ pub(crate) struct RunArgs {
     pub network: RunNetwork,
     /// True for `--security=insecure`.
     pub privileged: bool,
+    pub devices: Vec<RunDevice>,
 }
 
 /// The value of `RUN --network`.
@@ -102,7 +104,7 @@ pub(crate) struct HealthCheckArgs {
 }
 
 /// Arguments of `COPY`, or of `ADD`, which also extracts archives and fetches URLs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct CopyArgs {
     pub is_add: bool,
     /// `--from`: the stage or image to copy from instead of the build context.
@@ -379,7 +381,11 @@ fn command(rest: &str) -> Result<Command, String> {
 }
 
 fn run(line: &Line, escape: char) -> Result<RunArgs, String> {
-    let (flags, rest) = Flags::parse(&line.rest, escape, &["mount", "network", "security"])?;
+    let (flags, rest) = Flags::parse(
+        &line.rest,
+        escape,
+        &["mount", "network", "security", "device"],
+    )?;
     let is_one_word = || lines::arguments(rest, escape).len() == 1;
     let (command, script) = match line.heredocs.as_slice() {
         [] => (command(rest)?, None),
@@ -406,6 +412,10 @@ fn run(line: &Line, escape: char) -> Result<RunArgs, String> {
         command,
         script,
         mounts: mounts.collect::<Result<_, _>>()?,
+        devices: flags
+            .all("device")
+            .map(|it| RunDevice::parse(&it))
+            .collect::<Result<_, _>>()?,
         network: match flags.get("network").as_deref() {
             None | Some("default") => RunNetwork::Default,
             Some("none") => RunNetwork::None,

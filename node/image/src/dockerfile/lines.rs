@@ -12,6 +12,9 @@ pub(super) struct Line {
     /// The text after the keyword, trimmed and with continuations joined.
     pub rest: String,
     pub heredocs: Vec<Heredoc>,
+    /// The keyword in its original case.
+    pub spelling: String,
+    pub has_empty_continuation: bool,
 }
 
 impl Line {
@@ -36,7 +39,16 @@ pub(super) struct Heredoc {
 /// Splits a Dockerfile into logical lines, one per instruction. Also returns the file's escape character, which the `#
 /// escape=` directive can set.
 pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileError> {
-    let escape = directives(text)?;
+    let escape = match directive(text, "escape") {
+        None | Some((_, "\\")) => '\\',
+        Some((_, "`")) => '`',
+        Some((line, other)) => {
+            return Err(DockerfileError::new(
+                line,
+                format!("invalid escape={other}: must be \\ or `"),
+            ));
+        }
+    };
     Ok((escape, split(text, escape)?))
 }
 
@@ -51,6 +63,7 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
             continue;
         }
         let mut joined = String::new();
+        let mut has_empty_continuation = false;
         let mut next = Some(first.trim_start());
         // Comments and empty lines inside a continued instruction do not end the instruction.
         while let Some(line) = next {
@@ -64,6 +77,7 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
             next = lines
                 .by_ref()
                 .map(|(_, line)| line)
+                .inspect(|line| has_empty_continuation |= line.trim().is_empty())
                 .find(|line| !is_skipped(line));
         }
         // Replace non-breaking spaces with ordinary spaces. Dockerfiles copied from slides or word processors often
@@ -73,7 +87,7 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
         let (keyword, rest) = joined
             .split_once(char::is_whitespace)
             .unwrap_or((joined, ""));
-        let keyword = keyword.to_uppercase();
+        let (spelling, keyword) = (keyword.to_owned(), keyword.to_uppercase());
         let rest = rest.trim_start().to_owned();
         let mut heredocs = Vec::new();
         if allows_heredocs(&keyword, &rest) {
@@ -111,6 +125,8 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
             keyword,
             rest,
             heredocs,
+            spelling,
+            has_empty_continuation,
         });
     }
     Ok(found)
@@ -146,33 +162,19 @@ fn is_skipped(line: &str) -> bool {
     line.is_empty() || line.starts_with('#')
 }
 
-/// Returns the escape character from the `# escape=` parser directive. Other directives (`syntax`, `check`) are
-/// ignored.
-fn directives(text: &str) -> Result<char, DockerfileError> {
+/// Returns the line number and the value of a parser directive.
+pub(super) fn directive<'a>(text: &'a str, wanted: &str) -> Option<(usize, &'a str)> {
     for (index, line) in text.lines().enumerate() {
-        let Some((name, value)) = line
-            .trim()
-            .strip_prefix('#')
-            .and_then(|comment| comment.split_once('='))
-        else {
-            break;
-        };
+        let (name, value) = line.trim().strip_prefix('#')?.split_once('=')?;
         let name = name.trim();
         if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric()) {
             break;
         }
-        if name.eq_ignore_ascii_case("escape") {
-            return match value.trim() {
-                "\\" => Ok('\\'),
-                "`" => Ok('`'),
-                other => Err(DockerfileError::new(
-                    index + 1,
-                    format!("invalid escape={other}: must be \\ or `"),
-                )),
-            };
+        if name.eq_ignore_ascii_case(wanted) {
+            return Some((index + 1, value.trim()));
         }
     }
-    Ok('\\')
+    None
 }
 
 /// If the line ends with a line continuation, returns the line without the trailing escape character. A doubled escape

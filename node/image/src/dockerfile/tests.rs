@@ -20,6 +20,7 @@ fn list(words: &[&str]) -> Vec<String> {
 
 fn run(command: &str) -> InstructionKind {
     InstructionKind::Run(RunArgs {
+        devices: Vec::new(),
         command: Command::Shell(command.into()),
         script: None,
         mounts: Vec::new(),
@@ -162,7 +163,7 @@ fn errors_report_line_and_fix() {
         ("FROM a\nONBUILD ONBUILD RUN b", 2, "cannot be a trigger"),
         ("FROM a\nONBUILD RNU b", 2, "did you mean RUN?"),
         ("FROM a\nRUN --network=lan b", 2, "default, none or host"),
-        ("FROM a\nRUN --device=gpu b", 2, "--device is not supported"),
+        ("FROM a\nRUN --device=a,b c", 2, "expected NAME"),
         ("FROM a\nRUN --mount dst=a b", 2, "--mount=VALUE"),
         ("FROM a\nCMD [“./b”]", 2, "typographic quotes"),
         ("FROM a\nCMD ['./b']", 2, "double quotes"),

@@ -120,6 +120,7 @@ async fn add_checks_out_a_git_repository() {
     for (line, expected) in [
         ("ADD --checksum=$ID $URL /x", "x/docs/old:644 x/new:755"),
         ("ADD $URL#v1 /", "docs/old:644"),
+        ("ADD $URL?tag=v1&subdir=docs /", "old:644"),
         ("ADD $URL#$ID:docs /", "old:644"),
     ] {
         assert_eq!(files(line).await.as_deref(), Ok(expected), "{line}");
@@ -133,8 +134,65 @@ async fn add_checks_out_a_git_repository() {
     for (line, message) in [
         ("ADD --checksum=$ID $URL#v1 /", "does not match the commit"),
         ("ADD $URL#--all /", "git fetch failed"),
+        (
+            "ADD $URL?ref=v1&checksum=$ID /",
+            "does not match the commit",
+        ),
+        ("ADD $URL?depth=1 /", "unknown parameter"),
     ] {
         let error = files(line).await.unwrap_err();
         assert!(error.contains(message), "{error}");
     }
+
+    fixture.write("Dockerfile", "FROM docs");
+    let mut options = fixture.options("x");
+    options
+        .named_contexts
+        .insert("docs".into(), format!("git://{server}/repository#:docs"));
+    let image = fixture
+        .store
+        .build(&options, &FakeExecutor::default())
+        .await
+        .unwrap();
+    assert!(find(&image, "old").is_file());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn git_sends_the_authentication_secret() {
+    let Some(fixture) = Fixture::new("").await else {
+        return;
+    };
+    let (sender, requests) = std::sync::mpsc::channel();
+    let server = serve(move |client| {
+        let lines = BufReader::new(&client).lines().map_while(Result::ok);
+        let _ = sender.send(
+            lines
+                .take_while(|line| !line.is_empty())
+                .collect::<String>(),
+        );
+    });
+    fixture.write(
+        "Dockerfile",
+        format!("FROM scratch\nADD http://{server}/a.git /"),
+    );
+    let mut options = fixture.options("x");
+    options
+        .secrets
+        .insert("GIT_AUTH_TOKEN".into(), b"other".into());
+    options
+        .secrets
+        .insert("GIT_AUTH_HEADER.127.0.0.1".into(), b"Bearer own\n".into());
+    assert!(
+        fixture
+            .store
+            .build(&options, &FakeExecutor::default())
+            .await
+            .is_err()
+    );
+    assert!(
+        requests
+            .try_recv()
+            .unwrap()
+            .contains("Authorization: Bearer own")
+    );
 }

@@ -6,7 +6,10 @@ use anyhow::{Context, Result, ensure};
 
 use super::Fixture;
 
-const DOCKERFILE: &str = r#"FROM ubuntu:18.04 AS tools
+const DOCKERFILE: &str = r#"FROM absent AS extra
+FROM renamed:latest AS tools
+RUN --mount=from=extra,target=/extra test -f /extra/input && ! test -e /extra/token
+RUN --device=trireme.test/zero,required --device=absent test -c /dev/card && test "$CARD $(hostname)" = "0 builder"
 RUN mkdir /out && echo tool > /out/tool
 FROM ubuntu:18.04
 WORKDIR /src
@@ -34,16 +37,29 @@ RUN --mount=type=cache,target=/cache,uid=7 printf $ROUND >> /cache/rounds && ech
 RUN test -z "$TOKEN$(ls -A /src)$(ls -A /real)" && ! test -e /run && ! test -e /cache
 "#;
 
+const CDI_SPEC: &str = "cdiVersion: 0.7.0
+kind: trireme.test/zero
+devices: [{name: a, containerEdits: {env: [CARD=0], deviceNodes: [{path: /dev/card, hostPath: /dev/zero}]}}]";
+
 pub fn check(fixture: &Fixture) -> Result<()> {
     fixture.write("flags/input", "original")?;
     fixture.write("flags/token", "password")?;
     fixture.write("flags/.dockerignore", "token")?;
     let folder = fixture.write("flags/Dockerfile", DOCKERFILE)?;
     let _agent = std::os::unix::net::UnixListener::bind(format!("{folder}/agent"))?;
+    std::fs::create_dir_all("/var/run/cdi")?;
+    let device = tempfile::Builder::new()
+        .suffix(".yaml")
+        .tempfile_in("/var/run/cdi")?;
+    std::fs::write(&device, CDI_SPEC)?;
     let build = |round: &str, allow: &str| {
         fixture.image(&[
             "build",
             "--tag=flags:1",
+            "--allow=device",
+            "--build-arg=BUILDKIT_SANDBOX_HOSTNAME=builder",
+            "--build-context=renamed=docker-image://ubuntu:18.04",
+            &format!("--build-context=extra={folder}"),
             &format!("--build-arg=ROUND={round}"),
             &format!("--secret=id=token,src={folder}/token"),
             &format!("--ssh=default={folder}/agent"),

@@ -1,0 +1,30 @@
+//! The `--device` flag of `RUN`.
+
+use super::flags::boolean;
+
+/// A request for CDI devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
+pub struct RunDevice {
+    /// `VENDOR/KIND`, `VENDOR/KIND=NAME`, `VENDOR/KIND=*` or a device class.
+    pub name: String,
+    /// True if the step fails when there is no such device.
+    pub required: bool,
+}
+
+impl RunDevice {
+    pub(super) fn parse(text: &str) -> Result<RunDevice, String> {
+        let mut device = RunDevice::default();
+        let usage = || format!("--device={text}: expected NAME or NAME,required");
+        for field in text.split(',') {
+            match field.split_once('=').unwrap_or((field, "")) {
+                ("required", value) => device.required = boolean("required", value)?,
+                _ if !device.name.is_empty() => return Err(usage()),
+                ("name", name) => device.name = name.to_owned(),
+                _ => device.name = field.to_owned(),
+            }
+        }
+        Some(device)
+            .filter(|it| !it.name.is_empty())
+            .ok_or_else(usage)
+    }
+}
