@@ -189,7 +189,26 @@ pub(crate) async fn serve(
 fn health(request: &Request<Bytes>, checks: &[Check], verdict: &Health) -> Response<Body> {
     let query = request.uri().query().unwrap_or("");
     let verbose = query.split('&').any(|part| part.starts_with("verbose"));
-    if verdict.is_ready() && !verbose {
+    let only = request
+        .uri()
+        .path()
+        .split('/')
+        .filter(|it| !it.is_empty())
+        .nth(1);
+    let excluded = query
+        .split('&')
+        .filter_map(|it| it.strip_prefix("exclude="));
+    let is_selected = |check: &&Check| {
+        // Every check concerns the store, for which kube-apiserver has these names.
+        let names = [check.as_str(), "etcd", "etcd-readiness"];
+        only.is_none_or(|it| names.contains(&it)) && !excluded.clone().any(|it| names.contains(&it))
+    };
+    let checks = checks.iter().filter(is_selected);
+    let is_ready = checks
+        .clone()
+        .filter_map(|it| verdict.problem(*it))
+        .all(|it| it.severity == Severity::Degraded);
+    if is_ready && !verbose {
         return respond::text(StatusCode::OK, "ok");
     }
     let mut body = String::from("[+]ping ok\n");
@@ -203,7 +222,7 @@ fn health(request: &Request<Bytes>, checks: &[Check], verdict: &Health) -> Respo
     }
     let mut segments = request.uri().path().split('/');
     let name = segments.find(|it| !it.is_empty()).unwrap_or("healthz");
-    let (code, result) = match verdict.is_ready() {
+    let (code, result) = match is_ready {
         true => (StatusCode::OK, "passed"),
         false => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),
     };

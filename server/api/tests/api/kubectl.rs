@@ -14,6 +14,17 @@ async fn verbose_readyz_lists_checks() {
             "[+]ping ok\n[+]integrity ok\n[+]disk ok\n[+]space ok\n[+]quorum ok\n[+]replication ok\n[+]store ok\nreadyz check passed\n"
         )
     );
+    for (path, has_disk) in [
+        ("/readyz/quorum?verbose", false),
+        ("/readyz?verbose&exclude=disk", false),
+        ("/readyz/etcd?verbose", true),
+    ] {
+        let text = cluster.get(path).await.ok().to_string();
+        assert!(
+            text.contains("quorum") && text.contains("disk") == has_disk,
+            "{path}: {text}"
+        );
+    }
     assert_eq!(cluster.get("/livez/ping").await.ok(), json!("ok"));
 }
 
