@@ -55,14 +55,14 @@ pub struct Options {
     #[arg(long)]
     no_sample: bool,
     /// Built-in components to disable, comma-separated: ingress-gateway, egress-gateway, load-balancer, local-storage,
-    /// metrics-api, gateway-api. Their default objects are deleted
-    #[arg(
+    /// metrics-api, gateway-api. Their default objects are deleted. Without a value, enables all components again
+    #[arg(num_args = 0..=1,
         long,
         value_name = "COMPONENTS",
         env = "TRIREME_DISABLE",
         value_delimiter = ','
     )]
-    disable: Vec<Component>,
+    disable: Option<Vec<Component>>,
     #[command(flatten)]
     audit: Audit,
 }
@@ -131,8 +131,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             *saved = Some(path.canonicalize()?);
         }
     }
-    if !options.disable.is_empty() {
-        state.disabled = options.disable.iter().map(Component::to_string).collect();
+    if let Some(components) = &options.disable {
+        state.disabled = components.iter().map(Component::to_string).collect();
     }
     if let Some(audit) = options.audit.absolute()? {
         state.audit = Some(audit);
