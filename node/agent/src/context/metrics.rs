@@ -50,6 +50,10 @@ pub(crate) static RULE_SYNC_DURATION: Histogram = Histogram::latency(
     "kubeproxy_sync_proxy_rules_duration_seconds",
     "Time taken to apply Service changes to nftables.",
 );
+pub(crate) static NETWORK_PROGRAMMING_DURATION: Histogram = Histogram::latency(
+    "kubeproxy_network_programming_duration_seconds",
+    "Time from a change in a pod's readiness until nftables reflects it.",
+);
 
 pub(crate) fn encode(encoder: &mut Encoder<'_>) {
     // An alert on a rate misses the first increase of a series that did not exist before.
@@ -75,6 +79,7 @@ pub(crate) fn encode(encoder: &mut Encoder<'_>) {
     POD_SYNC_DURATION.encode(encoder);
     CGROUP_DURATION.encode(encoder);
     RULE_SYNC_DURATION.encode(encoder);
+    NETWORK_PROGRAMMING_DURATION.encode(encoder);
 }
 
 pub(crate) fn operation(name: &str) -> Labels {

@@ -37,7 +37,7 @@ pub(crate) fn publish(directory: &PodDirectory, pod: &Pod, container: &str, atte
     if let Err(error) = try_publish(directory, pod, container, attempt) {
         tracing::warn!(uid = directory.uid(), container, %error, "failed to make a container's log available in /var/log; log shippers will not find it");
         // Remove a dangling symlink, so that the log can be written to the data directory instead.
-        if !directory.logs().exists() {
+        if rustix::fs::access(directory.logs(), rustix::fs::Access::WRITE_OK).is_err() {
             let _ = fs::remove_file(directory.logs());
         }
     }

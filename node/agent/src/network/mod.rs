@@ -30,6 +30,8 @@ pub(crate) struct NodeNetwork {
     pub services: watch::Receiver<Arc<Services>>,
     /// The host ports of this node's pods.
     pub host_ports: watch::Sender<HostPorts>,
+    /// When the Service rules were last applied.
+    rules_synced_at: watch::Sender<Option<jiff::Timestamp>>,
     /// The nodes that may announce load balancer addresses.
     candidates: watch::Sender<Candidates>,
     pub policies: Policies,
@@ -60,6 +62,7 @@ impl NodeNetwork {
             context,
             pod_network,
             services,
+            rules_synced_at: watch::Sender::default(),
             host_ports: watch::channel(HostPorts::default()).0,
             candidates: watch::channel(Candidates::default()).0,
             policies: Policies::new(records),

@@ -67,6 +67,25 @@ impl LocalDevice {
             .args(self.options.iter().flat_map(|it| ["-o", it.as_str()]));
         run(command.arg("--").arg(&self.path).arg(target))
     }
+
+    /// Grows the file system that is mounted at `target` to the size of the device.
+    pub(super) fn grow(&self, target: &Path) -> io::Result<()> {
+        let probed = output(
+            Command::new("blkid")
+                .args(["-p", "-s", "TYPE", "-o", "value"])
+                .arg(&self.path),
+        )?;
+        match String::from_utf8_lossy(&probed.stdout).trim() {
+            "ext3" | "ext4" => run(Command::new("resize2fs").arg(&self.path)),
+            "xfs" => run(Command::new("xfs_growfs").arg("-d").arg(target)),
+            "btrfs" => run(Command::new("btrfs")
+                .args(["filesystem", "resize", "max"])
+                .arg(target)),
+            other => Err(io::Error::other(format!(
+                "cannot resize a file system of type {other:?}"
+            ))),
+        }
+    }
 }
 
 fn output(command: &mut Command) -> io::Result<Output> {

@@ -262,8 +262,8 @@ pub(super) async fn release(
     directory: &PodDirectory,
 ) -> Result<(), String> {
     let mut problems = Vec::new();
+    csi::expand::stop_watches(manager, directory.uid());
     for (name, entry) in Entry::all(directory) {
-        csi::expand::stop_watch(manager, directory.uid(), &name);
         let target = entry.record.remote.target_path(directory);
         let result = match &entry.record.remote {
             _ if entry.record.step == Step::Wanted => entry.remove(),

@@ -3,6 +3,7 @@
 //! Endpoints are not moved between slices, and only changed slices are written, so a change to one pod costs one write.
 
 mod hints;
+mod trigger_time;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -320,7 +321,9 @@ fn reconcile_family(
                         break name;
                     }
                 };
-                plan.push(create(service, family, &ports, content, &labels, name));
+                plan.push(create(
+                    view, service, family, &ports, content, &labels, name,
+                ));
                 continue;
             };
             if content.is_empty() && (filled || kept_placeholder) {
@@ -328,7 +331,13 @@ fn reconcile_family(
                 continue;
             }
             kept_placeholder |= content.is_empty();
-            update(slice, content, &labels, plan);
+            let time = trigger_time::of(
+                view,
+                service,
+                slice.endpoints.as_deref().unwrap_or_default(),
+                &content,
+            );
+            update(slice, content, &labels, time, plan);
         }
     }
     // Attach the Kubernetes Event about topology hints to the first planned EndpointSlice write only, so that the Event
@@ -339,6 +348,7 @@ fn reconcile_family(
 }
 
 fn create(
+    view: &View,
     service: &Service,
     family: &str,
     ports: &[Port],
@@ -348,7 +358,8 @@ fn create(
 ) -> Intent {
     let owner = &service.metadata;
     let base = owner.name.clone().unwrap_or_default();
-    let slice = EndpointSlice {
+    let time = trigger_time::of(view, service, &[], &endpoints);
+    let mut slice = EndpointSlice {
         address_type: family.to_owned(),
         endpoints: Some(endpoints),
         metadata: ObjectMeta {
@@ -361,6 +372,7 @@ fn create(
         },
         ports: Some(slice_ports(ports)),
     };
+    trigger_time::annotate(&mut slice, time);
     Intent::new(
         NAME,
         format!("Service {base} has endpoints that are not in any EndpointSlice"),
@@ -376,6 +388,7 @@ fn update(
     slice: &Arc<EndpointSlice>,
     endpoints: Vec<Endpoint>,
     labels: &BTreeMap<String, String>,
+    time: Option<jiff::Timestamp>,
     plan: &mut Plan,
 ) {
     let same = slice.endpoints.as_deref().unwrap_or_default() == endpoints.as_slice()
@@ -386,6 +399,7 @@ fn update(
     let mut updated = EndpointSlice::clone(slice);
     updated.endpoints = Some(endpoints);
     updated.metadata.labels = Some(labels.clone());
+    trigger_time::annotate(&mut updated, time);
     plan.push(Intent::new(
         NAME,
         "the Service's backend pods changed",

@@ -1,6 +1,7 @@
 //! End-to-end tests of what third-party software expects from a cluster.
 
 mod components;
+mod dashboards;
 mod mesh;
 mod prometheus;
 
@@ -117,6 +118,8 @@ impl Fixture {
         ]);
         self.kubectl.apply(&agent.to_string())?;
         self.wait_in_agent("hostname", "node-1")?;
+        self.wait_in_agent("wget -qO- http://127.0.0.1:10256/healthz", "lastUpdated")?;
+        self.wait_in_agent("wget -qO- http://127.0.0.1:10249/proxyMode", "nftables")?;
         self.wait_in_agent("ls /config/nested", "ca.crt")?;
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"},
     "spec": {"accessModes": ["ReadWriteOncePod"], "resources": {"requests": {"storage": "1Gi"}}}});

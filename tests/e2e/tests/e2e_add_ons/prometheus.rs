@@ -45,6 +45,7 @@ scheduler_pod_scheduling_sli_duration_seconds_count{job='kube-scheduler'}
 workqueue_queue_duration_seconds_count{job='kube-controller-manager',name='deployment'}
 sum(workqueue_depth) == bool 0
 kubeproxy_sync_proxy_rules_duration_seconds_count{job='kube-proxy'}
+kubeproxy_network_programming_duration_seconds_count{job='kube-proxy'}
 process_resident_memory_bytes{job='kube-proxy'}
 rest_client_requests_total{job='kubelet',code='200'}
 coredns_dns_requests_total{type='A',proto='udp'}
@@ -154,7 +155,9 @@ fn jobs(fixture: &Fixture, cluster: &Cluster) -> Result<Vec<Value>> {
 /// Returns the rule groups, changed so that alerts fire at once.
 fn rule_groups() -> Result<Vec<Value>> {
     let Some(path) = std::env::var_os("TRIREME_STACK_MANIFESTS") else {
-        println!("SKIPPED kube-prometheus-stack's own rules: TRIREME_STACK_MANIFESTS is not set");
+        trireme_skip::skip(
+            "the chart's own rules and dashboards: TRIREME_STACK_MANIFESTS is not set",
+        );
         return Ok(vec![
             json!({"name": "own", "rules": ALERTS.map(|(alert, expr)| json!({"alert": alert, "expr": expr}))}),
         ]);
@@ -191,12 +194,13 @@ fn get(path: &str) -> Result<String> {
     .body)
 }
 
+pub fn evaluate(query: &str) -> Result<String> {
+    let encoded: String = query.bytes().map(|it| format!("%{it:02X}")).collect();
+    get(&format!("query?query={encoded}"))
+}
+
 fn expect_positive(query: &str) -> Result<()> {
-    let encoded: String = format!("({query}) > 0")
-        .bytes()
-        .map(|it| format!("%{it:02X}"))
-        .collect();
-    let response = get(&format!("query?query={encoded}"))?;
+    let response = evaluate(&format!("({query}) > 0"))?;
     ensure!(response.contains("\"value\""), "{response}");
     Ok(())
 }
@@ -256,6 +260,7 @@ pub fn check(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
     }
     let rules = get("rules")?;
     ensure!(!rules.contains(r#""health":"err""#), "{rules}");
+    crate::dashboards::check()?;
     fixture.run("delete pod/filler validatingwebhookconfiguration/broken")?;
 
     // The node formats the device only once.

@@ -7,6 +7,7 @@ mod host_listeners;
 pub(crate) mod host_port;
 mod rule_cache;
 mod topology;
+mod trigger_times;
 
 use crate::context::metrics;
 use crate::network::NodeNetwork;
@@ -53,6 +54,7 @@ pub(crate) struct Services {
     slices: BTreeMap<Key, Arc<Slices>>,
     services_listed: bool,
     slices_listed: bool,
+    trigger_times: trigger_times::TriggerTimes,
 }
 
 impl Services {
@@ -106,6 +108,10 @@ impl Services {
                             self.drop_slice(&namespace, &name);
                         }
                         let slices = self.slices.entry(owner).or_default();
+                        if self.slices_listed {
+                            self.trigger_times
+                                .record(slices.get(&name).map(Arc::as_ref), &slice);
+                        }
                         Arc::make_mut(slices).insert(name, Arc::new(slice));
                         true
                     }
@@ -294,6 +300,7 @@ async fn sync_rules_loop(
     );
     let mut ipv6_cidrs = network.ipv6.subscribe();
     let (mut ipv4_rules, mut ipv6_rules) = (RuleCache::default(), RuleCache::default());
+    let mut observed_changes = 0;
     let mut rules_state = Some(KernelRules {
         ipv4: pod_cidr.and_then(|pod_cidr| ipv4_service_rules(&network, pod_cidr)),
         ipv6: None,
@@ -348,6 +355,10 @@ async fn sync_rules_loop(
                     match result {
                         Ok(conflicts) => {
                             network.set_network_problem("rules", None);
+                            network
+                                .rules_synced_at
+                                .send_replace(Some(trireme_client::now()));
+                            view.trigger_times.observe(&mut observed_changes);
                             for conflict in conflicts {
                                 tracing::warn!(conflict, "skipped a conflicting Service rule");
                             }

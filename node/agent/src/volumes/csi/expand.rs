@@ -1,12 +1,13 @@
 //! Node-side volume expansion. After the CSI controller has expanded a volume and updated its PVC, the node calls
-//! `NodeExpandVolume` to resize the file system.
+//! `NodeExpandVolume` to resize the file system. The node resizes the file system of a local block device itself.
 
 use super::{MountRequest, lock, secrets, staging};
 use crate::context::pod_index::PodSnapshot;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::kubelet_dir::driver_path;
+use crate::volumes::claim::{ResolvedVolume, resolved};
 use crate::volumes::remote::{Entry, Remote};
-use crate::volumes::{VolumeManager, volumes};
+use crate::volumes::{VolumeManager, blocking, volumes};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde_json::Value;
 use std::sync::Arc;
@@ -31,10 +32,9 @@ pub(crate) fn watch_claims(manager: &Arc<VolumeManager>, pod: &Pod) {
     for volume in volumes(pod) {
         let claim = claim_of(pod.metadata.name.as_deref().unwrap_or_default(), volume);
         let entry = Entry::read(&directory, &volume.name).filter(|it| it.record.is_mounted());
-        let (Some(claim), Some(entry)) = (claim, entry) else {
-            continue;
-        };
-        if matches!(entry.record.remote, Remote::Driver(_)) {
+        let Some(claim) = claim else { continue };
+        let is_local = resolved(&directory, &volume.name).is_some_and(|it| it.device.is_some());
+        if is_local || entry.is_some_and(|it| matches!(it.record.remote, Remote::Driver(_))) {
             let namespace = pod.metadata.namespace.clone().unwrap_or_default();
             let key = (uid.clone(), volume.name.clone());
             let mut watches = lock(&manager.drivers.expansion_watches);
@@ -46,12 +46,14 @@ pub(crate) fn watch_claims(manager: &Arc<VolumeManager>, pod: &Pod) {
     }
 }
 
-/// Stops watching the PVC of a volume that the pod is releasing.
-pub(crate) fn stop_watch(manager: &VolumeManager, uid: &str, volume: &str) {
-    let key = (uid.to_owned(), volume.to_owned());
-    if let Some(task) = lock(&manager.drivers.expansion_watches).remove(&key) {
-        task.abort();
-    }
+/// Stops watching the PVCs of a pod that is releasing its volumes.
+pub(crate) fn stop_watches(manager: &VolumeManager, uid: &str) {
+    lock(&manager.drivers.expansion_watches).retain(|key, task| {
+        if key.0 == uid {
+            task.abort();
+        }
+        key.0 != uid
+    });
 }
 
 /// Stops all PersistentVolumeClaim watches that detect volume expansion. Called at agent shutdown.
@@ -73,6 +75,8 @@ async fn watch_claim(
     };
     let kind = kinds::PERSISTENT_VOLUME_CLAIM;
     let (_informer, mut changes) = Informer::start(manager.context.client.clone(), kind, options);
+    let directory = PodDirectory::new(&manager.context.config.data, &key.0);
+    let local = resolved(&directory, &key.1).filter(|it| it.device.is_some());
     let mut due: Option<Value> = None;
     let mut backoff = INITIAL_BACKOFF;
     loop {
@@ -80,7 +84,11 @@ async fn watch_claim(
             change = changes.recv() => match change {
                 Some(Change::Upsert(claim)) => {
                     let typed = PersistentVolumeClaim::read(claim.clone());
-                    due = Some(claim).filter(|_| typed.is_ok_and(|it| needs_node_expansion(&it)));
+                    let is_due = match local {
+                        Some(_) => storage_bytes(&claim["spec"]["resources"]["requests"]) > storage_bytes(&claim["status"]["capacity"]),
+                        None => typed.is_ok_and(|it| needs_node_expansion(&it)),
+                    };
+                    due = is_due.then_some(claim);
                     backoff = INITIAL_BACKOFF;
                 }
                 Some(Change::Delete(_)) => due = None,
@@ -93,8 +101,15 @@ async fn watch_claim(
             continue;
         };
         let snapshot = pod.snapshot.borrow().clone();
-        match expand_volume(&manager, &snapshot, &key.1, claim).await {
-            Ok(()) => due = None,
+        let expanded = match &local {
+            Some(volume) => expand_local_volume(&manager, &snapshot, volume.clone(), claim).await,
+            None => expand_volume(&manager, &snapshot, &key.1, claim)
+                .await
+                .map(|()| true),
+        };
+        match expanded {
+            Ok(true) => due = None,
+            Ok(false) => {}
             Err(error) => {
                 let message = format!("NodeExpandVolume failed for volume {:?} : {error}", key.1);
                 let record = EventRecord::warning("FileSystemResizeFailed", message, None);
@@ -160,9 +175,60 @@ async fn expand_volume(
         };
         driver.expand(request).await?;
     }
+    report_expanded(manager, snapshot, claim, &capacity).await
+}
+
+fn storage_bytes(resources: &Value) -> Option<i128> {
+    Some(
+        trireme_model::quantity::Quantity::parse(resources["storage"].as_str()?)
+            .ok()?
+            .value(),
+    )
+}
+
+/// Grows the file system of a local device. Returns false until an administrator has raised the PersistentVolume's capacity.
+async fn expand_local_volume(
+    manager: &VolumeManager,
+    snapshot: &PodSnapshot,
+    volume: ResolvedVolume,
+    claim: &Value,
+) -> Result<bool, String> {
+    let name = volume.local_volume.as_deref().unwrap_or_default();
+    let persistent = manager
+        .context
+        .client
+        .get(kinds::PERSISTENT_VOLUME, "", name)
+        .await;
+    let capacity = persistent.map_err(|error| error.to_string())?["spec"]["capacity"].take();
+    if storage_bytes(&capacity) <= storage_bytes(&claim["status"]["capacity"]) {
+        return Ok(false);
+    }
+    blocking(move || {
+        volume
+            .device
+            .iter()
+            .try_for_each(|it| it.grow(&volume.path))
+    })
+    .await?;
+    report_expanded(
+        manager,
+        snapshot,
+        claim,
+        capacity["storage"].as_str().unwrap_or_default(),
+    )
+    .await?;
+    Ok(true)
+}
+
+async fn report_expanded(
+    manager: &VolumeManager,
+    snapshot: &PodSnapshot,
+    claim: &Value,
+    capacity: &str,
+) -> Result<(), String> {
     let (kind, patch) = (
         kinds::PERSISTENT_VOLUME_CLAIM,
-        expanded_status_patch(claim, &capacity),
+        expanded_status_patch(claim, capacity),
     );
     let (namespace, name) = (meta::namespace(claim), meta::name(claim));
     let client = &manager.context.client;
@@ -172,8 +238,8 @@ async fn expand_volume(
     {
         Ok(_) => {
             let message = format!(
-                "MountVolume.NodeExpandVolume succeeded for volume {:?}",
-                volume.name
+                "MountVolume.NodeExpandVolume succeeded for volume {}",
+                claim["spec"]["volumeName"]
             );
             let record = EventRecord::normal("FileSystemResizeSuccessful", message, None);
             manager.context.events.claim(claim, record.clone());
