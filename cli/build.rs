@@ -65,6 +65,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "panic=abort",
         ])
         .args(["--target", &std::env::var("TARGET")?])
+        .args(std::env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")))
         .arg("-o")
         .arg(&out)
         .arg("hello/hello.rs")

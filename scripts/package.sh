@@ -15,6 +15,8 @@ install -d "$root/DEBIAN" "$root/usr/share/man/man1" "$root/usr/share/doc/trirem
   "$root/usr/share/fish/vendor_completions.d"
 install -D -m 755 -t "$root/usr/bin" "$built"/trireme{,-shim,-proxy}
 install -D -m 644 -t "$root/lib/systemd/system" packaging/*.service
+install -d "$root/etc/trireme"
+install -d -m 700 "$root/etc/trireme/config.yaml.d"
 for part in server node; do
   install -D -m 600 "packaging/trireme-$part.default" "$root/etc/default/trireme-$part"
   echo "/etc/default/trireme-$part" >> "$root/DEBIAN/conffiles"

@@ -32,6 +32,8 @@ openssl|creates keys and CSRs in tests
 apache2-utils|htpasswd for the test registry
 curl|a plain HTTP client
 jq|reads JSON in tests
+bird2|a BGP router for the data center test
+iptables|a legacy host firewall for tests
 chromium|browser for the dashboard tests
 libnss3-tools|imports certificates into Chromium
 fonts-inter|font for dashboard screenshots
@@ -41,6 +43,11 @@ systemd-container|runs test machines with their own systemd
 e2fsprogs|formats test volumes and the disk of the test VM
 dpkg-dev|builds the package for the installation tests'
 long_packages='secilc|compiles the SELinux policy for the test VM
+wireguard-tools|configures WireGuard in the test VM
+xfsprogs|formats a volume in the test VM
+gcc-aarch64-linux-gnu|cross-compiles for arm64
+libc6-dev-arm64-cross|C library for arm64
+qemu-user|runs the unit tests for arm64
 golang-go|compiles the Go example
 golang-google-grpc-dev|gRPC library for the Go example
 golang-github-golang-protobuf-1-5-dev|protobuf library for the Go example

@@ -8,10 +8,11 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use tokio::runtime::Handle;
 use trireme_client::Error;
-use trireme_server::backup::{Backup, Header, Restore, restore};
+use trireme_server::backup::{Backup, Bucket, Header, Restore, restore};
 
 use crate::connect::ClusterFlags;
-use crate::output::format_megabytes;
+use crate::output::{Format, format_megabytes};
+use crate::s3::S3Flags;
 use crate::server::host_name;
 
 #[derive(Args, Debug)]
@@ -22,10 +23,20 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Command {
+    /// List the backups in an S3 bucket
+    List {
+        #[command(flatten)]
+        s3: S3Flags,
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t = Format::Text)]
+        output: Format,
+    },
     /// Save the entire cluster state, including Secrets, to a new file
     Save {
         /// File to write the backup to; it must not already exist
         file: PathBuf,
+        #[command(flatten)]
+        location: Location,
         /// Omit the encryption key for Secrets. Restoring then requires the key that `trireme secrets key` prints
         #[arg(long)]
         without_key: bool,
@@ -36,11 +47,15 @@ enum Command {
     Verify {
         /// Backup file to check
         file: PathBuf,
+        #[command(flatten)]
+        location: Location,
     },
     /// Restore a backup as the first server of a new cluster
     Restore {
         /// Backup file to restore
         file: PathBuf,
+        #[command(flatten)]
+        location: Location,
         /// Data directory of the new server; must be empty or not exist
         #[arg(long, default_value = "/var/lib/trireme/server")]
         data: PathBuf,
@@ -62,15 +77,70 @@ enum Command {
     },
 }
 
+/// Whether a backup is a local file or an object in a bucket.
+#[derive(Args, Debug)]
+struct Location {
+    /// Treat FILE as the name of an object in the S3 bucket
+    #[arg(long = "s3")]
+    is_remote: bool,
+    #[command(flatten)]
+    s3: S3Flags,
+}
+
+fn require_bucket(flags: S3Flags) -> Result<Bucket> {
+    flags
+        .bucket()?
+        .context("set --s3-bucket, or s3-bucket in the configuration file")
+}
+
+impl Location {
+    /// Returns the path of a backup, and the guard of its temporary copy if it was downloaded.
+    async fn fetch(self, file: &Path) -> Result<(PathBuf, Option<tempfile::NamedTempFile>)> {
+        if !self.is_remote {
+            return Ok((file.to_owned(), None));
+        }
+        let mut copy = tempfile::NamedTempFile::new()?;
+        require_bucket(self.s3)?
+            .download(&file.to_string_lossy(), &mut copy)
+            .await?;
+        Ok((copy.path().to_owned(), Some(copy)))
+    }
+}
+
 pub async fn run(options: Options) -> Result<()> {
     match options.command {
         Command::Save {
             file,
             without_key,
             cluster,
-        } => save(&file, without_key, &cluster).await,
-        Command::Verify { file } => {
-            println!("{} is valid: {}", file.display(), read(&file)?);
+            location,
+        } => {
+            let description = match location.is_remote {
+                true => {
+                    save_to_bucket(
+                        &require_bucket(location.s3)?,
+                        &file.to_string_lossy(),
+                        without_key,
+                        &cluster,
+                    )
+                    .await?
+                }
+                false => save(&file, without_key, &cluster).await?,
+            };
+            println!("{}: {description}", file.display());
+            Ok(())
+        }
+        Command::List { s3, output } => {
+            let objects = require_bucket(s3)?.list("").await?.into_iter();
+            let rows: Vec<_> = objects
+                .map(|it| vec![it.name, format_megabytes(it.size_bytes), it.modified])
+                .collect();
+            print!("{}", output.rows(&["NAME", "SIZE", "UPLOADED"], &rows));
+            Ok(())
+        }
+        Command::Verify { file, location } => {
+            let (path, _copy) = location.fetch(&file).await?;
+            println!("{} is valid: {}", file.display(), read(&path)?);
             Ok(())
         }
         Command::Restore {
@@ -81,7 +151,9 @@ pub async fn run(options: Options) -> Result<()> {
             api_port,
             peer_port,
             secrets_key,
+            location,
         } => {
+            let (file, _copy) = location.fetch(&file).await?;
             let name = name.map_or_else(host_name, Ok)?;
             let header = restore(&Restore {
                 file,
@@ -105,7 +177,27 @@ pub async fn run(options: Options) -> Result<()> {
     }
 }
 
-async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<()> {
+async fn save_to_bucket(
+    bucket: &Bucket,
+    name: &str,
+    without_key: bool,
+    cluster: &ClusterFlags,
+) -> Result<String> {
+    if name.split('/').any(|it| matches!(it, "" | "." | "..")) {
+        bail!("{name:?} is not a valid object name; use one such as before-upgrade.backup");
+    }
+    if bucket.list(name).await?.iter().any(|it| it.name == name) {
+        bail!("{name} already exists; choose a new name for the backup");
+    }
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("backup");
+    let description = save(&file, without_key, cluster).await?;
+    bucket.upload(&file, name).await?;
+    Ok(description)
+}
+
+/// Saves and verifies a backup, and returns its description.
+async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<String> {
     if file.exists() {
         bail!(
             "{} already exists; choose a new file name for the backup",
@@ -134,16 +226,7 @@ async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<
     });
     let written = writing.await?;
     written.with_context(|| format!("failed to write {}", file.display()))?;
-    match read(file) {
-        Ok(description) => {
-            println!("{}: {description}", file.display());
-            Ok(())
-        }
-        Err(error) => {
-            std::fs::remove_file(file).ok();
-            Err(error)
-        }
-    }
+    read(file).inspect_err(|_| _ = std::fs::remove_file(file))
 }
 
 /// The gRPC status code `UNIMPLEMENTED`.

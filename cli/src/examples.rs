@@ -54,6 +54,11 @@ const EXAMPLES: &[Example] = &[
     ("explain", "Show where the pods of a manifest would be scheduled", "--what-if deployment.yaml"),
     ("explain route", "Show how the mesh routes a request", "--from deploy/web --to http://reviews:9080/ -H end-user:jason"),
     ("balance", "Load-balance a local port across three servers", "--listen 127.0.0.1:6444 --servers 10.0.0.1:6443,10.0.0.2:6443,10.0.0.3:6443"),
+    ("check", "Check this machine before it joins", "--join 10.0.0.1"),
+    ("check", "Check all machines and the pod network", "--cluster"),
+    ("upgrade", "Print the machines that would restart", "--dry-run"),
+    ("support-bundle", "Collect diagnostics", "bundle.tar.gz"),
+    ("backup list", "List the backups in the bucket of the configuration file", ""),
     ("completions", "Print the completion script for Bash", "bash"),
     ("manual", "Install the manual pages", "/usr/local/share/man/man1"),
 ];

@@ -11,7 +11,7 @@ const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hello"));
 pub fn image() -> Result<BuiltinImage> {
     let layer = layer()?;
     let config = json!({
-        "architecture": "amd64",
+        "architecture": trireme_image::architecture(),
         "os": "linux",
         "config": {
             "Entrypoint": ["/hello"],

@@ -18,7 +18,9 @@ mod audit;
 mod backup;
 mod balance;
 mod certificates;
+mod check;
 mod completions;
+mod config_file;
 mod connect;
 mod dashboard;
 mod disaster_recovery;
@@ -29,6 +31,8 @@ mod hello;
 mod image;
 mod leave;
 mod local_path;
+mod machines;
+mod maintenance;
 mod member;
 mod memory;
 mod mesh;
@@ -37,18 +41,22 @@ mod notify;
 mod output;
 #[cfg(test)]
 mod reference;
+mod s3;
 mod secrets;
 mod server;
 mod shim;
 mod status;
+mod support_bundle;
 mod token;
 mod up;
+mod upgrade;
 mod version;
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
 /// A highly available, Kubernetes-compatible cluster in a single binary.
@@ -62,7 +70,7 @@ struct Arguments {
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Run a server: API server, replicated store, scheduler and controllers
-    Server(server::Options),
+    Server(Box<server::Options>),
     /// Run a node agent: containers, pod networking and volumes
     Node(node::Options),
     /// Remove a node's containers, network and state from this machine; volume data is kept
@@ -73,6 +81,12 @@ enum Command {
     Down(down::Options),
     /// Show the status of servers, nodes and workloads
     Status(status::Options),
+    /// Check that this machine, or a running cluster, meets the requirements
+    Check(check::Options),
+    /// Restart the servers and nodes on which a new package is installed, one at a time
+    Upgrade(upgrade::Options),
+    /// Collect versions, configuration, status, logs and metrics into an archive
+    SupportBundle(support_bundle::Options),
     /// Serve a web dashboard of the cluster and its traffic
     Dashboard(dashboard::Options),
     /// Print, create, list and revoke join tokens
@@ -103,7 +117,33 @@ enum Command {
 
 /// Returns the command-line parser.
 fn command() -> clap::Command {
-    local_path::reject_urls(examples::attach(Arguments::command()))
+    local_path::reject_urls(examples::attach(
+        config_file::add_flag(Arguments::command()),
+    ))
+}
+
+/// Parses the command line together with the configuration file.
+fn parse() -> Result<Arguments> {
+    let (program, mut matches) = (command(), command().get_matches());
+    let added = config_file::additional_arguments(&program, &matches)?;
+    if !added.is_empty() {
+        let mut line: Vec<_> = std::env::args_os().collect();
+        let end = line.iter().position(|it| it == "--").unwrap_or(line.len());
+        line.splice(end..end, added);
+        matches = command().try_get_matches_from(line).map_err(|error| {
+            anyhow::anyhow!(
+                "configuration file {}",
+                error.to_string().split("\n\n").next().unwrap_or_default()
+            )
+        })?;
+    }
+    if let Some((name @ ("server" | "node"), flags)) = matches.subcommand()
+        && let Some(daemon) = program.find_subcommand(name)
+    {
+        maintenance::initialize(daemon, flags);
+    }
+    Ok(Arguments::from_arg_matches(&matches)
+        .unwrap_or_else(|error| error.format(&mut command()).exit()))
 }
 
 fn main() -> ExitCode {
@@ -121,13 +161,7 @@ fn main() -> ExitCode {
     if args.next().as_deref() == Some("proxy") {
         return trireme_proxy::main(args);
     }
-    let arguments = Arguments::from_arg_matches(&command().get_matches())
-        .unwrap_or_else(|error| error.format(&mut command()).exit());
-    output::start_logging(matches!(
-        arguments.command,
-        Command::Server(_) | Command::Node(_) | Command::Balance(_)
-    ));
-    match run(arguments.command) {
+    match parse().and_then(|it| run(it.command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("trireme: {error:#}");
@@ -152,6 +186,8 @@ const SERVER_MMAP_THRESHOLD_BYTES: i32 = 2 << 20;
 const SERVER_TRIM_THRESHOLD_BYTES: i32 = 16 << 20;
 /// Maximum number of Tokio worker threads of every command but the server. A node leaves its cores to the pods.
 const MAX_WORKERS: usize = 4;
+/// Some programs in containers iterate over all possible file descriptors, so a higher limit would stall them.
+const MAX_OPEN_FILES: u64 = 1 << 20;
 
 /// Returns the number of Tokio worker threads. A server leaves one core to Raft and the store.
 fn workers(command: &Command) -> usize {
@@ -163,6 +199,21 @@ fn workers(command: &Command) -> usize {
 }
 
 fn run(command: Command) -> Result<()> {
+    output::start_logging(matches!(
+        command,
+        Command::Server(_) | Command::Node(_) | Command::Balance(_)
+    ));
+    // The usual soft limit is only 1,024 files. Shims and containers inherit the raised one.
+    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
+        setrlimit(
+            Resource::RLIMIT_NOFILE,
+            soft.max(hard.min(MAX_OPEN_FILES)),
+            hard,
+        )
+    });
+    if let Err(error) = raised {
+        tracing::warn!(%error, "failed to raise the limit of open files");
+    }
     if matches!(command, Command::Up(_)) {
         // The servers and nodes that `trireme up` starts inherit its environment, so validate their path variables
         // before starting them.
@@ -203,6 +254,7 @@ fn run(command: Command) -> Result<()> {
                 | Command::Up(_)
                 | Command::Balance(_)
                 | Command::Image(_)
+                | Command::Check(_)
         );
         let signals = handles_signals
             .then(|| output::cancel_on_signal(shutdown.clone()))
@@ -210,8 +262,11 @@ fn run(command: Command) -> Result<()> {
         let is_daemon = matches!(command, Command::Server(_) | Command::Node(_));
         let memory_release = is_daemon.then(|| tokio::spawn(memory::manage()));
         let result = match command {
-            Command::Server(options) => server::run(options, shutdown).await,
+            Command::Server(options) => server::run(*options, shutdown).await,
             Command::Node(options) => node::run(options, shutdown).await,
+            Command::Check(options) => check::run(options, shutdown).await,
+            Command::Upgrade(options) => upgrade::run(options).await,
+            Command::SupportBundle(options) => support_bundle::run(options).await,
             Command::Leave(options) => leave::run(options),
             Command::Up(options) => up::run(options, shutdown).await,
             Command::Down(options) => down::run(options),
@@ -228,12 +283,13 @@ fn run(command: Command) -> Result<()> {
             Command::Explain(options) => explain::run(options).await,
             Command::Balance(options) => balance::run(options, shutdown).await,
             Command::Completions(options) => {
-                completions::print_completions(&options, Arguments::command());
+                completions::print_completions(
+                    &options,
+                    config_file::add_flag(Arguments::command()),
+                );
                 Ok(())
             }
-            Command::Manual(options) => {
-                completions::write_manual_pages(&options, examples::attach(Arguments::command()))
-            }
+            Command::Manual(options) => completions::write_manual_pages(&options, crate::command()),
         };
         for task in [signals, memory_release].into_iter().flatten() {
             task.abort();
@@ -241,5 +297,6 @@ fn run(command: Command) -> Result<()> {
         result
     });
     runtime.shutdown_background();
+    maintenance::restart_if_requested()?;
     result
 }

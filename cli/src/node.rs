@@ -1,5 +1,6 @@
 //! `trireme node`: joins the cluster on first start, then runs the node agent.
 
+mod local_server;
 mod renewal;
 mod servers;
 
@@ -16,10 +17,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_client::{JoinToken, KnownServers, persist_servers, tcp_dialer};
 use trireme_identity::{Credential, certificate_request};
-use trireme_node::{AgentConfig, sysctl};
+use trireme_image::{CredentialProviders, Registries};
+use trireme_node::{AgentConfig, Reserved, sysctl};
 use trireme_proto::v1::{JoinRequest, join_request};
 use trireme_server::Directory;
 
+use crate::check::host;
 use crate::hello;
 use crate::notify;
 use crate::server::{host_name, read_token, server_address};
@@ -59,6 +62,28 @@ pub struct Options {
     /// Registry mirrors and credentials, in the format of k3s's registries.yaml
     #[arg(long)]
     registries: Option<PathBuf>,
+    /// Never fall back from a registry's mirrors to the registry itself
+    #[arg(long)]
+    disable_default_registry_endpoint: bool,
+    /// The kubelet's CredentialProviderConfig file
+    #[arg(long, value_name = "FILE")]
+    image_credential_provider_config: Option<PathBuf>,
+    /// Directory of the credential provider plugins
+    #[arg(long, value_name = "DIR", default_value = "/usr/local/bin")]
+    image_credential_provider_bin_dir: PathBuf,
+    /// Maximum number of pods. The node's pod CIDR must have as many addresses
+    #[arg(long, value_name = "N", default_value_t = 110, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    max_pods: u32,
+    /// Resources that pods cannot use, such as cpu=500m,memory=1Gi,ephemeral-storage=5Gi [default: if a server shares the
+    /// machine, a quarter of it, up to 1 CPU and 2 GiB]
+    #[arg(long, value_name = "RESOURCE=AMOUNT", value_delimiter = ',')]
+    system_reserved: Vec<String>,
+    /// Time for pods to terminate when the machine shuts down; 0 disables graceful shutdown
+    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(..=600))]
+    shutdown_grace_seconds: u64,
+    /// Minimum number of conntrack entries per CPU; 0 keeps the kernel's limit
+    #[arg(long, value_name = "N", default_value_t = 32_768)]
+    conntrack_max_per_core: u64,
     /// Resolver configuration for DNS names outside the cluster
     #[arg(long, default_value = "/etc/resolv.conf")]
     resolv_conf: PathBuf,
@@ -101,7 +126,28 @@ struct Joined {
     second: Option<IpAddr>,
 }
 
-pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
+impl Options {
+    fn registries(&self) -> Result<Registries> {
+        let mut registries = self
+            .registries
+            .as_deref()
+            .map(Registries::load)
+            .transpose()?
+            .unwrap_or_default();
+        registries.disable_default_endpoint = self.disable_default_registry_endpoint;
+        if let Some(file) = &self.image_credential_provider_config {
+            registries.providers =
+                CredentialProviders::load(file, &self.image_credential_provider_bin_dir)?;
+        }
+        Ok(registries)
+    }
+
+    fn reserved(&self, default: Reserved) -> Result<Reserved> {
+        self.system_reserved.iter().try_fold(default, |all, it| all.with(it).with_context(|| format!("invalid --system-reserved {it:?}: expected cpu, memory or ephemeral-storage, with an amount below the machine's capacity")))
+    }
+}
+
+pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()> {
     // Ignore the error, which only means that this rustls crypto provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let labels = options
@@ -114,14 +160,11 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
                 .with_context(|| format!("invalid --label {label:?}: expected KEY=VALUE"))
         })
         .collect::<Result<BTreeMap<_, _>>>()?;
-    let missing = trireme_container::missing_controllers();
-    if !missing.is_empty() {
-        bail!(
-            "cgroup controllers that containers require are not available: no mounted hierarchy has {}; mount \
-             cgroup v2 at /sys/fs/cgroup (as systemd does) and start the node again",
-            missing.join(", ")
-        );
-    }
+    host::root()?;
+    host::cgroups()?;
+    host::nftables()?;
+    let registries = options.registries()?;
+    options.reserved(Reserved::default())?;
     let (address, secondary) = addresses(&options.address)?;
     if let Some(secondary) = secondary {
         check_address(secondary)?;
@@ -176,10 +219,16 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
                 "--address is required: the IP address at which other machines reach this node",
             )?;
             check_address(address)?;
+            if options.join.is_empty()
+                && let Some(server) = local_server::address(address)
+            {
+                (options.join, options.token) =
+                    (vec![server], Some(local_server::create_token().await?));
+            }
             if options.join.is_empty() {
                 bail!("--join HOST:PORT is required: the address of any server of the cluster");
             }
-            let token = read_token(options.token, options.token_file, false)?
+            let token = read_token(options.token.take(), options.token_file.take(), false)?
                 .context("a join token is required: set --token or --token-file")?;
             if let Err(error) = crate::image::share_with_node(&name, &options.data).await {
                 tracing::warn!(
@@ -191,6 +240,18 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             join(&directory, &name, address, servers, &token, &shutdown).await?
         }
     };
+    let shares_machine = local_server::address(joined.address).is_some()
+        || joined
+            .servers
+            .servers
+            .iter()
+            .flat_map(|it| it.parse::<std::net::SocketAddr>())
+            .any(|it| it.ip() == joined.address);
+    let reserved = options.reserved(if shares_machine {
+        Reserved::for_server()
+    } else {
+        Reserved::default()
+    })?;
     let configured = match options.join.is_empty() {
         true => joined.servers.servers.iter().take(1).cloned().collect(),
         false => options.join,
@@ -209,7 +270,12 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if let Some(manifests) = options.manifests {
         config.manifests = manifests;
     }
-    config.registries = options.registries;
+    config.registries = registries;
+    config.reserved = reserved;
+    config.max_pods = options.max_pods;
+    config.shutdown_grace_period = Duration::from_secs(options.shutdown_grace_seconds);
+    config.conntrack_max_per_core = options.conntrack_max_per_core;
+    config.maintenance = Some(crate::maintenance::serve);
     config.resolv_conf = options.resolv_conf;
     config.cluster_dns = joined
         .cluster_dns
@@ -301,7 +367,7 @@ fn addresses(input: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
 
 /// Checks that `address` is assigned to an interface of this machine. Routes and Services only work with such an
 /// address.
-fn check_address(address: IpAddr) -> Result<()> {
+pub fn check_address(address: IpAddr) -> Result<()> {
     let interfaces =
         nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
     let local = interfaces.filter_map(|interface| match address {
@@ -359,6 +425,7 @@ async fn join(
         }
         backoff = (backoff * 2).min(MAX_BACKOFF);
     };
+    host::outside_cidrs(address, None, [&reply.cluster_cidr, &reply.service_cidr])?;
     let members = reply.servers.into_iter().map(|server| server.api_address);
     let mut saved = KnownServers::configured(servers);
     saved.add_members(&members.collect::<Vec<_>>());

@@ -16,12 +16,12 @@ pub fn start_logging(daemon: bool) {
     let default = if daemon {
         "info,openraft=error,libcontainer=warn"
     } else {
-        "error"
+        "error,trireme_image=warn,trireme_http=warn"
     };
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| crate::maintenance::LogWriter)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(daemon)
         .init();

@@ -1,6 +1,6 @@
 //! `trireme server`: flags and startup of a server.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -8,18 +8,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use trireme_identity::CERTIFICATE_LIFETIME;
 use trireme_model::cidr::IpRange;
 use trireme_model::components::Component;
 use trireme_model::heartbeat::GRACE_PERIOD;
+use trireme_model::pod_network::{BACKEND_ANNOTATION, MTU_ANNOTATION};
 use trireme_server::backup::Schedule;
 use trireme_server::{
-    HEARTBEAT_MIN_MS, NodeOptions, RestartToRepair, ServerOptions, Start, Timing, is_disk_full,
+    HEARTBEAT_MIN_MS, NodeOptions, RestartToRepair, ServerOptions, StableEndpoint, Start, Timing,
+    is_disk_full,
 };
 
 use crate::audit::Audit;
+use crate::check::host;
 use crate::notify;
 
 /// Pause before a server restarts because its disk is full. It limits the rate of restarts and of their log messages.
@@ -46,6 +48,19 @@ pub struct Options {
     /// address in the Raft membership
     #[arg(long)]
     address: Option<IpAddr>,
+    /// Additional DNS name or IP address for the API's certificate and the kubeconfig; can be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = subject_name)]
+    tls_san: Vec<String>,
+    /// Free IPv4 address at which a healthy server serves the API, announced with ARP or BGP. Use the same value on all
+    /// servers
+    #[arg(long, value_name = "ADDRESS")]
+    virtual_ip: Option<Ipv4Addr>,
+    /// How pod traffic travels between nodes. Use the same value on all servers [default: auto]
+    #[arg(long, value_name = "BACKEND", env = "TRIREME_POD_NETWORK", value_parser = ["auto", "direct", "vxlan", "wireguard"])]
+    pod_network: Option<String>,
+    /// MTU of new pods and of the tunnel; 0 derives it from each node's network. Use the same value on all servers
+    #[arg(long, value_name = "BYTES")]
+    pod_mtu: Option<u16>,
     /// Data directory for state and credentials
     #[arg(long, default_value = "/var/lib/trireme/server")]
     data: PathBuf,
@@ -107,7 +122,8 @@ pub struct Options {
     /// Lifetime of the certificates that this server issues; each is renewed after two thirds of its lifetime
     #[arg(long, alias = "certificate-seconds", value_name = "SECONDS", env = "TRIREME_CERTIFICATE_SECONDS", default_value_t = CERTIFICATE_LIFETIME.as_secs(), value_parser = clap::value_parser!(u64).range(15..))]
     certificate_ttl_seconds: u64,
-    /// Local directory for scheduled backups; each server writes its own backups. URLs are not supported
+    /// Local directory for scheduled backups; each server writes its own backups. [default: with --s3-bucket, `backups`
+    /// in the data directory]
     #[arg(long, env = "TRIREME_BACKUP_DIRECTORY")]
     backup_directory: Option<PathBuf>,
     /// Interval between scheduled backups, in minutes
@@ -125,6 +141,8 @@ pub struct Options {
     backup_without_key: bool,
     #[command(flatten)]
     audit: Audit,
+    #[command(flatten)]
+    s3: crate::s3::S3Flags,
 }
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
@@ -164,7 +182,46 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             options.heartbeat_ms
         );
     }
+    if options.pod_mtu.is_some_and(|it| (1..1280).contains(&it)) {
+        bail!("--pod-mtu must be at least 1280");
+    }
+    if options.bootstrap && !has_joined {
+        let [pods, services] = host::DEFAULT_CIDRS;
+        let cidrs = [
+            options.cluster_cidr.as_deref().unwrap_or(pods),
+            options.service_cidr.as_deref().unwrap_or(services),
+        ];
+        for address in options
+            .address
+            .into_iter()
+            .chain(options.virtual_ip.map(IpAddr::V4))
+        {
+            host::outside_cidrs(address, None, cidrs)?;
+        }
+    }
+    let endpoint = StableEndpoint {
+        virtual_ip: options.virtual_ip,
+        tls_sans: options.tls_san,
+        ..StableEndpoint::default()
+    };
+    let virtual_ip = options
+        .virtual_ip
+        .map(|it| open_virtual_ip(it, options.address))
+        .transpose()?;
+    let (health, stop) = (endpoint.health.subscribe(), shutdown.child_token());
+    let announcing = virtual_ip
+        .map(|it| tokio::spawn(stop.clone().run_until_cancelled_owned(it.announce(health))));
+    let bucket = options.s3.bucket()?;
+    let backup_directory = options
+        .backup_directory
+        .or(bucket.as_ref().map(|_| options.data.join("backups")));
+    let network = [
+        (BACKEND_ANNOTATION, options.pod_network),
+        (MTU_ANNOTATION, options.pod_mtu.map(|it| it.to_string())),
+    ];
     let options = ServerOptions {
+        endpoint,
+        maintenance: crate::maintenance::serve,
         data: options.data,
         name,
         address: options.address,
@@ -179,6 +236,10 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             grace_period: Duration::from_secs(options.node_monitor_grace_seconds),
             cidr_mask_size: options.node_cidr_mask_size,
             additional_cidrs: options.additional_cluster_cidrs,
+            annotations: network
+                .into_iter()
+                .filter_map(|(name, value)| Some((name, value?)))
+                .collect(),
         },
         timing: Timing {
             heartbeat_ms: options.heartbeat_ms,
@@ -191,7 +252,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         },
         history: Duration::from_secs(options.history_retention_seconds),
         certificate_lifetime: Duration::from_secs(options.certificate_ttl_seconds),
-        backups: options.backup_directory.map(|directory| Schedule {
+        backups: backup_directory.map(|directory| Schedule {
+            bucket,
             directory,
             interval: Duration::from_secs(60 * options.backup_minutes),
             keep: options.backup_keep.into(),
@@ -201,13 +263,12 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         audit: options.audit.into_options(),
         version: crate::version::semver(),
     };
-    // Each node has a connection, and the usual soft limit is only 1,024 files.
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
-    if let Err(error) = raised {
-        tracing::warn!(%error, "failed to raise the limit of open files");
+    let result = trireme_server::run(options, notify::ready(), shutdown.clone()).await;
+    stop.cancel();
+    if let Some(task) = announcing {
+        task.await?;
     }
-    let Err(error) = trireme_server::run(options, notify::ready(), shutdown.clone()).await else {
+    let Err(error) = result else {
         return Ok(());
     };
     if error.is::<RestartToRepair>() {
@@ -236,9 +297,42 @@ fn restart() -> std::io::Error {
     Command::new(program).arg0(name).args(arguments).exec()
 }
 
-/// Parses `HOST:PORT`, `HOST` or an IP address. The port defaults to 6443.
+fn open_virtual_ip(address: Ipv4Addr, own: Option<IpAddr>) -> Result<trireme_node::VirtualIp> {
+    if own.is_some_and(|it| it.is_ipv6()) {
+        bail!(
+            "--virtual-ip requires an IPv4 --address; with IPv6, use an external load balancer and --tls-san"
+        );
+    }
+    if address.is_loopback()
+        || address.is_unspecified()
+        || address.is_multicast()
+        || crate::node::check_address(address.into()).is_ok()
+    {
+        bail!("--virtual-ip {address} must be a unicast address that no machine has");
+    }
+    trireme_node::VirtualIp::open(address)
+        .context("--virtual-ip needs root and nftables, and only one server per machine can use it")
+}
+
+fn subject_name(text: &str) -> Result<String> {
+    let name = text.trim().trim_end_matches('.').to_lowercase();
+    let parsed = rustls::pki_types::ServerName::try_from(name.strip_prefix("*.").unwrap_or(&name));
+    parsed
+        .ok()
+        .context("expected a DNS name or an IP address, without a scheme or a port")?;
+    Ok(name)
+}
+
+/// Parses `HOST:PORT`, `HOST` or an IP address, optionally after `https://`. The port defaults to 6443.
 pub fn server_address(text: &str) -> Result<String, String> {
     const PORT: u16 = 6443;
+    let text = text
+        .trim()
+        .trim_start_matches("https://")
+        .trim_end_matches('/');
+    if text.contains(['/', '@', ' ']) {
+        return Err("expected HOST:PORT or https://HOST:PORT".to_owned());
+    }
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, PORT).to_string());
     }
@@ -289,12 +383,13 @@ mod tests {
             ("10.0.0.1:7000", "10.0.0.1:7000"),
             ("10.0.0.1", "10.0.0.1:6443"),
             ("s1.example", "s1.example:6443"),
+            ("https://s1:6443/", "s1:6443"),
             ("fd00::1", "[fd00::1]:6443"),
             ("[fd00::1]:7000", "[fd00::1]:7000"),
         ] {
             assert_eq!(server_address(text).as_deref(), Ok(address));
         }
-        for invalid in ["", ":6443", "s1:", "s1:x", "s1:0"] {
+        for invalid in ["", ":6443", "s1:", "s1:x", "s1:0", "http://s1:6443"] {
             assert!(server_address(invalid).is_err(), "{invalid}");
         }
     }

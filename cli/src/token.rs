@@ -79,20 +79,7 @@ pub async fn run(options: Options) -> Result<()> {
                     revoke(&client, meta::name(&old)).await?;
                 }
             }
-            let new_token = token::generate(certificate_sha256(&connection.ca_pem().await?)?);
-            let restrictions = TokenRestrictions {
-                nodes_only: role == Role::Node,
-                expires_at: Some(Timestamp::now() + SignedDuration::from_hours(hours.into())),
-            };
-            let mut object = token::object(
-                "",
-                &new_token,
-                &restrictions,
-                "made by trireme token create",
-            );
-            object["metadata"] =
-                serde_json::json!({"generateName": "join-token-", "namespace": NAMESPACE});
-            client.create(kinds::SECRET, NAMESPACE, &object).await?;
+            let new_token = create(&connection, role == Role::Node, hours).await?;
             println!("{new_token}");
         }
         Command::List { output } => {
@@ -161,4 +148,29 @@ fn row(token: &Value) -> Vec<String> {
             None => "when it is revoked".to_owned(),
         },
     ]
+}
+
+/// Creates and returns a join token.
+pub async fn create(
+    connection: &crate::connect::Connection,
+    nodes_only: bool,
+    hours: u32,
+) -> Result<String> {
+    let new_token = token::generate(certificate_sha256(&connection.ca_pem().await?)?);
+    let restrictions = TokenRestrictions {
+        nodes_only,
+        expires_at: Some(Timestamp::now() + SignedDuration::from_hours(hours.into())),
+    };
+    let mut object = token::object(
+        "",
+        &new_token,
+        &restrictions,
+        "made by trireme token create",
+    );
+    object["metadata"] = serde_json::json!({"generateName": "join-token-", "namespace": NAMESPACE});
+    connection
+        .client()?
+        .create(kinds::SECRET, NAMESPACE, &object)
+        .await?;
+    Ok(new_token.to_string())
 }

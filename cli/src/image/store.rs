@@ -36,6 +36,9 @@ pub struct StoreFlags {
     /// started with]
     #[arg(long, global = true, value_name = "FILE")]
     registries: Option<PathBuf>,
+    /// Never fall back from a registry's mirrors to the registry itself
+    #[arg(long, global = true)]
+    disable_default_registry_endpoint: bool,
 }
 
 pub struct Node {
@@ -79,10 +82,11 @@ impl LocalStores {
                 None,
             )
         };
-        let registries = match flags.registries.clone().or(registries) {
+        let mut registries = match flags.registries.clone().or(registries) {
             Some(file) => Registries::load(&file)?,
             None => Registries::default(),
         };
+        registries.disable_default_endpoint = flags.disable_default_registry_endpoint;
         let mut opened = Vec::new();
         for (name, data) in nodes {
             opened.push(Node {

@@ -122,6 +122,7 @@ pub fn start(
     let mut command = Command::new(&program);
     command
         .args(arguments)
+        .env(crate::config_file::VARIABLE, "/dev/null")
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors)

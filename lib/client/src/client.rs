@@ -201,7 +201,7 @@ impl Client {
     }
 
     /// Returns a client whose watches of all Nodes may skip the writes that change none of a Node's labels, addresses,
-    /// agent port, pod CIDRs, deletion timestamp, and status of the conditions `Ready` and `NetworkUnavailable`.
+    /// agent port, WireGuard key, pod CIDRs, deletion timestamp, and status of the conditions `Ready` and `NetworkUnavailable`.
     pub fn with_node_topology_only(&self) -> Client {
         Client {
             node_topology_only: true,

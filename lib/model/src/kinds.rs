@@ -214,6 +214,8 @@ built_in! {
     TLS_ROUTE_V1ALPHA2: istio::gateway_api::TLS_ROUTE_V1ALPHA2,
     IP_ADDRESS_POOL: metallb::ipaddresspool::ROW,
     L2_ADVERTISEMENT: metallb::l2advertisement::ROW,
+    BGP_ADVERTISEMENT: metallb::bgpadvertisement::ROW,
+    BGP_PEER: metallb::bgppeer::ROW,
 }
 
 impl PartialEq for Kind {

@@ -1,6 +1,8 @@
 //! MetalLB's `IPAddressPool` and `L2Advertisement` APIs for Services of type LoadBalancer. Manifests written for
 //! MetalLB apply unchanged.
 
+pub mod bgp;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;

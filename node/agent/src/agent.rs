@@ -31,7 +31,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use trireme_client::{Client, ClientConfig};
 use trireme_container::{Runtime, RuntimeConfig};
-use trireme_image::{ImageStore, Registries};
+use trireme_image::ImageStore;
 use trireme_network::dns::{self, Snapshot};
 use trireme_network::{Address, PodNetwork, PodNetworkConfig};
 
@@ -40,12 +40,14 @@ use trireme_network::{Address, PodNetwork, PodNetworkConfig};
 const STARTS_PER_CPU: usize = 4;
 /// Time that tasks get to finish when the agent shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the host's resolver configuration is read again.
+const RESOLVER_INTERVAL: Duration = Duration::from_secs(5);
 
-fn registries(config: &AgentConfig) -> Result<Registries, AgentError> {
-    match &config.registries {
-        Some(path) => Ok(Registries::load(path)?),
-        None => Ok(Registries::default()),
-    }
+fn upstreams(config: &AgentConfig) -> Vec<SocketAddr> {
+    dns::upstreams(
+        &std::fs::read_to_string(&config.resolv_conf).unwrap_or_default(),
+        config.cluster_dns,
+    )
 }
 
 /// Moves the built-in images from the configuration into the image store, so that they no longer have to be kept in
@@ -73,10 +75,10 @@ async fn start_dns(
     claimed.map_err(|error| {
         AgentError::io("claiming the DNS address", std::io::Error::other(error))
     })??;
-    let resolv = std::fs::read_to_string(&config.resolv_conf).unwrap_or_default();
+
     let server = dns::ServerConfig {
         address: SocketAddr::from((address, 53)),
-        upstreams: dns::upstreams(&resolv, address),
+        upstreams: upstreams(config),
     };
     dns::Server::start(server, names)
         .await
@@ -86,8 +88,10 @@ async fn start_dns(
 /// Runs the agent until `shutdown` is cancelled. Containers keep running afterwards.
 pub(crate) async fn run(
     mut config: AgentConfig,
-    shutdown: CancellationToken,
+    stop_requested: CancellationToken,
 ) -> Result<(), AgentError> {
+    // The tasks outlive the request to stop while pods terminate.
+    let shutdown = CancellationToken::new();
     if config.servers.is_empty() {
         return Err(AgentError::Config {
             name: config.name,
@@ -131,7 +135,8 @@ pub(crate) async fn run(
         shim_args: config.shim_args.clone(),
     })
     .await?;
-    let images = ImageStore::open(&config.data.join("images"), registries(&config)?).await?;
+    crate::node::allocatable::enforce(&config);
+    let images = ImageStore::open(&config.data.join("images"), config.registries.clone()).await?;
     import_builtin(&mut config, &images).await?;
     let network = PodNetworkConfig {
         directory: config.data.join("netns"),
@@ -280,6 +285,16 @@ pub(crate) async fn run(
     ));
     tasks.spawn(routes::run(network.clone(), shutdown.clone()));
     tasks.spawn(loadbalancer::run(network.clone(), shutdown.clone()));
+    let until_shutdown = |task: futures_util::future::BoxFuture<'static, ()>| {
+        let stop = shutdown.clone();
+        async move { _ = stop.run_until_cancelled(task).await }
+    };
+    tasks.spawn(until_shutdown(Box::pin(loadbalancer::bgp::run(
+        network.clone(),
+    ))));
+    tasks.spawn(until_shutdown(Box::pin(crate::network::probe::run(
+        network.clone(),
+    ))));
     tasks.spawn(network_policy::run(network.clone(), shutdown.clone()));
     tasks.spawn(ambient::run(ambient, shutdown.clone()));
     let pod_network = network.pod_network.clone();
@@ -306,7 +321,20 @@ pub(crate) async fn run(
         shutdown.clone(),
     ));
 
-    shutdown.cancelled().await;
+    let config = &pod_manager.context.config;
+    while tokio::time::timeout(RESOLVER_INTERVAL, stop_requested.cancelled())
+        .await
+        .is_err()
+    {
+        dns.set_upstreams(upstreams(config));
+    }
+    crate::node::shutdown::terminate_pods(
+        &pod_manager.pods,
+        &pod_manager.network,
+        config.shutdown_grace_period,
+    )
+    .await;
+    shutdown.cancel();
     let stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, async {
         drop(pod_manager);
         while let Some(result) = tasks.join_next().await {

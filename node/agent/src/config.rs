@@ -50,8 +50,8 @@ pub struct AgentConfig {
     pub second_ip: Option<IpAddr>,
     /// Directory of static pod manifests.
     pub manifests: PathBuf,
-    /// Path of the image registry configuration file, `registries.yaml`, in the format that k3s uses.
-    pub registries: Option<PathBuf>,
+    /// The mirrors and credentials of image registries.
+    pub registries: trireme_image::Registries,
     /// Path of the resolver configuration, usually `/etc/resolv.conf`. The node's DNS server takes its upstream servers
     /// from this file, and pods with `dnsPolicy: Default` take their DNS configuration from it.
     pub resolv_conf: PathBuf,
@@ -81,6 +81,12 @@ pub struct AgentConfig {
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Maximum number of pods on the node.
     pub max_pods: u32,
+    pub reserved: Reserved,
+    /// How long pods have to terminate when the machine shuts down.
+    pub shutdown_grace_period: Duration,
+    /// The minimum size of the conntrack table per CPU. 0 leaves the kernel's setting unchanged.
+    pub conntrack_max_per_core: u64,
+    pub maintenance: Option<trireme_model::daemon::MaintenanceHandler>,
     /// Thresholds for node-pressure eviction.
     pub eviction: Thresholds,
     /// Interval between eviction checks, like the kubelet's housekeeping interval.
@@ -142,7 +148,7 @@ impl AgentConfig {
             },
             internal_ip,
             second_ip: None,
-            registries: None,
+            registries: Default::default(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             cluster_dns: Ipv4Addr::new(169, 254, 20, 10).into(),
             cluster_domain: "cluster.local".to_owned(),
@@ -156,10 +162,22 @@ impl AgentConfig {
             builtin_images: Vec::new(),
             allowed_unsafe_sysctls: Vec::new(),
             max_pods: 110,
+            reserved: Reserved::default(),
+            shutdown_grace_period: Duration::ZERO,
+            conntrack_max_per_core: 0,
+            maintenance: None,
             eviction: Thresholds::default(),
             eviction_period: Duration::from_secs(10),
             pod_max_pids: None,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }
+}
+
+/// Resources that pods cannot use, as in the kubelet's `--system-reserved`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reserved {
+    pub cpu_millis: u64,
+    pub memory_bytes: u64,
+    pub storage_bytes: u64,
 }

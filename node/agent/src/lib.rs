@@ -62,13 +62,14 @@ mod pod;
 mod security;
 mod volumes;
 
-pub use config::{AgentConfig, BuiltinImage};
+pub use config::{AgentConfig, BuiltinImage, Reserved};
 pub use context::metrics::count_renewal_errors;
 pub use devices::{ContainerEdits, cdi::build_step_edits};
 pub use error::AgentError;
 pub use host::kubelet_dir::PRIVATE_LOG_DIR;
 pub use host::pod_logs::remove_pod_logs;
 pub use images::builtin::proxy_image;
+pub use network::loadbalancer::virtual_ip::VirtualIp;
 pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::sysctl;

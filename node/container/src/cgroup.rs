@@ -193,6 +193,36 @@ impl Cgroup {
         }
     }
 
+    /// Limits the use of huge pages of one size, which is named like `2MB`.
+    pub fn limit_huge_pages(&self, size: &str, bytes: u64) -> Result<(), ContainerError> {
+        let mut v1_files = self
+            .directories()
+            .into_iter()
+            .map(|it| it.join(format!("hugetlb.{size}.limit_in_bytes")));
+        let mut file = v1_files.find(|it| it.exists());
+        if let (None, Some(directory)) = (&file, self.unified()) {
+            let parents: Vec<_> = directory
+                .ancestors()
+                .skip(1)
+                .map(|it| it.join("cgroup.subtree_control"))
+                .take_while(|it| it.exists())
+                .collect();
+            for control in parents.iter().rev() {
+                let _ = fs::write(control, "+hugetlb");
+            }
+            file = Some(directory.join(format!("hugetlb.{size}.max"))).filter(|it| it.exists());
+        }
+        // Like the kubelet, do without the limit on a kernel that lacks the controller.
+        let Some(file) = file else { return Ok(()) };
+        // The limit on reservations makes `mmap` fail, instead of a later page fault. It exists since Linux 5.7.
+        let _ = fs::write(
+            file.with_extension("rsvd")
+                .with_added_extension(file.extension().unwrap_or_default()),
+            bytes.to_string(),
+        );
+        fs::write(file, bytes.to_string()).map_err(|e| self.error("limit huge pages", e))
+    }
+
     /// On cgroup v2, sets `memory.oom.group` so that an OOM kill terminates every process in the cgroup. Use this for
     /// container cgroups, because a container's main process may not notice that a child process was killed. Do not use
     /// it for pod cgroups, because an OOM kill would then also terminate containers that are within their limits.

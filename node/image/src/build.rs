@@ -22,7 +22,7 @@ mod mounts;
 mod named_context;
 mod pack;
 mod remote;
-mod root;
+
 mod scratch;
 mod sources;
 mod ssh_agent;
@@ -41,13 +41,13 @@ use crate::error::ImageError;
 use crate::index::Record;
 use crate::manifest;
 use crate::reference::Reference;
+use crate::root::Root;
 use crate::store::{Image, ImageStore, key};
 pub(crate) use cache::sweep as sweep_cache;
 pub(crate) use cache_mount::prune as prune_cache_mounts;
 use draft::{Draft, Layer};
 use executor::{BuildExecutor, Progress};
 use named_context::{NamedContext, NamedContexts};
-use root::Root;
 use sources::SourceTree;
 use stage::StageBuilder;
 

@@ -116,7 +116,7 @@ impl ConfigFile {
 }
 
 /// Returns the host's CPU architecture as a `GOARCH` value, which is what images use.
-pub(crate) fn architecture() -> &'static str {
+pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

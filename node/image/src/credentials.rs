@@ -36,7 +36,7 @@ impl std::fmt::Debug for Credential {
 #[derive(Debug, Clone, Default)]
 pub struct PullSecrets {
     /// Credentials, each with the registry and optional path that it applies to.
-    entries: Vec<(String, Credential)>,
+    pub(crate) entries: Vec<(String, Credential)>,
 }
 
 #[derive(Deserialize)]
@@ -138,7 +138,7 @@ pub(crate) fn decode_basic(encoded: &str) -> Option<Credential> {
 
 /// Returns true if the Docker config `auths` entry named `key` applies to the image `reference`. The key has the form
 /// `host`, `https://host/v1/`, `host/path` or `*.host`.
-fn key_matches(key: &str, reference: &Reference) -> bool {
+pub(crate) fn key_matches(key: &str, reference: &Reference) -> bool {
     let bare = key
         .trim_start_matches("https://")
         .trim_start_matches("http://")
@@ -152,14 +152,11 @@ fn key_matches(key: &str, reference: &Reference) -> bool {
         "index.docker.io" | "registry-1.docker.io" => DEFAULT_REGISTRY,
         other => other,
     };
-    let host_matches = match host.strip_prefix("*.") {
-        // The wildcard matches exactly one DNS label.
-        Some(parent) => reference
-            .registry
-            .split_once('.')
-            .is_some_and(|(_, rest)| rest == parent),
-        None => host == reference.registry,
-    };
+    // A wildcard matches within one label of the hostname.
+    let pattern = format!("^{}$", regex::escape(host).replace(r"\*", "[^.:]*"));
+    let host_matches = host == reference.registry
+        || (host.contains('*')
+            && regex::Regex::new(&pattern).is_ok_and(|it| it.is_match(&reference.registry)));
     host_matches
         && (path.is_empty()
             || reference.repository == path

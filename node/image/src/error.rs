@@ -62,6 +62,8 @@ pub enum ImageError {
     Registries { path: PathBuf, cause: String },
     #[error("invalid pull secret: {cause}")]
     PullSecret { cause: String },
+    #[error("invalid credential provider configuration {path}: {cause}", path = path.display())]
+    CredentialProviders { path: PathBuf, cause: String },
     /// The container's user or group does not exist in the image.
     #[error("unable to find {kind} {name}: no matching entries in {file} of the image")]
     UnknownUser {

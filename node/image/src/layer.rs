@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::digest::{self, Hashing};
 use crate::error::ImageError;
 use crate::staging::StagingDir;
-use crate::unpack;
+use crate::{implicit_parents, unpack};
 
 const CONTENT: &str = "content";
 const RECORD: &str = "layer.json";
@@ -99,6 +99,12 @@ impl Layers {
         let topmost = digests.rev().filter(|digest| seen.insert(*digest));
         let mut stack: Vec<PathBuf> = topmost.map(|digest| self.content(digest)).collect();
         stack.reverse();
+        match implicit_parents::correction(&stack, &self.temporary("parents")) {
+            Ok(layer) => stack.extend(layer),
+            Err(error) => {
+                tracing::warn!(%error, "failed to restore the owners and modes of an image's directories")
+            }
+        }
         stack
     }
 
@@ -153,7 +159,12 @@ impl Layers {
             cause: format!("damaged archive: {e}"),
         };
         let mut plain = Hashing::new(decompress(archive).map_err(damaged)?);
-        let size_bytes = unpack::unpack(&mut plain, &content, short)?;
+        let unpack::Unpacked {
+            bytes: size_bytes,
+            implicit,
+        } = unpack::unpack(&mut plain, &content, short)?;
+        implicit_parents::record(&content, &implicit)
+            .map_err(|e| ImageError::io("write to", building, e))?;
         // Read the rest of the stream, because the layer's digest also covers any bytes after the tar end-of-archive
         // marker.
         io::copy(&mut plain, &mut io::sink()).map_err(damaged)?;
@@ -240,6 +251,11 @@ fn link_tree(source: &Path, target: &Path) -> io::Result<()> {
             false => fs::hard_link(entry.path(), destination)?,
         }
     }
+    copy_directory_attributes(source, target)
+}
+
+/// Copies the owner, mode, extended attributes and modification time.
+pub(crate) fn copy_directory_attributes(source: &Path, target: &Path) -> io::Result<()> {
     let metadata = fs::metadata(source)?;
     chown(target, Some(metadata.uid()), Some(metadata.gid()))?;
     fs::set_permissions(target, metadata.permissions())?;
@@ -258,7 +274,12 @@ pub(crate) fn decompress<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read
     let start = io::BufRead::fill_buf(&mut reader)?;
     if start.starts_with(&[0x1f, 0x8b]) {
         Ok(Box::new(flate2::bufread::MultiGzDecoder::new(reader)))
-    } else if start.starts_with(&[0x28, 0xb5, 0x2f, 0xfd]) {
+    } else if matches!(
+        start,
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..]
+    ) {
+        // The second pattern is a skippable zstd frame.
+
         Ok(Box::new(zstd::stream::read::Decoder::with_buffer(reader)?))
     } else {
         Ok(Box::new(reader))

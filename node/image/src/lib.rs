@@ -30,15 +30,19 @@ mod export;
 mod index;
 mod layer;
 mod manifest;
-mod padding;
+
+mod credential_provider;
+mod implicit_parents;
 mod program;
 mod pull;
 mod push;
 mod reference;
 mod registries;
 mod registry;
+mod root;
 mod staging;
 mod store;
+mod tar_reader;
 mod unpack;
 mod user;
 
@@ -46,7 +50,8 @@ pub use build::executor::{
     BuildExecutor, Progress, RunError, RunMount, RunMountSource, RunRequest, RunResult,
 };
 pub use build::{BuildError, BuildOptions};
-pub use config::ImageConfig;
+pub use config::{ImageConfig, architecture};
+pub use credential_provider::CredentialProviders;
 pub use credentials::{Credential, PullSecrets};
 pub use dockerfile::{RunDevice, RunNetwork};
 pub use error::ImageError;

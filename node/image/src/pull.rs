@@ -56,12 +56,14 @@ pub(crate) enum Resolution {
     /// The registry resolves the image reference to the image that is already in the local store, so there is nothing
     /// to download.
     UpToDate(Image),
-    Remote(RemoteImage),
+    Remote(Box<RemoteImage>),
 }
 
 /// An image that has been resolved in a registry, but whose layers are not yet downloaded.
 pub(crate) struct RemoteImage {
     session: Session,
+    /// The endpoints to try for a layer that `session` fails to deliver.
+    fallbacks: Vec<(Endpoint, Option<Credential>)>,
     /// Digest of the manifest or index that the reference resolves to.
     pub digest: String,
     manifest: Manifest,
@@ -81,15 +83,19 @@ pub(crate) async fn resolve(
     local: Option<&Image>,
 ) -> Result<Resolution, ImageError> {
     let mut failures: Vec<RegistryError> = Vec::new();
-    for endpoint in registries.endpoints(&reference.registry, &reference.repository) {
+    let mut endpoints = registries.pull_endpoints(reference).into_iter();
+    if endpoints.as_slice().is_empty() {
+        return Err(ImageError::Pull { reference: reference.to_string(), cause: "the registry's mirror has no endpoint, and --disable-default-registry-endpoint is set".to_owned() });
+    }
+    while let Some(endpoint) = endpoints.next() {
         let reached = |f: &RegistryError| f.kind != RegistryErrorKind::Unreachable;
         if endpoint.fallback && failures.last().is_some_and(reached) {
             continue;
         }
-        let host = registries.host(&endpoint.host);
-        for credential in candidates(&endpoint, host.credential.as_ref(), reference, secrets) {
+
+        for credential in candidates(&endpoint, registries, reference, secrets) {
             let attempt = async {
-                let session = Session::new(endpoint.clone(), &host, credential)?;
+                let session = Session::new(endpoint.clone(), registries, credential)?;
                 if let Some(image) = local
                     && let Some((_, local_digest)) = image.digest_reference.split_once('@')
                     && session.digest(reference.version()).await?.as_deref() == Some(local_digest)
@@ -100,10 +106,28 @@ pub(crate) async fn resolve(
                 Ok::<_, RegistryError>(
                     read(session, bytes, reference)
                         .await
-                        .map(Resolution::Remote),
+                        .map(|it| Resolution::Remote(Box::new(it))),
                 )
             };
             match attempt.await {
+                Ok(Ok(Resolution::Remote(mut image))) => {
+                    for next in endpoints.filter(|it| !it.fallback || it.host != endpoint.host) {
+                        let credentials =
+                            candidates(&next, registries, reference, secrets).into_iter();
+                        image
+                            .fallbacks
+                            .extend(credentials.map(|it| (next.clone(), it)));
+                    }
+                    return Ok(Resolution::Remote(image));
+                }
+                // A mirror can lack a part of the image, or answer with a login page.
+                Ok(Err(error)) if endpoints.as_slice().iter().any(|it| !it.fallback) => {
+                    failures.push(RegistryError {
+                        kind: RegistryErrorKind::Other,
+                        message: format!("{}: {error}", endpoint.url),
+                    });
+                    break;
+                }
                 Ok(resolution) => return resolution,
                 Err(error) => {
                     tracing::debug!(image = %reference, error = error.message, "pull attempt failed");
@@ -127,7 +151,7 @@ pub(crate) async fn resolve(
 /// pull secrets are sent only to the image's own registry, never to a mirror.
 fn candidates(
     endpoint: &Endpoint,
-    configured: Option<&Credential>,
+    registries: &Registries,
     reference: &Reference,
     secrets: &PullSecrets,
 ) -> Vec<Option<Credential>> {
@@ -135,7 +159,7 @@ fn candidates(
     if endpoint.namespace.is_none() {
         list.extend(secrets.matching(reference).into_iter().map(Some));
     }
-    list.extend(configured.cloned().map(Some));
+    list.extend(registries.host(&endpoint.host).credential.map(Some));
     if list.is_empty() || endpoint.namespace.is_none() {
         list.push(None);
     }
@@ -192,6 +216,7 @@ async fn read(
     let config = parse_config(&config_bytes, &manifest, &name)?;
     Ok(RemoteImage {
         session,
+        fallbacks: Vec::new(),
         digest: top_level_digest,
         manifest,
         manifest_bytes,
@@ -233,6 +258,35 @@ pub(crate) fn parse_config(
 }
 
 impl RemoteImage {
+    /// Downloads a layer from the first endpoint that delivers it intact.
+    async fn download(
+        &self,
+        registries: &Registries,
+        layer: &Descriptor,
+        target: &std::path::Path,
+        progress: &PullProgress,
+    ) -> Result<(), Vec<RegistryError>> {
+        // Bytes that are downloaded again count only once.
+        let mut high_water = 0;
+        let mut reached = |bytes: u64| {
+            progress.advance(bytes.saturating_sub(high_water));
+            high_water = high_water.max(bytes);
+        };
+        let (mut failures, mut fallbacks) = (Vec::new(), self.fallbacks.iter());
+        let mut result = self.session.download(layer, target, &mut reached).await;
+        while let Err(error) = result {
+            failures.push(error);
+            let Some((endpoint, credential)) = fallbacks.next().cloned() else {
+                return Err(failures);
+            };
+            result = match Session::new(endpoint, registries, credential) {
+                Ok(session) => session.download(layer, target, &mut reached).await,
+                Err(error) => Err(error),
+            };
+        }
+        Ok(())
+    }
+
     /// Returns the image ID, which is the digest of the image config.
     pub fn id(&self) -> &str {
         &self.manifest.config.digest
@@ -274,23 +328,24 @@ pub(crate) async fn fetch_layers(
         });
     }
     progress.begin(total);
-    let session = Arc::new(remote.session);
+    let remote = Arc::new(remote);
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DOWNLOADS));
     // Dropping this future drops the `JoinSet`, which aborts the downloads in progress.
     let mut tasks = JoinSet::new();
     for (descriptor, diff_id) in remote
         .manifest
         .layers
+        .clone()
         .into_iter()
-        .zip(remote.config.rootfs.diff_ids)
+        .zip(remote.config.rootfs.diff_ids.clone())
     {
-        let (session, store, permits) = (session.clone(), store.clone(), permits.clone());
+        let (remote, store, permits) = (remote.clone(), store.clone(), permits.clone());
         let (reference, progress) = (reference.clone(), progress.clone());
         tasks.spawn(async move {
             // The semaphore is never closed, so this cannot fail.
             let _permit = permits.acquire().await;
             fetch_layer(
-                &session,
+                &remote,
                 &store,
                 &descriptor,
                 &diff_id,
@@ -310,7 +365,7 @@ pub(crate) async fn fetch_layers(
 }
 
 async fn fetch_layer(
-    session: &Session,
+    remote: &RemoteImage,
     store: &Arc<Inner>,
     descriptor: &Descriptor,
     diff_id: &str,
@@ -325,10 +380,10 @@ async fn fetch_layer(
         return Ok(());
     }
     let blob = TemporaryFile(layers.temporary("blob"));
-    session
-        .download(&descriptor.digest, descriptor.size, &blob.0, progress)
+    remote
+        .download(&store.registries, descriptor, &blob.0, progress)
         .await
-        .map_err(|e| pull_error(reference, &[e]))?;
+        .map_err(|failures| pull_error(reference, &failures))?;
     let (store, diff_id) = (store.clone(), diff_id.to_string());
     let digest = descriptor.digest.clone();
     let reference = reference.to_string();

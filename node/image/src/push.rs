@@ -1,13 +1,10 @@
 //! Image push to an OCI registry.
 
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::io;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http_body::{Body, Frame, SizeHint};
+use trireme_http::Upload;
+
 use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use reqwest::{Method, StatusCode, Url};
 
@@ -18,9 +15,6 @@ use crate::manifest::{self, MANIFEST_TYPE};
 use crate::reference::Reference;
 use crate::registry::{RegistryError, RegistryErrorKind, Session};
 use crate::store::ImageStore;
-
-/// Size of each read from disk during an upload.
-const CHUNK_BYTES: usize = 128 * 1024;
 
 impl ImageStore {
     /// Pushes an image to the registry that `reference` names, and returns the manifest digest. Blobs that the registry
@@ -62,7 +56,7 @@ impl ImageStore {
                 credentials.push(None);
                 for credential in credentials {
                     let sent = async {
-                        let session = Session::new(endpoint.clone(), &host, credential)?;
+                        let session = Session::new(endpoint.clone(), registries, credential)?;
                         for digest in &digests {
                             session.upload(blobs, digest).await?;
                         }
@@ -134,16 +128,19 @@ impl Session {
         location.query_pairs_mut().append_pair("digest", digest);
         let path = blobs.path(digest);
         let disk = |e: io::Error| self.other(format!("failed to read {}: {e}", path.display()));
-        let size = std::fs::metadata(&path).map_err(disk)?.len();
-        let sent = self
-            .send_authenticated(|client| {
-                client
-                    .put(location.clone())
-                    .header(CONTENT_TYPE, "application/octet-stream")
-                    .header(CONTENT_LENGTH, size)
-                    .body(reqwest::Body::wrap(FileBody::new(&path, size)))
-            })
-            .await?;
+        let upload = Upload::open(&path).map_err(disk)?;
+        let sending = self.send_authenticated(|_| {
+            self.client
+                .uploads
+                .put(location.clone())
+                .header(CONTENT_TYPE, "application/octet-stream")
+                .header(CONTENT_LENGTH, upload.size_bytes)
+                .body(upload.body())
+        });
+        let sent = upload
+            .watch(sending)
+            .await
+            .map_err(|e| self.other(e.to_string()))??;
         self.require_success(sent).await.map(drop)
     }
 
@@ -163,59 +160,5 @@ impl Session {
             })
             .await?;
         self.require_success(sent).await.map(drop)
-    }
-}
-
-/// An HTTP request body that streams a file.
-struct FileBody {
-    path: PathBuf,
-    file: Option<std::fs::File>,
-    remaining: u64,
-}
-
-impl FileBody {
-    fn new(path: &Path, size: u64) -> Self {
-        FileBody {
-            path: path.to_path_buf(),
-            file: None,
-            remaining: size,
-        }
-    }
-
-    fn read_chunk(&mut self) -> io::Result<Bytes> {
-        let mut file = match self.file.take() {
-            Some(file) => file,
-            None => std::fs::File::open(&self.path)?,
-        };
-        let mut chunk = Vec::new();
-        let chunk_size = self.remaining.min(CHUNK_BYTES as u64);
-        file.by_ref().take(chunk_size).read_to_end(&mut chunk)?;
-        if chunk.is_empty() {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
-        }
-        self.file = Some(file);
-        self.remaining -= chunk.len() as u64;
-        Ok(Bytes::from(chunk))
-    }
-}
-
-impl Body for FileBody {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        // Read synchronously, because a local disk read is faster than a handoff to a blocking thread.
-        Poll::Ready((self.remaining > 0).then(|| self.read_chunk().map(Frame::data)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.remaining == 0
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.remaining)
     }
 }

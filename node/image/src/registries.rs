@@ -7,15 +7,20 @@ use std::path::{Path, PathBuf};
 
 use regex::Regex;
 use serde::Deserialize;
+use trireme_http::TlsOptions;
 
 use crate::credentials::{Credential, decode_basic};
 use crate::error::ImageError;
+use crate::{CredentialProviders, Reference};
 
 /// Per-registry connection settings. By default, each registry is contacted directly over HTTPS.
 #[derive(Debug, Clone, Default)]
 pub struct Registries {
     mirrors: BTreeMap<String, Mirror>,
     configs: BTreeMap<String, HostConfig>,
+    /// If true, a registry that has mirrors is never contacted itself.
+    pub disable_default_endpoint: bool,
+    pub providers: CredentialProviders,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -28,11 +33,7 @@ struct Mirror {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HostConfig {
     pub credential: Option<Credential>,
-    pub insecure_skip_verify: bool,
-    /// Additional trusted CA certificates, in PEM format.
-    pub ca: Option<Vec<u8>>,
-    /// Client certificate chain and private key for mTLS, in PEM format.
-    pub identity: Option<Vec<u8>>,
+    pub tls: TlsOptions,
 }
 
 /// A registry or mirror endpoint from which an image can be requested.
@@ -53,29 +54,39 @@ pub(crate) struct Endpoint {
 }
 
 #[derive(Deserialize, Default)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 struct File {
+    #[serde(flatten, deserialize_with = "warn_about_keys")]
+    _unknown: (),
     mirrors: Option<BTreeMap<String, Option<FileMirror>>>,
     configs: Option<BTreeMap<String, Option<FileConfig>>>,
 }
 
 #[derive(Deserialize, Default)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 struct FileMirror {
+    #[serde(flatten, deserialize_with = "warn_about_keys")]
+    _unknown: (),
+    #[serde(deserialize_with = "nullable")]
     endpoint: Vec<String>,
+    #[serde(deserialize_with = "nullable")]
     rewrite: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize, Default)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 struct FileConfig {
+    #[serde(flatten, deserialize_with = "warn_about_keys")]
+    _unknown: (),
     auth: Option<FileAuth>,
     tls: Option<FileTls>,
 }
 
 #[derive(Deserialize, Default)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 struct FileAuth {
+    #[serde(flatten, deserialize_with = "warn_about_keys")]
+    _unknown: (),
     #[serde(deserialize_with = "nullable")]
     username: String,
     #[serde(deserialize_with = "nullable")]
@@ -87,8 +98,10 @@ struct FileAuth {
 }
 
 #[derive(Deserialize, Default)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 struct FileTls {
+    #[serde(flatten, deserialize_with = "warn_about_keys")]
+    _unknown: (),
     ca_file: Option<PathBuf>,
     cert_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
@@ -122,9 +135,12 @@ impl Registries {
             for endpoint in &mirror.endpoint {
                 let endpoint = &with_scheme(endpoint);
                 if split_endpoint(endpoint).is_none() {
-                    return Err(invalid(format!(
-                        "mirrors.{name}.endpoint: {endpoint:?} is not http://host or https://host"
-                    )));
+                    tracing::warn!(
+                        registry = name,
+                        endpoint,
+                        "ignoring a mirror endpoint that is not http://HOST or https://HOST"
+                    );
+                    continue;
                 }
                 endpoints.push(endpoint.trim_end_matches('/').to_string());
             }
@@ -164,7 +180,7 @@ impl Registries {
                 .find(|(pattern, _)| pattern.is_match(repository))
                 .map(|(pattern, replacement)| {
                     pattern
-                        .replace(repository, replacement.as_str())
+                        .replace_all(repository, replacement.as_str())
                         .into_owned()
                 })
                 .unwrap_or_else(|| repository.to_string());
@@ -172,8 +188,17 @@ impl Registries {
                 let Some((_, host)) = split_endpoint(endpoint) else {
                     continue;
                 };
+                let host = if host == "registry-1.docker.io" {
+                    "docker.io"
+                } else {
+                    host
+                };
                 list.push(Endpoint {
-                    url: with_path(endpoint),
+                    url: with_path(endpoint).replacen(
+                        "://docker.io/",
+                        "://registry-1.docker.io/",
+                        1,
+                    ),
                     host: host.to_string(),
                     repository: repository.clone(),
                     fallback: false,
@@ -185,7 +210,7 @@ impl Registries {
             "docker.io" => "registry-1.docker.io",
             other => other,
         };
-        if !list.iter().any(|e| e.host == registry_host) {
+        if !list.iter().any(|e| e.host == registry) {
             let mut push = |scheme: &str, fallback: bool| {
                 list.push(Endpoint {
                     url: format!("{scheme}://{registry_host}/v2"),
@@ -202,6 +227,25 @@ impl Registries {
             }
         }
         list
+    }
+
+    /// Returns the endpoints from which an image may be pulled.
+    pub(crate) fn pull_endpoints(&self, image: &Reference) -> Vec<Endpoint> {
+        let mut list = self.endpoints(&image.registry, &image.repository);
+        if self.disable_default_endpoint
+            && let Some(mirror) = self
+                .mirrors
+                .get(&image.registry)
+                .or_else(|| self.mirrors.get("*"))
+        {
+            list.truncate(mirror.endpoints.len());
+        }
+        list
+    }
+
+    /// Returns the credential that is configured for exactly this host.
+    pub(crate) fn credential_of(&self, host: &str) -> Option<&Credential> {
+        self.configs.get(host)?.credential.as_ref()
     }
 
     pub(crate) fn host(&self, host: &str) -> HostConfig {
@@ -270,7 +314,7 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
         let read = |field: &str, path: &Path| {
             fs::read(path).map_err(|e| format!("tls.{field}: {}: {e}", path.display()))
         };
-        parsed.insecure_skip_verify = match tls
+        parsed.tls.insecure_skip_verify = match tls
             .insecure_skip_verify
             .as_deref()
             .map(str::to_lowercase)
@@ -284,24 +328,28 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
                 ));
             }
         };
-        if let Some(path) = &tls.ca_file {
-            parsed.ca = Some(read("ca_file", path)?);
+        let [ca_file, cert_file, key_file] = [&tls.ca_file, &tls.cert_file, &tls.key_file]
+            .map(|it| it.as_ref().filter(|path| !path.as_os_str().is_empty()));
+        if let Some(path) = ca_file {
+            parsed.tls.ca = Some(read("ca_file", path)?);
         }
-        match (&tls.cert_file, &tls.key_file) {
+        match (cert_file, key_file.or(cert_file)) {
             (Some(certificate), Some(key)) => {
                 let mut identity = read("cert_file", certificate)?;
                 identity.push(b'\n');
                 identity.extend(read("key_file", key)?);
-                parsed.identity = Some(identity);
+                parsed.tls.identity = Some(identity);
             }
             (None, None) => {}
-            _ => return Err("tls: cert_file and key_file must be set together".to_string()),
+            _ => return Err("tls: key_file requires cert_file".to_string()),
         }
     }
     Ok(parsed)
 }
 
-fn nullable<'de, D: serde::Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+fn nullable<'de, D: serde::Deserializer<'de>, T: Default + Deserialize<'de>>(
+    input: D,
+) -> Result<T, D::Error> {
     Option::deserialize(input).map(Option::unwrap_or_default)
 }
 
@@ -316,6 +364,14 @@ fn with_scheme(endpoint: &str) -> String {
         Some(port) if port != 443 && is_loopback(host) => format!("http://{endpoint}"),
         _ => format!("https://{endpoint}"),
     }
+}
+
+/// k3s ignores unknown keys, so they are not errors.
+fn warn_about_keys<'de, D: serde::Deserializer<'de>>(input: D) -> Result<(), D::Error> {
+    for key in BTreeMap::<String, serde::de::IgnoredAny>::deserialize(input)?.keys() {
+        tracing::warn!(key, "ignoring an unknown key in the registries file");
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -356,7 +412,7 @@ configs:
             ]
         );
         assert_eq!(endpoints[0].namespace.as_deref(), Some("docker.io"));
-        assert!(registries.host("mirror.example").insecure_skip_verify);
+        assert!(registries.host("mirror.example").tls.insecure_skip_verify);
         assert!(registries.host("docker.io").credential.is_none());
     }
 
@@ -393,18 +449,23 @@ configs:
     #[test]
     fn invalid_config_errors_name_the_field() {
         for (text, word) in [
-            ("mirors: {}", "mirors"),
-            ("mirrors: {a: {endpoint: [\"ftp://x\"]}}", "ftp://x"),
             ("mirrors: {a: {rewrite: {\"(\": x}}}", "rewrite"),
             ("configs: {a: {tls: {ca_file: /nowhere}}}", "/nowhere"),
-            ("configs: {a: {tls: {cert_file: /c}}}", "key_file"),
+            ("configs: {a: {tls: {key_file: /c}}}", "key_file"),
         ] {
             let error = parse(text)
                 .expect_err("invalid config must be rejected")
                 .to_string();
             assert!(error.contains(word), "{error}");
         }
-        assert!(parse("").is_ok());
+        for ignored in [
+            "",
+            "auths: {}",
+            "mirrors: {a: {endpoint: ['ftp://x'], rewrite: , other: 1}}",
+            "configs: {a: {tls: {ca_file: ''}}}",
+        ] {
+            assert_eq!(parse(ignored).unwrap().endpoints("a", "b").len(), 1);
+        }
     }
 
     #[test]
@@ -423,7 +484,7 @@ configs:
             ["https://m.example/v2", "http://localhost:5000/v2"]
         );
         let host = registries.host("docker.io");
-        assert!(host.insecure_skip_verify);
+        assert!(host.tls.insecure_skip_verify);
         assert!(
             matches!(host.credential, Some(Credential::Basic { username, password }) if username == "007" && password == "1.50")
         );

@@ -1,5 +1,7 @@
-//! Client for the OCI distribution API of one registry or mirror. This module implements authentication and pulls. The
-//! `push` module implements uploads.
+//! Client for the OCI distribution API of one registry or mirror. This module implements requests and authentication.
+//! The modules `download` and `push` transfer layers.
+
+mod download;
 
 use std::time::Duration;
 
@@ -7,12 +9,11 @@ use base64::Engine;
 use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use reqwest::{RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
-use tokio::io::AsyncWriteExt;
+use trireme_http::{Client, chain};
 
 use crate::credentials::Credential;
-use crate::digest::{self, Hashing};
-use crate::pull::PullProgress;
-use crate::registries::{Endpoint, HostConfig};
+use crate::digest;
+use crate::registries::{Endpoint, Registries};
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.oci.image.manifest.v1+json, \
@@ -23,22 +24,9 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
 const MAX_MANIFEST_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_ERROR_BODY_BYTES: u64 = 64 * 1024;
 const MAX_TOKEN_BYTES: u64 = 1024 * 1024;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A transfer fails if no bytes arrive within this timeout.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum attempts for a download that is interrupted or gets a server error.
+/// Maximum number of consecutive attempts that get a server error, or are interrupted without progress.
 const MAX_ATTEMPTS: u32 = 3;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
-
-/// Returns the builder of an HTTP client with the user agent and timeouts of all downloads.
-pub(crate) fn client_builder() -> reqwest::ClientBuilder {
-    // Install `ring` as the default rustls crypto provider, unless the process already has a default provider.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    reqwest::Client::builder()
-        .user_agent(concat!("trireme/", env!("CARGO_PKG_VERSION")))
-        .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(IDLE_TIMEOUT)
-}
 
 /// An error response from a registry, or a failure to reach the registry.
 #[derive(Debug, Clone)]
@@ -70,7 +58,8 @@ impl RegistryError {
 
 /// A client session with one registry endpoint and credential.
 pub(crate) struct Session {
-    client: reqwest::Client,
+    pub client: Client,
+    registries: Registries,
     endpoint: Endpoint,
     credential: Option<Credential>,
     /// The `Authorization` header value to send, obtained by answering the registry's most recent `WWW-Authenticate`
@@ -101,31 +90,16 @@ struct ErrorEntry {
 impl Session {
     pub fn new(
         endpoint: Endpoint,
-        host: &HostConfig,
+        registries: &Registries,
         credential: Option<Credential>,
     ) -> Result<Self, RegistryError> {
-        let failed = |e: reqwest::Error| RegistryError {
+        let failed = |e: std::io::Error| RegistryError {
             kind: RegistryErrorKind::Other,
             message: format!("{}: {}", endpoint.url, chain(&e)),
         };
-        let mut builder = client_builder();
-        if endpoint.url.starts_with("http://") {
-            // Do not load the system CA bundle, so that plain HTTP registries also work on hosts that have no CA
-            // bundle.
-            builder = builder.tls_certs_only(std::iter::empty());
-        }
-        if host.insecure_skip_verify {
-            builder = builder.tls_danger_accept_invalid_certs(true);
-        }
-        if let Some(pem) = &host.ca {
-            let certificates = reqwest::Certificate::from_pem_bundle(pem).map_err(failed)?;
-            builder = builder.tls_certs_merge(certificates);
-        }
-        if let Some(pem) = &host.identity {
-            builder = builder.identity(reqwest::Identity::from_pem(pem).map_err(failed)?);
-        }
         Ok(Session {
-            client: builder.build().map_err(failed)?,
+            client: Client::new(&registries.host(&endpoint.host).tls).map_err(failed)?,
+            registries: registries.clone(),
             endpoint,
             credential,
             authorization: tokio::sync::Mutex::new(None),
@@ -194,87 +168,20 @@ impl Session {
         Ok(bytes)
     }
 
-    /// Downloads a blob of known size to a file and verifies its digest.
-    pub async fn download(
-        &self,
-        name: &str,
-        size_bytes: u64,
-        target: &std::path::Path,
-        progress: &PullProgress,
-    ) -> Result<(), RegistryError> {
-        // Track the highest offset reached so far, so that bytes downloaded again in a retry are not counted twice in
-        // the progress.
-        let mut high_water = 0;
-        let mut reached = |bytes: u64| {
-            progress.advance(bytes.saturating_sub(high_water));
-            high_water = high_water.max(bytes);
-        };
-        let mut backoff = INITIAL_BACKOFF;
+    async fn get(&self, url: Url) -> Result<Response, RegistryError> {
         let mut attempts = 1;
         loop {
-            match self
-                .download_once(name, size_bytes, target, &mut reached)
-                .await
-            {
-                Err(e) if e.is_retryable() && attempts < MAX_ATTEMPTS => {
-                    tracing::debug!(
-                        blob = name,
-                        error = e.message,
-                        "blob download failed, retrying"
-                    );
-                    tokio::time::sleep(backoff).await;
-                    backoff *= 2;
-                    attempts += 1;
+            let response = self
+                .send_authenticated(|client| client.get(url.clone()).header(ACCEPT, MANIFEST_TYPES))
+                .await?;
+            match self.require_success(response).await {
+                Err(error) if error.is_retryable() && attempts < MAX_ATTEMPTS => {
+                    tokio::time::sleep(INITIAL_BACKOFF * attempts).await
                 }
-                other => return other,
+                result => return result,
             }
+            attempts += 1;
         }
-    }
-
-    async fn download_once(
-        &self,
-        name: &str,
-        size_bytes: u64,
-        target: &std::path::Path,
-        reached: &mut impl FnMut(u64),
-    ) -> Result<(), RegistryError> {
-        let mut response = self.get(self.url("blobs", name)?).await?;
-        let disk =
-            |e: std::io::Error| self.other(format!("failed to write {}: {e}", target.display()));
-        let mut file = tokio::fs::File::create(target).await.map_err(disk)?;
-        let mut hash = Hashing::new(std::io::sink());
-        while let Some(chunk) = response.chunk().await.map_err(|e| self.network(&e))? {
-            // Writing to a sink cannot fail.
-            let _ = std::io::Write::write_all(&mut hash, &chunk);
-            if hash.bytes > size_bytes {
-                return Err(self.other(format!(
-                    "{}: blob {name} is longer than the {size_bytes} bytes declared in the manifest",
-                    self.endpoint.url
-                )));
-            }
-            file.write_all(&chunk).await.map_err(disk)?;
-            reached(hash.bytes);
-        }
-        if hash.bytes < size_bytes {
-            return Err(self.other(format!(
-                "{}: blob {name} ends after {} of the {size_bytes} bytes declared in the manifest",
-                self.endpoint.url, hash.bytes
-            )));
-        }
-        file.flush().await.map_err(disk)?;
-        digest::compare(
-            &format!("blob of {}", self.endpoint.url),
-            &hash.digest(),
-            name,
-        )
-        .map_err(|e| self.other(e.to_string()))
-    }
-
-    async fn get(&self, url: Url) -> Result<Response, RegistryError> {
-        let response = self
-            .send_authenticated(|client| client.get(url.clone()).header(ACCEPT, MANIFEST_TYPES))
-            .await?;
-        self.require_success(response).await
     }
 
     /// Sends a request. On a 401 response, authenticates and retries once.
@@ -282,7 +189,7 @@ impl Session {
         &self,
         build_request: impl Fn(&reqwest::Client) -> RequestBuilder,
     ) -> Result<Response, RegistryError> {
-        let response = self.send(build_request(&self.client)).await?;
+        let response = self.send(build_request(&self.client.downloads)).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
@@ -293,11 +200,32 @@ impl Session {
             .filter_map(|v| v.to_str().ok())
             .map(str::to_string)
             .collect();
-        let Some(header) = self.authenticate(&challenges).await? else {
+        // After a redirect, the challenge comes from another server, which must not get this registry's credential.
+        let url = response.url();
+        let is_own = self.is_own(url);
+        let credential = match is_own {
+            true => self.credential.as_ref(),
+            false => self.registries.credential_of(url.authority()),
+        };
+        let Some(header) = self.authenticate(&challenges, credential).await? else {
             return Ok(response);
         };
-        *self.authorization.lock().await = Some(header);
-        self.send(build_request(&self.client)).await
+        if is_own {
+            *self.authorization.lock().await = Some(header.clone());
+        }
+        let (client, request) = build_request(&self.client.downloads)
+            .header(AUTHORIZATION, header)
+            .build_split();
+        let mut request = request.map_err(|e| self.network(&e))?;
+        request.url_mut().clone_from(url);
+        client.execute(request).await.map_err(|e| self.network(&e))
+    }
+
+    /// Returns true if a URL is on this session's server, possibly after a redirect from HTTP to HTTPS.
+    fn is_own(&self, url: &Url) -> bool {
+        Url::parse(&self.endpoint.url).is_ok_and(|own| {
+            own.authority() == url.authority() && [own.scheme(), "https"].contains(&url.scheme())
+        })
     }
 
     async fn send(&self, mut request: RequestBuilder) -> Result<Response, RegistryError> {
@@ -319,7 +247,9 @@ impl Session {
         let kind = match status {
             StatusCode::NOT_FOUND => RegistryErrorKind::NotFound,
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => RegistryErrorKind::Denied,
-            StatusCode::TOO_MANY_REQUESTS => RegistryErrorKind::Transient,
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
+                RegistryErrorKind::Transient
+            }
             status if status.is_server_error() => RegistryErrorKind::Transient,
             _ => RegistryErrorKind::Other,
         };
@@ -352,20 +282,22 @@ impl Session {
     }
 
     /// Returns an `Authorization` header value that satisfies one of the registry's `WWW-Authenticate` challenges.
-    /// Returns `None` if the session has no suitable credential.
-    async fn authenticate(&self, challenges: &[String]) -> Result<Option<String>, RegistryError> {
-        if let Some(Credential::Bearer(token)) = &self.credential {
+    /// Returns `None` if the credential is not suitable.
+    async fn authenticate(
+        &self,
+        challenges: &[String],
+        credential: Option<&Credential>,
+    ) -> Result<Option<String>, RegistryError> {
+        if let Some(Credential::Bearer(token)) = credential {
             return Ok(Some(format!("Bearer {token}")));
         }
         for challenge in challenges {
-            let Some((scheme, parameters)) = challenge.split_once(' ') else {
-                continue;
-            };
+            let (scheme, parameters) = challenge.split_once(' ').unwrap_or((challenge, ""));
             if scheme.eq_ignore_ascii_case("bearer") {
-                return self.token(parameters).await.map(Some);
+                return self.token(parameters, credential).await.map(Some);
             }
             if scheme.eq_ignore_ascii_case("basic")
-                && let Some(Credential::Basic { username, password }) = &self.credential
+                && let Some(Credential::Basic { username, password }) = credential
             {
                 return Ok(Some(basic(username, password)));
             }
@@ -373,9 +305,13 @@ impl Session {
         Ok(None)
     }
 
-    /// Requests a bearer token from the token server, using the session's credential. `parameters` comes from the
+    /// Requests a bearer token from the token server. `parameters` comes from the
     /// registry's `WWW-Authenticate` challenge, whose `realm` is the token server's URL.
-    async fn token(&self, parameters: &str) -> Result<String, RegistryError> {
+    async fn token(
+        &self,
+        parameters: &str,
+        credential: Option<&Credential>,
+    ) -> Result<String, RegistryError> {
         let parameter = |name: &str| challenge_parameter(parameters, name);
         let realm = parameter("realm")
             .ok_or_else(|| self.other("the WWW-Authenticate challenge has no realm".to_string()))?;
@@ -384,7 +320,7 @@ impl Session {
         let scope = parameter("scope")
             .unwrap_or_else(|| format!("repository:{}:pull", self.endpoint.repository));
         let service = parameter("service").unwrap_or_default();
-        let request = match &self.credential {
+        let request = match credential {
             Some(Credential::Identity(refresh_token)) => {
                 // Build the form body with the URL query serializer, because form encoding is the same as query string
                 // encoding.
@@ -397,6 +333,7 @@ impl Session {
                     .append_pair("client_id", "trireme")
                     .append_pair("scope", &scope);
                 self.client
+                    .downloads
                     .post(url)
                     .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
                     .body(form.query().unwrap_or_default().to_string())
@@ -404,8 +341,8 @@ impl Session {
             other => {
                 url.query_pairs_mut()
                     .append_pair("service", &service)
-                    .append_pair("scope", &scope);
-                let request = self.client.get(url);
+                    .extend_pairs(scope.split(' ').map(|it| ("scope", it)));
+                let request = self.client.downloads.get(url);
                 match other {
                     Some(Credential::Basic { username, password }) => {
                         request.header(AUTHORIZATION, basic(username, password))
@@ -425,6 +362,7 @@ impl Session {
             .map_err(|e| self.other(format!("invalid token response from {realm}: {e}")))?;
         parsed
             .token
+            .filter(|it| !it.is_empty())
             .or(parsed.access_token)
             .map(|token| format!("Bearer {token}"))
             .ok_or_else(|| self.other(format!("the response from {realm} contains no token")))
@@ -477,20 +415,6 @@ fn error_messages(body: &[u8]) -> String {
     } else {
         format!(": {}", message.join("; "))
     }
-}
-
-/// Formats an error with its source chain, omitting duplicates.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let message = inner.to_string();
-        if !text.contains(&message) {
-            text = format!("{text}: {message}");
-        }
-        cause = inner.source();
-    }
-    text
 }
 
 #[cfg(test)]

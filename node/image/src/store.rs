@@ -140,9 +140,22 @@ impl ImageStore {
                 .as_ref()
                 .map(Blobs::lock_shared)
                 .transpose()?;
+            let mut secrets = secrets.clone();
+            let problems = self
+                .inner
+                .registries
+                .providers
+                .add_credentials(&parsed, &mut secrets)
+                .await;
             let mut attempts = 1;
             loop {
-                match self.pull_once(&parsed, secrets, &progress).await {
+                match self.pull_once(&parsed, &secrets, &progress).await {
+                    Err(ImageError::Denied { reference, cause }) => {
+                        return Err(ImageError::Denied {
+                            reference,
+                            cause: [vec![cause], problems].concat().join("; "),
+                        });
+                    }
                     Err(ImageError::LayerRemoved { .. }) if attempts < MAX_PULL_ATTEMPTS => {
                         attempts += 1
                     }
@@ -166,7 +179,7 @@ impl ImageStore {
         let found =
             match pull::resolve(&self.inner.registries, parsed, secrets, local.as_ref()).await? {
                 Resolution::UpToDate(image) => return Ok(image),
-                Resolution::Remote(found) => found,
+                Resolution::Remote(found) => *found,
             };
         let id = found.id().to_string();
         let mut record = Record {

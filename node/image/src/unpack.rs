@@ -4,7 +4,7 @@
 //! The archive is untrusted. Every path is resolved with `openat2` and `RESOLVE_IN_ROOT`, so neither `..` nor a symlink
 //! created by an earlier entry can escape the directory. A symlink in the last path component is never followed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
@@ -12,53 +12,72 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
-use tar::{Archive, Entry, EntryType};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Timespec};
+use tar::EntryType;
 
 use crate::error::ImageError;
-use crate::padding::Padded;
+use crate::root::Root;
+use crate::tar_reader::{Entry, TarReader};
 
 /// Maximum number of entries in a layer. The largest known images have about 300,000.
 const MAX_ENTRIES: u64 = 4_000_000;
 /// Maximum unpacked size of a layer. It exceeds any real layer but stops decompression bombs.
 pub(crate) const MAX_LAYER_BYTES: u64 = 64 * 1024 * 1024 * 1024;
 
-const WHITEOUT_PREFIX: &str = ".wh.";
-const OPAQUE_MARKER: &str = ".wh..wh..opq";
-const METADATA_PREFIX: &str = ".wh..wh.";
+const WHITEOUT_PREFIX: &[u8] = b".wh.";
+const OPAQUE_MARKER: &[u8] = b".wh..wh..opq";
+const METADATA_PREFIX: &[u8] = b".wh..wh.";
 const OPAQUE_ATTRIBUTE: &str = "trusted.overlay.opaque";
-const PAX_ATTRIBUTE_PREFIX: &str = "SCHILY.xattr.";
+/// Limits the memory for the paths of implicit directories. Further ones keep the default owner and mode.
+const MAX_IMPLICIT_BYTES: usize = 16 << 20;
+const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
 
-/// Unpacks an uncompressed tar stream into the existing, empty directory `root` and returns the total size of its
-/// files. `layer` is only used in error messages.
-pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<u64, ImageError> {
+#[derive(Debug)]
+pub(crate) struct Unpacked {
+    /// The total size of the files.
+    pub bytes: u64,
+    /// The directories that contain entries, but have no entry themselves.
+    pub implicit: BTreeSet<PathBuf>,
+}
+
+/// Unpacks an uncompressed tar stream into the existing, empty directory `root`.
+/// `layer` is only used in error messages.
+pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<Unpacked, ImageError> {
     let handle = open_directory(root).map_err(|e| ImageError::io("open", root, e))?;
+    rustix::fs::chmod(root, DIRECTORY_MODE)
+        .map_err(|e| ImageError::io("set the mode of", root, e))?;
     let mut unpacker = Unpacker {
+        implicit: BTreeSet::new(),
+        implicit_bytes: 0,
         root: handle,
         layer: layer.to_string(),
         parent: None,
         times: BTreeMap::new(),
         bytes: 0,
     };
-    let mut archive = Archive::new(Padded::new(tar));
+    let mut archive = TarReader::new(tar);
     let damaged = |e: io::Error| ImageError::Layer {
         layer: layer.to_string(),
         path: String::new(),
         cause: format!("damaged archive: {e}"),
     };
-    for (count, entry) in archive.entries().map_err(damaged)?.enumerate() {
-        if count as u64 >= MAX_ENTRIES {
+    for count in 0.. {
+        let Some(entry) = archive.next().map_err(damaged)? else {
+            break;
+        };
+        if count >= MAX_ENTRIES {
             return Err(ImageError::TooLarge {
                 what: format!("number of entries of layer {layer}"),
                 limit: MAX_ENTRIES,
             });
         }
-        let mut entry = entry.map_err(damaged)?;
-        let name = entry.path_bytes().into_owned();
-        unpacker.entry(&mut entry, &name)?;
+        unpacker.entry(&mut archive, &entry)?;
     }
     unpacker.finish()?;
-    Ok(unpacker.bytes)
+    Ok(Unpacked {
+        bytes: unpacker.bytes,
+        implicit: unpacker.implicit,
+    })
 }
 
 struct Unpacker {
@@ -68,17 +87,10 @@ struct Unpacker {
     parent: Option<(PathBuf, OwnedFd)>,
     /// Directory modification times. They are set last, because creating a file in a directory changes the directory's
     /// modification time.
-    times: BTreeMap<PathBuf, u64>,
+    times: BTreeMap<PathBuf, Timespec>,
+    implicit: BTreeSet<PathBuf>,
+    implicit_bytes: usize,
     bytes: u64,
-}
-
-/// File metadata of an archive entry.
-struct Attributes {
-    mode: u32,
-    uid: u32,
-    gid: u32,
-    modified_s: u64,
-    xattrs: Vec<(String, Vec<u8>)>,
 }
 
 impl Unpacker {
@@ -90,46 +102,37 @@ impl Unpacker {
         }
     }
 
-    fn entry<R: Read>(&mut self, entry: &mut Entry<'_, R>, name: &[u8]) -> Result<(), ImageError> {
-        let kind = entry.header().entry_type();
-        if matches!(
-            kind,
-            EntryType::XGlobalHeader
-                | EntryType::XHeader
-                | EntryType::GNULongName
-                | EntryType::GNULongLink
-        ) {
-            return Ok(());
-        }
+    fn entry(
+        &mut self,
+        archive: &mut TarReader<impl Read>,
+        entry: &Entry,
+    ) -> Result<(), ImageError> {
+        let (kind, name) = (entry.kind, entry.name.as_slice());
         let path = relative(name).map_err(|cause| self.entry_error(name, cause))?;
-        let attributes = self.attributes(entry, name)?;
+
         let Some(file_name) = path.file_name().map(OsStr::to_os_string) else {
-            // A tar entry without a file name describes the layer's root directory. Only its attributes need to be set.
-            if kind.is_dir() {
-                self.set_directory_attributes(&path, &attributes)
-                    .map_err(|e| self.entry_error(name, e))?;
-            }
+            // Like containerd, ignore the entry of the root directory. It often has the mode of `mktemp -d`.
             return Ok(());
         };
         let parent_path = path.parent().unwrap_or(Path::new("")).to_path_buf();
         let parent = self
             .parent(&parent_path)
             .map_err(|e| self.entry_error(name, e))?;
-        let done = match file_name.to_str() {
-            Some(OPAQUE_MARKER) => {
+        let done = match file_name.as_bytes() {
+            OPAQUE_MARKER => {
                 // Mark the parent directory as opaque. It is addressed through its `/proc/self/fd` symlink, so use
                 // `set_deref`, which follows symlinks.
                 xattr::set_deref(descriptor_path(&parent), OPAQUE_ATTRIBUTE, b"y")
             }
-            Some(text) if text.starts_with(METADATA_PREFIX) => Ok(()),
-            Some(text) if text.starts_with(WHITEOUT_PREFIX) => {
+            text if text.starts_with(METADATA_PREFIX) => Ok(()),
+            text if text.starts_with(WHITEOUT_PREFIX) => {
                 let hidden = &text[WHITEOUT_PREFIX.len()..];
-                if hidden.is_empty() || hidden == "." || hidden == ".." {
+                if matches!(hidden, b"" | b"." | b"..") {
                     return Err(self.entry_error(name, "invalid whiteout name"));
                 }
-                whiteout(&parent, hidden)
+                whiteout(&parent, OsStr::from_bytes(hidden))
             }
-            _ => self.create_entry(entry, kind, &parent, &file_name, &path, &attributes),
+            _ => self.create_entry(archive, entry, &parent, &file_name, &path),
         };
         // Keep the open parent directory for the next tar entry only if this entry is a regular file. An entry of any
         // other type may have replaced that directory.
@@ -146,63 +149,6 @@ impl Unpacker {
         )
     }
 
-    fn attributes<R: Read>(
-        &self,
-        entry: &mut Entry<'_, R>,
-        name: &[u8],
-    ) -> Result<Attributes, ImageError> {
-        let header = entry.header();
-        let old = header.as_old();
-        let number = |field: &[u8], value: io::Result<u64>, field_name: &str| {
-            // Like other tar readers, treat a blank field as zero.
-            if field.iter().all(|b| matches!(b, 0 | b' ')) {
-                return Ok(0);
-            }
-            value
-                .ok()
-                .and_then(|v| u32::try_from(v).ok())
-                .ok_or_else(|| self.entry_error(name, format!("invalid {field_name}")))
-        };
-        let mut attributes = Attributes {
-            mode: number(&old.mode, header.mode().map(u64::from), "mode")? & 0o7777,
-            uid: number(&old.uid, header.uid(), "owner")?,
-            gid: number(&old.gid, header.gid(), "group")?,
-            modified_s: header.mtime().unwrap_or(0),
-            xattrs: Vec::new(),
-        };
-        let extensions = entry
-            .pax_extensions()
-            .map_err(|e| self.entry_error(name, e))?;
-        for extension in extensions.into_iter().flatten() {
-            let extension = extension.map_err(|e| self.entry_error(name, e))?;
-            let (Ok(key), value) = (extension.key(), extension.value_bytes()) else {
-                continue;
-            };
-            let text = std::str::from_utf8(value).ok();
-            match key {
-                // PAX records override values that are too large for the tar header fields.
-                "uid" => attributes.uid = parsed(text).unwrap_or(attributes.uid),
-                "gid" => attributes.gid = parsed(text).unwrap_or(attributes.gid),
-                "mtime" => {
-                    let seconds = text.and_then(|t| t.split('.').next());
-                    attributes.modified_s = parsed(seconds).unwrap_or(attributes.modified_s);
-                }
-                key => {
-                    if let Some(attribute) = key.strip_prefix(PAX_ATTRIBUTE_PREFIX)
-                        // Drop `trusted.*` extended attributes. OverlayFS interprets some of them, so a malicious layer
-                        // could use them to redirect a lookup to another path.
-                        && !attribute.starts_with("trusted.")
-                    {
-                        attributes
-                            .xattrs
-                            .push((attribute.to_string(), value.to_vec()));
-                    }
-                }
-            }
-        }
-        Ok(attributes)
-    }
-
     /// Opens the directory at `path`, creating it and its parents if missing.
     fn parent(&mut self, path: &Path) -> io::Result<OwnedFd> {
         if let Some((cached, handle)) = self.parent.take()
@@ -214,28 +160,43 @@ impl Unpacker {
             Err(e) if e == rustix::io::Errno::NOENT => {}
             other => return Ok(other?),
         }
-        let mut created = PathBuf::new();
-        let mut current = self.root.try_clone()?;
-        for component in path.components() {
-            match rustix::fs::mkdirat(&current, component.as_os_str(), Mode::from_raw_mode(0o755)) {
-                Ok(()) | Err(rustix::io::Errno::EXIST) => {}
+        self.create_parents(path).or_else(|_| {
+            // The path can lead through a symlink to a directory that only a lower layer has.
+            let resolved = Root::image(vec![descriptor_path(&self.root).join(".")]).resolve(path);
+            self.create_parents(&resolved.map_err(io::Error::other)?.path)
+        })
+    }
+
+    fn create_parents(&mut self, path: &Path) -> io::Result<OwnedFd> {
+        let (mut created, mut current) = (PathBuf::new(), self.root.try_clone()?);
+        for component in path {
+            created.push(component);
+            match rustix::fs::mkdirat(&current, component, DIRECTORY_MODE) {
+                Ok(()) => {
+                    rustix::fs::chmodat(&current, component, DIRECTORY_MODE, AtFlags::empty())?;
+                    self.implicit_bytes += created.as_os_str().len();
+                    if self.implicit_bytes <= MAX_IMPLICIT_BYTES {
+                        self.implicit.insert(created.clone());
+                    }
+                }
+                Err(rustix::io::Errno::EXIST) => {}
                 Err(e) => return Err(e.into()),
             }
-            created.push(component);
             current = open_dir_in_root(&self.root, &created)?;
         }
         Ok(current)
     }
 
-    fn create_entry<R: Read>(
+    fn create_entry(
         &mut self,
-        entry: &mut Entry<'_, R>,
-        kind: EntryType,
+        archive: &mut TarReader<impl Read>,
+        entry: &Entry,
         parent: &OwnedFd,
         name: &OsStr,
         path: &Path,
-        attributes: &Attributes,
     ) -> io::Result<()> {
+        let kind = entry.kind;
+        self.implicit.remove(path);
         if !kind.is_dir() {
             clear(parent, name)?;
         }
@@ -252,11 +213,11 @@ impl Unpacker {
                     }
                     Err(e) => return Err(e.into()),
                 }
-                self.set_attributes(parent, name, attributes, false)?;
-                self.times.insert(path.to_path_buf(), attributes.modified_s);
+                self.set_attributes(parent, name, entry, false)?;
+                self.times.insert(path.to_path_buf(), entry.modified);
                 Ok(())
             }
-            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+            EntryType::Regular => {
                 let file = rustix::fs::openat(
                     parent,
                     name,
@@ -268,52 +229,39 @@ impl Unpacker {
                     Mode::from_raw_mode(0o600),
                 )?;
                 let mut file = File::from(file);
-                let allowed = MAX_LAYER_BYTES - self.bytes;
-                let copied = io::copy(&mut entry.take(allowed + 1), &mut file)?;
-                if copied > allowed {
+                if entry.size > MAX_LAYER_BYTES - self.bytes {
                     return Err(io::Error::other(ImageError::TooLarge {
                         what: format!("unpacked size of layer {}", self.layer),
                         limit: MAX_LAYER_BYTES,
                     }));
                 }
-                self.bytes += copied;
+                self.bytes += entry.size;
+                archive.write_content(entry, &mut file)?;
                 drop(file);
-                self.set_attributes(parent, name, attributes, true)
+                self.set_attributes(parent, name, entry, true)
             }
             EntryType::Link => {
-                let target = entry
-                    .link_name_bytes()
-                    .ok_or_else(|| io::Error::other("hard link has no target"))?;
-                let target = relative(&target).map_err(io::Error::other)?;
+                let target = relative(&entry.link).map_err(io::Error::other)?;
                 let target_name = target
                     .file_name()
                     .ok_or_else(|| io::Error::other("hard link targets the root directory"))?;
                 let directory =
                     open_dir_in_root(&self.root, target.parent().unwrap_or(Path::new("")))?;
                 rustix::fs::linkat(&directory, target_name, parent, name, AtFlags::empty())?;
-                Ok(())
+                self.set_attributes(parent, name, entry, true)
             }
             EntryType::Symlink => {
-                let target = entry
-                    .link_name_bytes()
-                    .ok_or_else(|| io::Error::other("symlink has no target"))?;
-                rustix::fs::symlinkat(OsStr::from_bytes(&target), parent, name)?;
-                self.set_attributes(parent, name, attributes, true)
+                rustix::fs::symlinkat(OsStr::from_bytes(&entry.link), parent, name)?;
+                self.set_attributes(parent, name, entry, true)
             }
             EntryType::Char | EntryType::Block | EntryType::Fifo => {
-                let header = entry.header();
-                let device = || -> io::Result<u64> {
-                    let major = header.device_major()?.unwrap_or(0);
-                    let minor = header.device_minor()?.unwrap_or(0);
-                    Ok(rustix::fs::makedev(major, minor))
-                };
                 let (kind, device) = match kind {
-                    EntryType::Char => (FileType::CharacterDevice, device()?),
-                    EntryType::Block => (FileType::BlockDevice, device()?),
+                    EntryType::Char => (FileType::CharacterDevice, entry.device),
+                    EntryType::Block => (FileType::BlockDevice, entry.device),
                     _ => (FileType::Fifo, 0),
                 };
                 rustix::fs::mknodat(parent, name, kind, Mode::from_raw_mode(0o600), device)?;
-                self.set_attributes(parent, name, attributes, true)
+                self.set_attributes(parent, name, entry, true)
             }
             other => Err(io::Error::other(format!(
                 "unsupported tar entry type {:?}",
@@ -328,18 +276,23 @@ impl Unpacker {
         &self,
         parent: &OwnedFd,
         name: &OsStr,
-        attributes: &Attributes,
+        entry: &Entry,
         with_time: bool,
     ) -> io::Result<()> {
         rustix::fs::chownat(
             parent,
             name,
-            Some(rustix::fs::Uid::from_raw(attributes.uid)),
-            Some(rustix::fs::Gid::from_raw(attributes.gid)),
+            Some(rustix::fs::Uid::from_raw(entry.uid)),
+            Some(rustix::fs::Gid::from_raw(entry.gid)),
             AtFlags::SYMLINK_NOFOLLOW,
         )?;
         let path = descriptor_path(parent).join(name);
-        for (key, value) in &attributes.xattrs {
+        // OverlayFS interprets some `trusted.*` attributes, so a layer could use them to redirect a lookup.
+        for (key, value) in entry
+            .xattrs
+            .iter()
+            .filter(|(key, _)| !key.starts_with("trusted."))
+        {
             match xattr::set(&path, key, value) {
                 Err(e) if e.kind() == io::ErrorKind::Unsupported => {}
                 Err(e) if e.raw_os_error() == Some(rustix::io::Errno::PERM.raw_os_error()) => {}
@@ -351,20 +304,13 @@ impl Unpacker {
             rustix::fs::chmodat(
                 parent,
                 name,
-                Mode::from_raw_mode(attributes.mode),
+                Mode::from_raw_mode(entry.mode),
                 AtFlags::empty(),
             )?;
         }
         if with_time {
-            set_time(parent, name, attributes.modified_s)?;
+            set_time(parent, name, entry.modified)?;
         }
-        Ok(())
-    }
-
-    fn set_directory_attributes(&mut self, path: &Path, attributes: &Attributes) -> io::Result<()> {
-        let handle = self.root.try_clone()?;
-        self.set_attributes(&handle, OsStr::new("."), attributes, false)?;
-        self.times.insert(path.to_path_buf(), attributes.modified_s);
         Ok(())
     }
 
@@ -372,9 +318,9 @@ impl Unpacker {
         // Set the modification times of the unpacked directories in reverse path order, so that subdirectories come
         // before their parents.
         let times = std::mem::take(&mut self.times);
-        for (path, modified_s) in times.iter().rev() {
+        for (path, modified) in times.iter().rev() {
             match open_dir_in_root(&self.root, path) {
-                Ok(directory) => set_time(&directory, OsStr::new("."), *modified_s)
+                Ok(directory) => set_time(&directory, OsStr::new("."), *modified)
                     .map_err(|e| self.entry_error(path.as_os_str().as_bytes(), e))?,
                 // Skip a directory that can no longer be opened, because a later tar entry replaced it.
                 Err(_) => continue,
@@ -384,11 +330,7 @@ impl Unpacker {
     }
 }
 
-fn parsed<T: std::str::FromStr>(text: Option<&str>) -> Option<T> {
-    text.and_then(|t| t.parse().ok())
-}
-
-/// Converts an entry name to a path relative to the root, rejecting `..` components.
+/// Converts an entry name to a path relative to the root, rejecting `..` components that leave it.
 fn relative(name: &[u8]) -> Result<PathBuf, &'static str> {
     if name.contains(&0) {
         return Err("the entry name contains a NUL byte");
@@ -398,6 +340,7 @@ fn relative(name: &[u8]) -> Result<PathBuf, &'static str> {
         match component {
             Component::Normal(part) => path.push(part),
             Component::RootDir | Component::CurDir => {}
+            Component::ParentDir if path.pop() => {}
             Component::ParentDir | Component::Prefix(_) => {
                 return Err("the entry's path points outside the layer");
             }
@@ -447,7 +390,7 @@ fn clear(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
 
 /// Creates a whiteout that hides `name` in lower layers. If this layer already has an entry with that name, the entry
 /// is kept.
-fn whiteout(parent: &OwnedFd, name: &str) -> io::Result<()> {
+fn whiteout(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     match rustix::fs::mknodat(
         parent,
         name,
@@ -460,11 +403,7 @@ fn whiteout(parent: &OwnedFd, name: &str) -> io::Result<()> {
     }
 }
 
-fn set_time(parent: &OwnedFd, name: &OsStr, modified_s: u64) -> io::Result<()> {
-    let time = rustix::fs::Timespec {
-        tv_sec: i64::try_from(modified_s).unwrap_or(0),
-        tv_nsec: 0,
-    };
+fn set_time(parent: &OwnedFd, name: &OsStr, time: Timespec) -> io::Result<()> {
     rustix::fs::utimensat(
         parent,
         name,

@@ -18,6 +18,10 @@ struct Stub {
     content: BTreeMap<String, Vec<u8>>,
     /// If true, requests need a bearer token, which is issued to `user:s3cret`.
     bearer: bool,
+    /// Redirects all requests to this address.
+    redirect: Option<String>,
+    /// Closes the connection after this many bytes of the layer, and supports `Range`.
+    cut_after: Option<usize>,
     /// Received requests, including their query strings.
     request_log: Mutex<Vec<String>>,
 }
@@ -91,7 +95,10 @@ async fn respond(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
     let mut buffer = [0u8; 4096];
     while !request.windows(4).any(|w| w == b"\r\n\r\n") {
         match stream.read(&mut buffer).await {
-            Ok(count) if count > 0 => request.extend_from_slice(&buffer[..count]),
+            // Close a connection that starts a TLS handshake.
+            Ok(count) if count > 0 && buffer[0] != 0x16 => {
+                request.extend_from_slice(&buffer[..count])
+            }
             _ => return,
         }
     }
@@ -112,7 +119,22 @@ async fn respond(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
     let authorization = header("authorization:").unwrap_or_default();
     let path = target.split('?').next().unwrap_or("").to_string();
     let expected = base64::engine::general_purpose::STANDARD.encode("user:s3cret");
-    let (status, extra, body) = if path == "/token" {
+    let cut_after = stub.cut_after.filter(|_| path == stub.blob_path());
+    let (status, extra, body) = if let Some(other) = &stub.redirect {
+        (
+            "307 Moved",
+            format!("Location: http://{other}{target}\r\n"),
+            Vec::new(),
+        )
+    } else if let Some(range) = header("range: bytes=") {
+        let offset: usize = range.trim_end_matches('-').parse().unwrap();
+        let blob = &stub.content[&path];
+        (
+            "206 Partial",
+            format!("Content-Range: bytes {range}{}/*\r\n", blob.len() - 1),
+            blob[offset..].to_vec(),
+        )
+    } else if path == "/token" {
         if authorization == format!("Basic {expected}") {
             ("200 OK", String::new(), br#"{"token":"granted"}"#.to_vec())
         } else {
@@ -139,7 +161,9 @@ async fn respond(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
     );
     let _ = stream.write_all(head.as_bytes()).await;
     if method != "HEAD" {
-        let _ = stream.write_all(&body).await;
+        let _ = stream
+            .write_all(&body[..body.len().min(cut_after.unwrap_or(usize::MAX))])
+            .await;
     }
     let _ = stream.shutdown().await;
 }
@@ -361,4 +385,114 @@ async fn truncated_or_oversized_layers_are_rejected() {
         assert_eq!(stub.requests(&stub.blob_path()), expected_requests);
         assert_eq!(images.list().expect("list"), []);
     }
+}
+
+fn registries(yaml: &str) -> Registries {
+    Registries::parse(yaml, Path::new("registries.yaml")).unwrap()
+}
+
+async fn pull(registries: Registries, address: &str) -> Result<(), ImageError> {
+    let root = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(root.path(), registries).await?;
+    store
+        .pull(&format!("{address}/app:v1"), &PullSecrets::none())
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_download_resumes_as_long_as_it_makes_progress() {
+    for (bytes, requests) in [(256, 8), (0, 3)] {
+        let stub = Arc::new(Stub {
+            cut_after: Some(bytes),
+            ..Stub::with_layer(<[u8]>::to_vec)
+        });
+        let result = pull(registries(""), &serve(stub.clone()).await).await;
+        assert_eq!(
+            (result.is_ok(), stub.requests(&stub.blob_path())),
+            (bytes > 0, requests),
+            "{result:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redirect_target_gets_only_its_own_credential() {
+    let target = serve(Arc::new(Stub {
+        bearer: true,
+        ..Stub::with_layer(gzip)
+    }))
+    .await;
+    let front = serve(Arc::new(Stub {
+        redirect: Some(target.clone()),
+        ..Stub::default()
+    }))
+    .await;
+    let with_login = |host: &str| {
+        registries(&format!(
+            "configs: {{'{host}': {{auth: {{username: user, password: s3cret}}}}}}"
+        ))
+    };
+    pull(with_login(&target), &front).await.unwrap();
+    assert!(matches!(
+        pull(with_login(&front), &front).await,
+        Err(ImageError::Denied { .. })
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broken_mirror_is_skipped_unless_fallback_is_disabled() {
+    for path in Stub::with_layer(gzip).content.into_keys() {
+        let (mut broken, upstream) = (Stub::with_layer(gzip), Arc::new(Stub::with_layer(gzip)));
+        broken.content.insert(path, b"<html>".to_vec());
+        let (mirror, address) = (serve(Arc::new(broken)).await, serve(upstream.clone()).await);
+        let mut registries = registries(&format!("mirrors: {{'*': {{endpoint: ['{mirror}']}}}}"));
+        registries.disable_default_endpoint = true;
+        assert!(pull(registries.clone(), &address).await.is_err());
+        assert_eq!(upstream.requests(""), 0);
+        registries.disable_default_endpoint = false;
+        pull(registries, &address).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_credential_provider_is_called_once_per_cache_duration() {
+    let address = serve(Arc::new(Stub {
+        bearer: true,
+        ..Stub::with_layer(gzip)
+    }))
+    .await;
+    let directory = tempfile::tempdir().unwrap();
+    let (config, log) = (
+        directory.path().join("config"),
+        directory.path().join("log"),
+    );
+    let with_script = |script: &str| {
+        let response = serde_json::json!({"cacheKeyType": "Registry", "auth": {&address: {"username": "user", "password": "s3cret"}}});
+        let provider = serde_json::json!({
+            "name": "sh", "args": ["-c", script, log], "env": [{"name": "RESPONSE", "value": response.to_string()}],
+            "matchImages": [address.replacen(".0.", ".*.", 1)], "defaultCacheDuration": "1h0m0s",
+            "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
+        });
+        std::fs::write(&config, format!("providers: [{provider}]")).unwrap();
+        let mut registries = registries("");
+        registries.providers =
+            trireme_image::CredentialProviders::load(&config, Path::new("/bin")).unwrap();
+        registries
+    };
+    let working = with_script(r#"cat >> "$0"; echo "$RESPONSE""#);
+    pull(working.clone(), &address).await.unwrap();
+    pull(working, &address).await.unwrap();
+    assert_eq!(
+        std::fs::read_to_string(&log)
+            .unwrap()
+            .matches(&address)
+            .count(),
+        1
+    );
+    let error = pull(with_script("exit 1"), &address).await.unwrap_err();
+    assert!(
+        error.to_string().contains("provider /bin/sh failed"),
+        "{error}"
+    );
 }

@@ -83,6 +83,17 @@ pub enum ThresholdError {
 }
 
 impl Thresholds {
+    /// Returns how much of a resource's `capacity` must stay available.
+    pub fn minimum(&self, signal: Signal, capacity: u64) -> u64 {
+        match self.0.iter().find(|it| it.0 == signal) {
+            Some((_, Threshold::Amount(amount))) => *amount,
+            Some((_, Threshold::Percent(percent))) => {
+                u64::try_from(u128::from(capacity) * u128::from(*percent) / 100).unwrap_or(u64::MAX)
+            }
+            None => 0,
+        }
+    }
+
     /// Parses a threshold in the kubelet's syntax, such as `memory.available<100Mi`, and replaces the existing
     /// threshold for the same signal.
     pub fn set(&mut self, text: &str) -> Result<(), ThresholdError> {
@@ -118,17 +129,7 @@ impl Thresholds {
     /// `Shortage` for each one that is below its threshold.
     pub fn shortages(&self, observations: &[Observation]) -> Vec<Shortage> {
         let shortages = observations.iter().filter_map(|observation| {
-            let (_, threshold) = self
-                .0
-                .iter()
-                .find(|(signal, _)| *signal == observation.signal)?;
-            let threshold = match threshold {
-                Threshold::Amount(amount) => *amount,
-                Threshold::Percent(percent) => {
-                    let share = u128::from(observation.total) * u128::from(*percent) / 100;
-                    u64::try_from(share).unwrap_or(u64::MAX)
-                }
-            };
+            let threshold = self.minimum(observation.signal, observation.total);
             (observation.available < threshold).then_some(Shortage {
                 signal: observation.signal,
                 available: observation.available,

@@ -6,6 +6,12 @@ use std::path::PathBuf;
 /// The error type of this crate. Each variant identifies the operation, the object and the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
+    #[error(
+        "firewalld blocks pod traffic ({cause}); run `firewall-cmd --permanent --zone=trusted --add-source={cidr}` and `firewall-cmd --reload`"
+    )]
+    Firewalld { cidr: String, cause: String },
+    #[error("failed to run {program}: {cause}")]
+    Command { program: String, cause: String },
     /// The kernel rejected a netlink request.
     #[error("cannot {operation}: {source}")]
     Netlink {

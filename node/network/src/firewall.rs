@@ -4,6 +4,8 @@
 //! is not enough, because a packet that one table accepts can still be dropped by another table. Like kube-proxy, this
 //! module therefore inserts accept rules for pod traffic into the tables of those firewalls.
 
+mod legacy;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::Command;
 
@@ -16,6 +18,8 @@ const POD_RULE_COMMENT: &str = "trireme: pods";
 const IPV6_POD_RULE_COMMENT: &str = "trireme: IPv6 pods";
 /// The nftables family whose tables handle both IPv4 and IPv6.
 const INET_FAMILY: &str = "inet";
+/// The UDP port on which nodes probe the pod network.
+pub const PROBE_PORT: u16 = 10256;
 
 /// An nftables base chain of the host firewall that drops packets by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,13 +55,16 @@ fn insert_accept_rules<A: Address>(
     pods: Cidr<A>,
     dns: Option<A>,
 ) -> Result<Vec<String>, NetworkError> {
-    let mut changed = Vec::new();
+    let (mut changed, mut failure) = (legacy::admit(comment, pods, dns)?, None);
     for family in [A::NFT_FAMILY, INET_FAMILY] {
         for chain in dropping_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;
             let selector = match (chain.input, dns) {
                 (true, None) => continue,
-                (true, Some(dns)) => vec![format!("ip saddr {pods} ip daddr {dns}")],
+                (true, Some(dns)) => vec![
+                    format!("ip saddr {pods} ip daddr {dns}"),
+                    format!("ip saddr {pods} udp dport {PROBE_PORT}"),
+                ],
                 (false, _) => vec![format!("ip saddr {pods}"), format!("ip daddr {pods}")],
             };
             let (existing, source) = (
@@ -78,11 +85,52 @@ fn insert_accept_rules<A: Address>(
                 )
             };
             let rules: String = selector.into_iter().map(rule).collect();
-            nft::apply("the host firewall rules for pods", &rules)?;
-            changed.push(chain_path);
+            match nft::apply("the host firewall rules for pods", &rules) {
+                Ok(()) => changed.push(chain_path),
+                Err(_) if table == "firewalld" => {
+                    failure = failure.or(trust_in_firewalld(pods).err())
+                }
+                Err(error) => failure = Some(error),
+            }
         }
     }
-    Ok(changed)
+    failure.map_or(Ok(changed), Err)
+}
+
+/// Adds the pods to firewalld's trusted zone until its next reload. Since version 2.2, only firewalld can change its table.
+fn trust_in_firewalld<A: Address>(pods: Cidr<A>) -> Result<(), NetworkError> {
+    let cidr = pods.subnet().to_string();
+    // Leave the CIDR alone if it is already in a zone, whichever the administrator chose.
+    if list(&["table", INET_FAMILY, "firewalld"])?.contains(&format!("saddr {cidr} ")) {
+        return Ok(());
+    }
+    let added = crate::command::run(
+        "firewall-cmd",
+        &["--zone=trusted", "--add-source", &cidr],
+        "",
+    );
+    added.map(drop).map_err(|error| NetworkError::Firewalld {
+        cidr,
+        cause: error.to_string(),
+    })
+}
+
+/// Returns the names of the host firewall's chains that drop incoming packets by default.
+pub fn input_filters() -> Result<Vec<String>, NetworkError> {
+    let text = list(&["chains"])?;
+    let chains = [Ipv4Addr::NFT_FAMILY, Ipv6Addr::NFT_FAMILY, INET_FAMILY]
+        .into_iter()
+        .flat_map(|family| dropping_chains(family, &text));
+    let names = chains
+        .filter(|it| it.input)
+        .map(|it| format!("{} {} {}", it.family, it.table, it.name));
+    Ok(names
+        .chain(
+            legacy::rules::<Ipv4Addr>()
+                .contains("-P INPUT DROP")
+                .then(|| "iptables-legacy INPUT".to_owned()),
+        )
+        .collect())
 }
 
 /// Removes the rules for pods from the host firewall.
@@ -93,6 +141,8 @@ pub fn withdraw() -> Result<(), NetworkError> {
 
 /// Removes the rules that [`admit_as`] added with `comment`.
 pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
+    legacy::withdraw::<Ipv4Addr>(comment)?;
+    legacy::withdraw::<Ipv6Addr>(comment)?;
     for family in [Ipv4Addr::NFT_FAMILY, Ipv6Addr::NFT_FAMILY, INET_FAMILY] {
         for chain in dropping_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;

@@ -235,7 +235,7 @@ impl Netlink {
         )
     }
 
-    pub fn add_bridge(&mut self, name: &str) -> Result<(), NetworkError> {
+    pub fn add_link(&mut self, name: &str, kind: InfoKind) -> Result<(), NetworkError> {
         let mut message = LinkMessage::default();
         message.header.flags = LinkFlags::Up;
         message.header.change_mask = LinkFlags::Up;
@@ -244,11 +244,9 @@ impl Netlink {
             .push(LinkAttribute::IfName(name.to_owned()));
         message
             .attributes
-            .push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(
-                InfoKind::Bridge,
-            )]));
+            .push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)]));
         self.change(
-            format!("create the bridge {name}"),
+            format!("create the interface {name}"),
             RouteNetlinkMessage::NewLink(message),
             NLM_F_CREATE | NLM_F_EXCL,
         )
@@ -299,6 +297,17 @@ impl Netlink {
         message.header.change_mask = LinkFlags::Up;
         self.change(
             format!("set interface {index} up"),
+            RouteNetlinkMessage::NewLink(message),
+            0,
+        )
+    }
+
+    pub fn set_mtu(&mut self, index: u32, mtu: u32) -> Result<(), NetworkError> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        message.attributes.push(LinkAttribute::Mtu(mtu));
+        self.change(
+            format!("set the MTU of interface {index} to {mtu}"),
             RouteNetlinkMessage::NewLink(message),
             0,
         )
@@ -587,6 +596,9 @@ fn route_message<A: Address>(table: u8, route: &Route<A>) -> RouteMessage {
         RouteScope::Link
     };
     message.header.kind = RouteType::Unicast;
+    if table == libc::RT_TABLE_LOCAL {
+        (message.header.kind, message.header.scope) = (RouteType::Local, RouteScope::Host);
+    }
     message.header.destination_prefix_length = route.destination.prefix();
     if route.destination.prefix() > 0 {
         let network = route_address(route.destination.network());

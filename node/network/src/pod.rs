@@ -8,6 +8,7 @@ use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -52,6 +53,8 @@ pub struct PodNetworkConfig {
 pub struct PodNetwork {
     config: PodNetworkConfig,
     mtu: u32,
+    /// The cluster's MTU for new pods, or 0.
+    mtu_override: Arc<AtomicU32>,
 }
 
 /// An existing pod network on this node.
@@ -85,7 +88,23 @@ impl PodNetwork {
             Some(mtu) => mtu,
             None => uplink_mtu()?.unwrap_or(1500),
         };
-        Ok(PodNetwork { config, mtu })
+        Ok(PodNetwork {
+            config,
+            mtu,
+            mtu_override: Arc::default(),
+        })
+    }
+
+    /// Sets the MTU of new pods, or restores the default.
+    pub fn set_mtu(&self, mtu: Option<u32>) {
+        self.mtu_override.store(mtu.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    fn mtu(&self) -> u32 {
+        match self.mtu_override.load(Ordering::Relaxed) {
+            0 => self.mtu,
+            configured => configured,
+        }
     }
 
     /// Enables IPv6 forwarding, for pods with IPv6 addresses.
@@ -190,12 +209,12 @@ impl PodNetwork {
             &VethEnd {
                 name: &name,
                 hardware: Some(NODE_MAC),
-                mtu: Some(self.mtu),
+                mtu: Some(self.mtu()),
             },
             &VethEnd {
                 name: POD_INTERFACE,
                 hardware: Some(pod_mac),
-                mtu: Some(self.mtu),
+                mtu: Some(self.mtu()),
             },
             Some(&file),
         )?;
@@ -386,7 +405,7 @@ fn new_link_name() -> String {
 }
 
 /// Returns the MTU of the interface that has the default route.
-pub(crate) fn uplink_mtu() -> Result<Option<u32>, NetworkError> {
+pub fn uplink_mtu() -> Result<Option<u32>, NetworkError> {
     let mut netlink = Netlink::open()?;
     // Find the default route by looking up the route to an address in the ranges reserved for documentation (RFC 5737
     // and RFC 3849). No local network should use these ranges, so the lookup returns the default route.

@@ -15,7 +15,7 @@ use std::net::Ipv4Addr;
 
 use crate::namespace::set_sysctl;
 use crate::netlink::{Netlink, Route, RouteDetail};
-use crate::route::VXLAN_INTERFACE;
+
 use crate::{Address, Cidr, NetworkError};
 
 /// The packet mark bit for a pod's replies to a remote node. A routing rule looks up marked packets in [`TABLE`], which
@@ -29,6 +29,7 @@ const TABLE: u8 = 84;
 /// the policy routing rule that selects that table, or removes the rule if `routes` is empty.
 pub(crate) fn sync<A: Address>(
     netlink: &mut Netlink,
+    tunnel: &str,
     pod_cidr: Cidr<A>,
     routes: &[Route<A>],
 ) -> Result<(), NetworkError> {
@@ -45,7 +46,7 @@ pub(crate) fn sync<A: Address>(
         // Packets that arrive from the tunnel are marked too. With `src_valid_mark`, the reverse-path filter uses the
         // mark when it looks up the route back to the sender. The lookup then finds the route through the tunnel, so
         // the filter accepts these packets even in strict mode.
-        let setting = format!("net/ipv4/conf/{VXLAN_INTERFACE}/src_valid_mark");
+        let setting = format!("net/ipv4/conf/{tunnel}/src_valid_mark");
         set_sysctl(&setting, "1")?;
     }
     let present = netlink.own_routes_in::<A>(TABLE)?;

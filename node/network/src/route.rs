@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::address::AddressScope;
+use netlink_packet_route::link::InfoKind;
 
 use crate::namespace::set_sysctl;
 use crate::netlink::{Netlink, Route, RouteDetail};
 use crate::pod::uplink_mtu;
-use crate::{Address, AddressPool, Addresses, Cidr, NetworkError, return_path};
+use crate::{Address, AddressPool, Addresses, Cidr, NetworkError, return_path, wireguard};
 
 /// Name of the node's single VXLAN interface.
 pub const VXLAN_INTERFACE: &str = "trireme-vxlan";
@@ -23,6 +24,19 @@ const VXLAN_PORT: u16 = 8472;
 const VXLAN_OVERHEAD_BYTES: u32 = 50;
 /// VXLAN overhead over IPv6: the Ethernet, IPv6, UDP and VXLAN headers.
 const VXLAN_OVERHEAD_IPV6_BYTES: u32 = 70;
+/// WireGuard's overhead over IPv6. Over IPv4, it is 20 bytes less.
+const WIREGUARD_OVERHEAD_BYTES: u32 = 80;
+
+/// How pod traffic reaches other nodes.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Backend {
+    /// Direct routes within a subnet. VXLAN across routers, and to the named nodes.
+    Auto(std::collections::BTreeSet<String>),
+    /// No tunnel. The routers must know the nodes' pod CIDRs.
+    Direct,
+    Vxlan,
+    WireGuard(wireguard::Keys),
+}
 
 /// Another node of the cluster and its pod CIDRs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,8 +60,10 @@ pub struct RouteReport {
     pub failed: Vec<(String, String)>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct NodeRoutes {
+    backend: Backend,
+    mtu: Option<u32>,
     /// The local VXLAN tunnel endpoint.
     node_ip: IpAddr,
     ipv4: Option<FamilyConfig<Ipv4Addr>>,
@@ -102,6 +118,24 @@ impl NodeRoutes {
             node_ip: node_ip.into(),
             ipv4: None,
             ipv6: None,
+            backend: Backend::Auto(Default::default()),
+            mtu: None,
+        }
+    }
+
+    /// Sets the backend, and the MTU of its tunnel. By default, the MTU is derived from the uplink's.
+    pub fn with_backend(self, backend: Backend, mtu: Option<u32>) -> NodeRoutes {
+        NodeRoutes {
+            backend,
+            mtu,
+            ..self
+        }
+    }
+
+    fn tunnel_name(&self) -> &'static str {
+        match self.backend {
+            Backend::WireGuard(_) => wireguard::INTERFACE,
+            _ => VXLAN_INTERFACE,
         }
     }
 
@@ -130,29 +164,37 @@ impl NodeRoutes {
     pub fn sync(&self, peers: &[PeerRoute]) -> Result<RouteReport, NetworkError> {
         let mut netlink = Netlink::open()?;
         let mut report = RouteReport::default();
-        let mut vxlan_used = false;
+        let mut tunnel_used = false;
+        if let Backend::WireGuard(keys) = &self.backend {
+            tunnel_used = true;
+            self.tunnel(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
+            keys.apply(peers)?;
+        }
         if let Some(local) = &self.ipv6 {
             // With IPv6, the node's source address is assigned to the VXLAN interface, so the interface is needed even
             // if no peer is reached through it.
-            vxlan_used = true;
-            let link = self.vxlan(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
+            tunnel_used = true;
+            let link = self.tunnel(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
             set_sysctl(
-                &format!("net/ipv6/conf/{VXLAN_INTERFACE}/disable_ipv6"),
+                &format!("net/ipv6/conf/{}/disable_ipv6", self.tunnel_name()),
                 "0",
             )?;
             netlink.add_address(link, Cidr::single(local.source), AddressScope::Universe)?;
         }
         if let Some(local) = &self.ipv4 {
             let peers = peers.iter().filter_map(|peer| peer.for_family(peer.ipv4));
-            vxlan_used |= self.sync_family(&mut netlink, local, peers, &mut report)?;
+            tunnel_used |= self.sync_family(&mut netlink, local, peers, &mut report)?;
         }
         if let Some(local) = &self.ipv6 {
             let peers = peers.iter().filter_map(|peer| peer.for_family(peer.ipv6));
             self.sync_family(&mut netlink, local, peers, &mut report)?;
         }
-        if !vxlan_used && let Some(link) = netlink.find_link(VXLAN_INTERFACE)? {
-            netlink.delete_link(link.index)?;
-        }
+        remove_tunnels(&mut netlink, tunnel_used.then(|| self.tunnel_name()))?;
+        // Network probes use the first address of the pod CIDR, also on a node that has no tunnel to carry it.
+        let address = self
+            .ipv4
+            .and_then(|it| AddressPool::node_address(it.pod_cidr));
+        set_local_address(&mut netlink, address.filter(|_| !tunnel_used))?;
         Ok(report)
     }
 
@@ -183,12 +225,12 @@ impl NodeRoutes {
                 },
             ),
         );
-        let mut vxlan_used = false;
+        let mut tunnel_used = false;
         let mut return_routes = Vec::new();
         for peer in peers {
             match self.route_to_peer(netlink, local, &peer) {
                 Ok((route, detail)) => {
-                    vxlan_used |= detail.onlink;
+                    tunnel_used |= detail.onlink;
                     if let (true, Some(address)) = (detail.onlink, peer.neighbour) {
                         return_routes.push(Route {
                             destination: Cidr::single(address),
@@ -225,11 +267,13 @@ impl NodeRoutes {
         }
         // Set up the routes that send pods' replies to other nodes through VXLAN. Only log a failure instead of marking
         // the node's network as unavailable, because pod-to-pod traffic does not depend on these routes.
-        if let Err(error) = return_path::sync(netlink, local.pod_cidr, &return_routes) {
+        if let Err(error) =
+            return_path::sync(netlink, self.tunnel_name(), local.pod_cidr, &return_routes)
+        {
             tracing::warn!(%error, "failed to set up the routes that send reply packets through VXLAN; Services may be unreachable \
                  from other subnets");
         }
-        Ok(vxlan_used)
+        Ok(tunnel_used)
     }
 
     /// Removes all of Trireme's routes and the VXLAN interface.
@@ -243,10 +287,8 @@ impl NodeRoutes {
         for route in netlink.own_routes::<Ipv6Addr>()? {
             netlink.delete_route(&route)?;
         }
-        if let Some(link) = netlink.find_link(VXLAN_INTERFACE)? {
-            netlink.delete_link(link.index)?;
-        }
-        Ok(())
+        remove_tunnels(&mut netlink, None)?;
+        set_local_address(&mut netlink, None)
     }
 
     fn route_to_peer<A: Address>(
@@ -271,11 +313,16 @@ impl NodeRoutes {
         }
         if let Some(neighbour) = peer.neighbour
             && let Some(uplink) = netlink.route_to(neighbour)?
-            && uplink.gateway.is_none()
+            && match &self.backend {
+                Backend::Auto(tunnelled) => {
+                    uplink.gateway.is_none() && !tunnelled.contains(peer.node)
+                }
+                other => *other == Backend::Direct,
+            }
         {
             let route = Route {
                 destination,
-                gateway: Some(neighbour),
+                gateway: uplink.gateway.or(Some(neighbour)),
                 link: uplink.link,
             };
             return Ok((
@@ -295,17 +342,19 @@ impl NodeRoutes {
             return Err(invalid("the peer's InternalIP is unreachable"));
         };
         let uplink_mtu = netlink.link_by_index(uplink)?.map_or(1500, |link| link.mtu);
-        let link = self.vxlan(netlink, uplink_mtu)?;
+        let link = self.tunnel(netlink, uplink_mtu)?;
         // The gateway is the address that is reserved for the peer node in its pod CIDR. Permanent FDB and neighbor
         // entries replace MAC learning and ARP, so no packets are flooded to all peers.
         let inner =
             AddressPool::node_address(destination).ok_or_else(|| invalid("it is too small"))?;
-        let mac = vxlan_mac(peer.internal_ip);
-        match peer.internal_ip {
-            IpAddr::V4(end) => netlink.add_neighbour(link, end, mac, true)?,
-            IpAddr::V6(end) => netlink.add_neighbour(link, end, mac, true)?,
+        if self.tunnel_name() == VXLAN_INTERFACE {
+            let mac = vxlan_mac(peer.internal_ip);
+            match peer.internal_ip {
+                IpAddr::V4(end) => netlink.add_neighbour(link, end, mac, true)?,
+                IpAddr::V6(end) => netlink.add_neighbour(link, end, mac, true)?,
+            }
+            netlink.add_neighbour(link, inner, mac, false)?;
         }
-        netlink.add_neighbour(link, inner, mac, false)?;
         let source = AddressPool::node_address(local.pod_cidr);
         Ok((
             Route {
@@ -321,24 +370,31 @@ impl NodeRoutes {
         ))
     }
 
-    fn vxlan(&self, netlink: &mut Netlink, uplink_mtu: u32) -> Result<u32, NetworkError> {
-        if let Some(link) = netlink.find_link(VXLAN_INTERFACE)? {
-            return Ok(link.index);
-        }
+    fn tunnel(&self, netlink: &mut Netlink, uplink_mtu: u32) -> Result<u32, NetworkError> {
+        let name = self.tunnel_name();
         let overhead = match self.node_ip {
+            _ if name == wireguard::INTERFACE => WIREGUARD_OVERHEAD_BYTES,
             IpAddr::V4(_) => VXLAN_OVERHEAD_BYTES,
             IpAddr::V6(_) => VXLAN_OVERHEAD_IPV6_BYTES,
         };
-        let mtu = uplink_mtu.saturating_sub(overhead).max(1280);
-        netlink.add_vxlan(
-            VXLAN_INTERFACE,
-            VXLAN_ID,
-            VXLAN_PORT,
-            self.node_ip,
-            vxlan_mac(self.node_ip),
-            mtu,
-        )?;
-        let link = netlink.link(VXLAN_INTERFACE)?;
+        let mtu = self
+            .mtu
+            .unwrap_or(uplink_mtu.saturating_sub(overhead).max(1280));
+        match netlink.find_link(name)? {
+            Some(link) if link.mtu == mtu => return Ok(link.index),
+            Some(_) => {}
+            None if name == wireguard::INTERFACE => netlink.add_link(name, InfoKind::Wireguard)?,
+            None => netlink.add_vxlan(
+                name,
+                VXLAN_ID,
+                VXLAN_PORT,
+                self.node_ip,
+                vxlan_mac(self.node_ip),
+                mtu,
+            )?,
+        }
+        let link = netlink.link(name)?;
+        netlink.set_mtu(link.index, mtu)?;
         // Assign the node's reserved address in its pod CIDR to the VXLAN interface. The node uses this address as the
         // source of its packets to remote pods, so that the replies also return through VXLAN.
         if let Some(local) = self
@@ -370,4 +426,33 @@ fn vxlan_mac(node_ip: IpAddr) -> [u8; 6] {
             [0x06, a, b, c, d, e]
         }
     }
+}
+
+fn remove_tunnels(netlink: &mut Netlink, except: Option<&str>) -> Result<(), NetworkError> {
+    for name in [VXLAN_INTERFACE, wireguard::INTERFACE] {
+        if except != Some(name)
+            && let Some(link) = netlink.find_link(name)?
+        {
+            netlink.delete_link(link.index)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes an address local without assigning it to an interface, so that the kernel never selects it as a source.
+fn set_local_address(netlink: &mut Netlink, address: Option<Ipv4Addr>) -> Result<(), NetworkError> {
+    let link = netlink.link("lo")?.index;
+    let desired = address.map(|it| Route {
+        destination: Cidr::single(it),
+        gateway: None,
+        link,
+    });
+    for route in netlink.own_routes_in(libc::RT_TABLE_LOCAL)? {
+        if Some(&route) != desired.as_ref() {
+            netlink.delete_route_in(libc::RT_TABLE_LOCAL, &route)?;
+        }
+    }
+    desired
+        .iter()
+        .try_for_each(|it| netlink.add_route_in(libc::RT_TABLE_LOCAL, it, RouteDetail::default()))
 }

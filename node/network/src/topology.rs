@@ -34,7 +34,7 @@ pub fn delete_namespace(path: &Path) -> Result<(), NetworkError> {
 pub fn create_bridge<A: Address>(name: &str, cidr: Cidr<A>) -> Result<(), NetworkError> {
     check_link_name(name)?;
     let mut netlink = Netlink::open()?;
-    netlink.add_bridge(name)?;
+    netlink.add_link(name, netlink_packet_route::link::InfoKind::Bridge)?;
     add_address(name, cidr, None).inspect_err(|_| {
         let _ = delete_link(name);
     })

@@ -87,6 +87,7 @@ const RANK: &[(&str, u8)] = &[
     ("trireme-check", 2),
     ("trireme-identity", 2),
     ("trireme-atomic-file", 2),
+    ("trireme-http", 2),
     ("csi-driver", 3),
     ("trireme-state", 3),
     ("trireme-controllers", 3),

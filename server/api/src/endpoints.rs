@@ -30,6 +30,7 @@ pub(crate) struct Handler {
     pub flow_control: FlowControl,
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
+    pub maintenance: std::sync::OnceLock<trireme_model::daemon::MaintenanceHandler>,
     /// The server address that discovery reports at `/api`.
     pub server_address: Option<SocketAddr>,
 }

@@ -78,6 +78,8 @@ pub struct Configuration {
     pub additional_cidrs: Vec<IpRange>,
     /// Prefix length of each node's IPv4 pod CIDR.
     pub node_cidr_prefix: u8,
+    /// Network settings that every node receives as annotations, together with its pod CIDR.
+    pub node_annotations: Vec<(&'static str, String)>,
     /// Whether to run the load balancer controller.
     pub load_balancer: bool,
     /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
@@ -91,6 +93,7 @@ impl Default for Configuration {
             cluster_cidr: "10.42.0.0/16".to_owned(),
             additional_cidrs: Vec::new(),
             node_cidr_prefix: 24,
+            node_annotations: Vec::new(),
             ipv6: None,
             load_balancer: true,
         }
@@ -147,6 +150,7 @@ pub fn controllers(configuration: &Configuration) -> Vec<Box<dyn Controller>> {
         Box::new(nodeipam::NodeIpamController {
             cluster_cidr: configuration.cluster_cidr.clone(),
             additional_cidrs: configuration.additional_cidrs.clone(),
+            annotations: configuration.node_annotations.clone(),
             node_prefix: configuration.node_cidr_prefix,
             ipv6: configuration.ipv6,
         }),

@@ -12,11 +12,13 @@
 
 mod file;
 mod restore;
+mod s3;
 mod schedule;
 mod stream;
 
 pub use file::{Backup, Header};
 pub use restore::{Restore, restore};
+pub use s3::{Bucket, BucketOptions};
 pub use schedule::Schedule;
 pub(crate) use schedule::cluster_id;
 pub(crate) use stream::{BackupStream, send};

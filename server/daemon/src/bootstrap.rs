@@ -40,12 +40,20 @@ pub fn issue_server_certificates(
     peer: &CertificateAuthority,
 ) -> Result<(), BootstrapError> {
     let addresses = own_addresses(identity);
+    let additional = directory
+        .read(crate::endpoint::NAMES_FILE)?
+        .unwrap_or_default();
+    let names: Vec<_> = additional
+        .lines()
+        .map(str::to_owned)
+        .chain(addresses.clone())
+        .collect();
     directory.write_credential(
         "server",
         &cluster.issue(&Subject {
             common_name: format!("system:server:{}", identity.name),
             organization: Some("system:masters".to_owned()),
-            addresses: serving_addresses(identity, &addresses),
+            addresses: serving_addresses(identity, &names),
         })?,
     )?;
     directory.write_credential(

@@ -13,7 +13,8 @@ use trireme_identity::{
 
 use crate::bootstrap::issue_server_certificates;
 use crate::directory::{Directory, Identity};
-use crate::kubeconfig::kubeconfig;
+use crate::endpoint::{NAMES_FILE, StableEndpoint};
+use crate::kubeconfig::with_endpoint;
 
 /// Maximum interval between checks for certificates that are due for renewal. A longer sleep could miss the renewal
 /// time if the machine is suspended or its clock is changed.
@@ -37,6 +38,7 @@ pub struct Credentials {
     /// The certificate that is presented to Raft peers.
     pub peer: Arc<ReloadableCertificate>,
     lifetime: Duration,
+    endpoint: StableEndpoint,
 }
 
 impl Credentials {
@@ -47,6 +49,7 @@ impl Credentials {
         identity: &Identity,
         lifetime: Duration,
         address_changed: bool,
+        endpoint: &StableEndpoint,
     ) -> Result<Credentials> {
         let ca = |name: &str| -> Result<Arc<CertificateAuthority>> {
             let credential = required(directory, name)?;
@@ -57,7 +60,12 @@ impl Credentials {
         let (ca, peer_ca) = (ca("ca")?, ca("peer-ca")?);
         let now = SystemTime::now();
         let due = |name| is_due(directory, name, lifetime, now);
-        if address_changed || due("server")? || due("peer")? {
+        let names = endpoint.names().join("\n");
+        let names_changed = directory.read(NAMES_FILE)?.unwrap_or_default() != names;
+        if names_changed {
+            directory.write(NAMES_FILE, &names)?;
+        }
+        if address_changed || names_changed || due("server")? || due("peer")? {
             tracing::info!("renewing this server's certificates");
             issue_server_certificates(directory, identity, &ca, &peer_ca)?;
         }
@@ -71,6 +79,7 @@ impl Credentials {
             identity: identity.clone(),
             peer_ca,
             lifetime,
+            endpoint: endpoint.clone(),
         })
     }
 
@@ -162,7 +171,12 @@ impl Credentials {
             }
         };
         let ca = self.ca();
-        let text = kubeconfig(&self.identity.api_address, ca.certificate_pem(), &admin);
+        let text = with_endpoint(
+            &self.identity.api_address,
+            &self.endpoint,
+            ca.certificate_pem(),
+            &admin,
+        );
         if self.directory.read("kubeconfig")?.as_ref() != Some(&text) {
             self.directory.write("kubeconfig", &text)?;
         }

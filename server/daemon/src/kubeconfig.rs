@@ -6,21 +6,50 @@ use serde_json::json;
 
 use trireme_identity::Credential;
 
+use crate::StableEndpoint;
+
 /// Name of the context in generated kubeconfigs.
 pub const KUBECONFIG_CONTEXT: &str = "trireme";
 
 /// Returns a kubeconfig in YAML for the server `https://<address>`.
 pub fn kubeconfig(address: &str, ca_pem: &str, credential: &Credential) -> String {
+    with_endpoint(address, &StableEndpoint::default(), ca_pem, credential)
+}
+
+/// Like [`kubeconfig`], with a further context for each stable name. The virtual IP's context is the current one.
+pub(crate) fn with_endpoint(
+    address: &str,
+    endpoint: &StableEndpoint,
+    ca_pem: &str,
+    credential: &Credential,
+) -> String {
+    let port = address.rsplit(':').next().unwrap_or_default();
+    let mut servers = vec![(KUBECONFIG_CONTEXT.to_owned(), address.to_owned())];
+    for name in endpoint
+        .names()
+        .iter()
+        .filter(|it| !it.starts_with('*') && *it != KUBECONFIG_CONTEXT)
+    {
+        servers.push((
+            name.clone(),
+            if name.contains(':') {
+                format!("[{name}]:{port}")
+            } else {
+                format!("{name}:{port}")
+            },
+        ));
+    }
+    let (mut clusters, mut contexts) = (Vec::new(), Vec::new());
+    for (name, address) in servers {
+        let cluster = json!({"server": format!("https://{address}"), "certificate-authority-data": STANDARD.encode(ca_pem)});
+        clusters.push(json!({"name": name, "cluster": cluster}));
+        contexts
+            .push(json!({"name": name, "context": {"cluster": name, "user": "kubernetes-admin"}}));
+    }
     let document = json!({
         "apiVersion": "v1",
         "kind": "Config",
-        "clusters": [{
-            "name": "trireme",
-            "cluster": {
-                "server": format!("https://{address}"),
-                "certificate-authority-data": STANDARD.encode(ca_pem),
-            },
-        }],
+        "clusters": clusters,
         "users": [{
             "name": "kubernetes-admin",
             "user": {
@@ -28,11 +57,8 @@ pub fn kubeconfig(address: &str, ca_pem: &str, credential: &Credential) -> Strin
                 "client-key-data": STANDARD.encode(&credential.key_pem),
             },
         }],
-        "contexts": [{
-            "name": KUBECONFIG_CONTEXT,
-            "context": {"cluster": "trireme", "user": "kubernetes-admin"},
-        }],
-        "current-context": KUBECONFIG_CONTEXT,
+        "contexts": contexts,
+        "current-context": endpoint.virtual_ip.map_or(KUBECONFIG_CONTEXT.to_owned(), |it| it.to_string()),
         "preferences": {},
     });
     let mut text = serde_yaml_ng::to_string(&document).unwrap_or_else(|_| document.to_string());

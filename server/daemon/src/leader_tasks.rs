@@ -152,6 +152,7 @@ async fn run_leader_tasks(
         cluster_cidr: identity.cluster_cidr.clone(),
         ipv6: identity.ipv6.parse().ok(),
         additional_cidrs: inputs.nodes.additional_cidrs,
+        node_annotations: inputs.nodes.annotations,
         node_cidr_prefix: inputs.nodes.cidr_mask_size,
         load_balancer: !inputs.disabled.contains(&Component::LoadBalancer),
     };

@@ -12,6 +12,8 @@ pub struct NodeOptions {
     /// Prefix length of the IPv4 pod CIDR of each new node.
     pub cidr_mask_size: u8,
     pub additional_cidrs: Vec<IpRange>,
+    /// The settings of the pod network, as Node annotations.
+    pub annotations: Vec<(&'static str, String)>,
 }
 
 impl NodeOptions {
@@ -58,6 +60,7 @@ mod tests {
                 grace_period: Duration::ZERO,
                 cidr_mask_size: 24,
                 additional_cidrs,
+                annotations: Vec::new(),
             };
             options.check("10.42.0.0/16", "10.43.0.0/16")
         };

@@ -95,6 +95,8 @@ pub struct ServerOptions {
     pub service_cidr: Option<String>,
     pub cluster_domain: String,
     pub nodes: NodeOptions,
+    pub endpoint: crate::StableEndpoint,
+    pub maintenance: trireme_model::daemon::MaintenanceHandler,
     pub disabled: Vec<Component>,
     pub timing: Timing,
     /// How long a revision stays readable, for resuming watches and paginated lists.
@@ -148,6 +150,7 @@ pub async fn run(
         &identity,
         options.certificate_lifetime,
         address_changed,
+        &options.endpoint,
     )?;
     if address_changed {
         tracing::info!(
@@ -287,6 +290,7 @@ pub async fn run(
         credentials: credentials.clone(),
     };
     api.add_metrics(move |encoder| metrics.write(encoder));
+    api.serve_maintenance(options.maintenance);
     api.offload_to(Arc::new(trireme_api::BlockingPool));
     let tls = serving_tls(credentials.server.clone(), client_auth);
     let api_server = tokio::spawn(trireme_api::serve(
@@ -312,6 +316,11 @@ pub async fn run(
 
     become_member(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
     credentials.write_kubeconfig()?;
+    let _health = AbortOnDropHandle::new(tokio::spawn(
+        options
+            .endpoint
+            .report_health(replica.clone(), identity.clone()),
+    ));
     let (started, stopped) = (replica.clone(), stop.clone());
     tokio::spawn(async move {
         if wait_for_bootstrap(&started, &stopped).await.is_ok() {

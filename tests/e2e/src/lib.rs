@@ -13,6 +13,7 @@ pub mod http;
 pub mod isolation;
 pub mod kubectl;
 pub mod machine;
+pub mod manual;
 pub mod process;
 pub mod registry;
 pub mod release;

@@ -15,8 +15,6 @@ use nix::unistd::Pid;
 
 use crate::eventually;
 
-/// Address of the default gateway on the network that connects the test machines.
-const GATEWAY: &str = "192.0.2.1";
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Paths in the host's root file system that the test machines must not see, relative to `/`.
 const HIDDEN: [&str; 3] = ["work", "root/.cargo", "root/.cache"];
@@ -90,12 +88,6 @@ pub fn package(directory: &Path) -> Result<PathBuf> {
 
 impl Rack {
     pub fn new() -> Result<Rack> {
-        run("ip", &["link", "add", "rack", "type", "bridge"])?;
-        run(
-            "ip",
-            &["addr", "add", &format!("{GATEWAY}/24"), "dev", "rack"],
-        )?;
-        run("ip", &["link", "set", "rack", "up"])?;
         let scratch = tempfile::Builder::new()
             .prefix("trireme-e2e-")
             .tempdir_in("/var/tmp")?;
@@ -155,17 +147,39 @@ impl Rack {
             let copy = file.file_name().context("path has no file name")?;
             fs::copy(file, root.join("root").join(copy))?;
         }
+        // Each /24 has its own bridge, on which the test's network namespace is the router.
+        let subnet = address.rsplit_once('.').context("not an IPv4 address")?.0;
+        let (bridge, gateway) = (format!("rack{subnet}"), format!("{subnet}.1"));
+        if run("ip", &["link", "show", &bridge]).is_err() {
+            run(
+                "ip",
+                &[
+                    "link",
+                    "add",
+                    &bridge,
+                    "up",
+                    "address",
+                    "02:00:00:00:00:01",
+                    "type",
+                    "bridge",
+                ],
+            )?;
+            run(
+                "ip",
+                &["addr", "add", &format!("{gateway}/24"), "dev", &bridge],
+            )?;
+        }
         run("ip", &["netns", "add", name])?;
         let port = format!("to-{name}");
         let inside = ["type", "veth", "peer", "name", "eth0", "netns", name];
         run("ip", &[&["link", "add", &port][..], &inside].concat())?;
-        run("ip", &["link", "set", &port, "master", "rack", "up"])?;
+        run("ip", &["link", "set", &port, "master", &bridge, "up"])?;
         let cidr = format!("{address}/24");
         for args in [
             &["link", "set", "lo", "up"][..],
             &["addr", "add", &cidr, "dev", "eth0"],
             &["link", "set", "eth0", "up"],
-            &["route", "add", "default", "via", GATEWAY],
+            &["route", "add", "default", "via", &gateway],
         ] {
             run("ip", &[&["-n", name][..], args].concat())?;
         }

@@ -15,8 +15,6 @@ use trireme_node_lifecycle::ImageOutcome;
 /// Limit on concurrent image pulls. It is high enough to saturate a network link, and low enough that every pull gets a
 /// useful share of the bandwidth.
 const MAX_PARALLEL_PULLS: usize = 4;
-/// A pull that takes longer than this is considered hung.
-const PULL_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Delay before a pull's first progress event. The interval then doubles, which gives at most nine events within
 /// `PULL_TIMEOUT`.
@@ -170,8 +168,8 @@ impl Images {
                 interval *= 2;
             }
         };
-        match tokio::time::timeout(PULL_TIMEOUT, watched).await {
-            Ok(Ok(pulled)) => {
+        match watched.await {
+            Ok(pulled) => {
                 let took = Timestamp::now().duration_since(started).as_millis();
                 ImageOutcome::Pulled {
                     reference: reference_of(&pulled, image),
@@ -180,11 +178,7 @@ impl Images {
                     size_bytes: pulled.size_bytes,
                 }
             }
-            Ok(Err(error)) => failed(error.reason(), error.to_string()),
-            Err(_) => failed(
-                "ErrImagePull",
-                format!("image pull timed out after {} s", PULL_TIMEOUT.as_secs()),
-            ),
+            Err(error) => failed(error.reason(), error.to_string()),
         }
     }
 

@@ -35,6 +35,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trireme_container::Runtime;
+use trireme_model::daemon::Maintenance;
 use trireme_model::typed::Written;
 use trireme_network::PodNetwork;
 use trireme_stream::Sessions;
@@ -222,6 +223,20 @@ async fn handle_request(
         if let Err(rejection) = server.access.check(context, method, &path, headers).await {
             return rejection;
         }
+    }
+    if let Some((serve, action)) = server
+        .context
+        .config
+        .maintenance
+        .zip(Maintenance::of(request.method().as_str(), &path))
+    {
+        return match tokio::task::spawn_blocking(move || serve(action))
+            .await
+            .unwrap_or_else(|error| Err(error.into()))
+        {
+            Ok(result) => json_response(&result),
+            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        };
     }
     let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
     let get = request.method() == Method::GET;

@@ -4,6 +4,7 @@ use crate::network::NodeNetwork;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trireme_model::pod_network::DEGRADED;
 use trireme_network::{NetworkError, firewall};
 
 /// Interval for reapplying the firewall rules, which can be lost because Docker and firewalld rewrite the host's rules
@@ -29,6 +30,15 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             Ok::<_, NetworkError>(updated)
         })
         .await;
+        if let Ok(result) = &result {
+            network.set_finding(
+                "HostFirewall",
+                result
+                    .as_ref()
+                    .err()
+                    .map(|error| (DEGRADED, error.to_string())),
+            );
+        }
         match result {
             Ok(Ok(updated)) => {
                 failed = false;

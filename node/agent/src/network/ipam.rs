@@ -123,6 +123,9 @@ pub(crate) async fn watch_pod_cidrs(
         if let Some(current) = &current {
             // Apply the IPv6 CIDR before the IPv4 CIDR. A pod that is waiting for the IPv4 CIDR then finds both CIDRs
             // when it resumes, and gets an address in both IP families.
+            network
+                .pod_network
+                .set_mtu(network.settings().and_then(|it| it.mtu));
             ipv6::update_from_node(&network, current).await;
         }
         let text = current.and_then(|node| ipv4_pod_cidr(&node));

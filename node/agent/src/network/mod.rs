@@ -1,10 +1,12 @@
 //! Node networking: pod IPs, routes, Services, NetworkPolicy, load balancers and the host firewall.
 
+mod backend;
 pub(crate) mod firewall;
 pub(crate) mod ipam;
 pub(crate) mod ipv6;
 pub(crate) mod loadbalancer;
 pub(crate) mod network_policy;
+pub(crate) mod probe;
 pub(crate) mod routes;
 pub(crate) mod services;
 
@@ -46,6 +48,10 @@ pub(crate) struct NodeNetwork {
     ipv6: watch::Sender<Option<Ipv6Cidrs>>,
     /// The errors that keep the node from being ready, by component.
     problems: Mutex<BTreeMap<&'static str, String>>,
+    /// Failures outside the node's control, as the condition type and the message, by reason.
+    findings: Mutex<BTreeMap<&'static str, (&'static str, String)>>,
+    /// The peers to which this node has routes.
+    routed_peers: watch::Sender<probe::Peers>,
 }
 
 impl NodeNetwork {
@@ -71,7 +77,26 @@ impl NodeNetwork {
             ipv4_pod_cidr: watch::channel(range).0,
             ipv6: watch::channel(ipv6).0,
             problems: Mutex::new(BTreeMap::new()),
+            findings: Mutex::default(),
+            routed_peers: watch::Sender::default(),
         }
+    }
+
+    fn set_finding(&self, reason: &'static str, finding: Option<(&'static str, String)>) {
+        let mut findings = lock(&self.findings);
+        if findings.get(reason) != finding.as_ref() {
+            findings.remove(reason);
+            findings.extend(finding.map(|it| (reason, it)));
+            self.context.node_changed.notify_one();
+        }
+    }
+
+    /// Returns the reason and the message of a network condition, if it is true.
+    pub fn condition(&self, name: &str) -> Option<(&'static str, String)> {
+        lock(&self.findings)
+            .iter()
+            .find(|(_, it)| it.0 == name)
+            .map(|(reason, it)| (*reason, it.1.clone()))
     }
 
     /// Sets or clears the error of a network component. The node is not ready while any component has an error.

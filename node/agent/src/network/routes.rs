@@ -1,6 +1,7 @@
 //! Maintains routes to the pod CIDRs of the other nodes.
 
-use crate::network::{NodeNetwork, loadbalancer};
+use crate::network::backend::Peer;
+use crate::network::{NodeNetwork, loadbalancer, probe};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +50,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         kinds::NODE,
         InformerOptions::default(),
     );
-    let mut peers: BTreeMap<String, PeerRoute> = BTreeMap::new();
+    let mut peers: BTreeMap<String, Peer> = BTreeMap::new();
+    let (mut own_node, mut settings) = (network.context.node.clone(), None);
     let mut listed = false;
     let mut delay = RESYNC_INTERVAL;
     loop {
@@ -61,6 +63,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 change = changes.recv() => change,
                 // Cannot fail, because `network` owns the sender.
                 _ = ipv6_cidrs.changed() => break,
+                Ok(()) = own_node.changed() => if network.settings() == settings { continue } else { break },
                 () = &mut deadline => break,
                 () = shutdown.cancelled() => return,
             };
@@ -73,6 +76,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 Change::Upsert(object) => {
                     let name = meta::name(&object).to_owned();
                     let new = peer(&object).filter(|p| p.node != network.context.config.name);
+                    let new = new.map(|route| Peer::new(route, &object));
                     if new.as_ref() != peers.get(&name) {
                         changed = true;
                         match new {
@@ -90,10 +94,11 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                     .reset(tokio::time::Instant::now() + DEBOUNCE_DELAY);
             }
         }
-        if !listed {
+        settings = network.settings();
+        let Some(settings) = settings.as_ref().filter(|_| listed) else {
             continue;
-        }
-        let list: Vec<PeerRoute> = peers.values().cloned().collect();
+        };
+        let list: Vec<PeerRoute> = peers.values().map(|it| it.route.clone()).collect();
         let mut routes = NodeRoutes::new(network.context.config.internal_ip);
         if let Some((pods, (_, services))) = ipv4 {
             routes = routes.with_ipv4(pods, services);
@@ -102,7 +107,19 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         if let Some(ipv6) = ipv6 {
             routes = routes.with_ipv6(ipv6.pods, ipv6.services);
         }
-        let written = tokio::task::spawn_blocking(move || routes.sync(&list)).await;
+        let (backend, mtu) = (network.backend(settings, &peers).await, settings.mtu);
+        let written = tokio::task::spawn_blocking(move || {
+            routes
+                .with_backend(backend?, mtu)
+                .sync(&list)
+                .map_err(std::io::Error::other)
+        })
+        .await;
+        if matches!(written, Ok(Ok(_))) {
+            network
+                .routed_peers
+                .send_replace(probe::peers(peers.values().map(|it| &it.route)));
+        }
         delay = match written {
             Ok(Ok(report)) if report.failed.is_empty() => {
                 network.set_network_problem("routes", None);

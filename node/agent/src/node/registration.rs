@@ -6,7 +6,7 @@ use crate::devices::registration::remove_expired;
 use crate::host::machine::Machine;
 use crate::images::Images;
 use crate::network::NodeNetwork;
-use crate::node::eviction;
+use crate::node::{allocatable, eviction};
 use crate::security::runtime_class;
 use crate::volumes::VolumeManager;
 use jiff::Timestamp;
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_client::{Change, Informer, InformerOptions, PatchType};
 use trireme_model::typed::{Typed, Written};
 use trireme_model::volumes::DIRECTORY;
-use trireme_model::{kinds, meta};
+use trireme_model::{kinds, meta, pod_network};
 use trireme_node_lifecycle::EventType;
 use trireme_node_lifecycle::eviction::Signal;
 
@@ -67,16 +67,6 @@ fn pressures(reporter: &StatusReporter) -> Pressures {
         disk: has_shortage(&[Signal::Disk, Signal::Inodes]),
         pid: has_shortage(&[Signal::Processes]),
     }
-}
-
-fn quantities(machine: &Machine, reporter: &StatusReporter) -> Value {
-    json!({
-        "cpu": machine.cpus.to_string(),
-        "memory": format!("{}Ki", machine.memory_bytes / 1024),
-        "ephemeral-storage": format!("{}Ki", machine.storage_bytes / 1024),
-        "hugepages-2Mi": "0",
-        "pods": reporter.context.config.max_pods.to_string(),
-    })
 }
 
 fn condition(
@@ -127,7 +117,7 @@ fn status(
 ) -> Value {
     let pressure = pressures(reporter);
     let ready = reporter.network.network_problem();
-    let conditions = [
+    let mut conditions = vec![
         if pressure.memory {
             condition(
                 old,
@@ -197,6 +187,24 @@ fn status(
             Some(problem) => condition(old, "Ready", false, "KubeletNotReady", problem, now),
         },
     ];
+    for name in [pod_network::UNAVAILABLE, pod_network::DEGRADED] {
+        // Other controllers can set `NetworkUnavailable` too, so clear only what this agent has set.
+        let mut present = old
+            .and_then(|it| it["status"]["conditions"].as_array())
+            .into_iter()
+            .flatten();
+        let is_own = present.any(|it| {
+            it["type"] == name
+                && (name == pod_network::DEGRADED || it["reason"] == "PeersUnreachable")
+        });
+        match reporter.network.condition(name) {
+            Some((reason, message)) => {
+                conditions.push(condition(old, name, true, reason, &message, now))
+            }
+            None if is_own => conditions.push(condition(old, name, false, "Resolved", "", now)),
+            None => {}
+        }
+    }
     let mut addresses =
         vec![json!({"type": "InternalIP", "address": reporter.context.config.internal_ip})];
     if let Some(ip) = reporter.network.addresses().second {
@@ -208,8 +216,8 @@ fn status(
     addresses.push(json!({"$patch": "replace"}));
     json!({
         "addresses": addresses,
-        "capacity": quantities(machine, reporter),
-        "allocatable": quantities(machine, reporter),
+        "capacity": allocatable::capacity(machine, &reporter.context.config),
+        "allocatable": allocatable::allocatable(machine, &reporter.context.config),
         "conditions": conditions,
         "runtimeHandlers": runtime_class::HANDLERS.map(|name| json!({
             "name": name,

@@ -7,6 +7,7 @@ use crate::context::metrics;
 use crate::devices::dra;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
+use crate::host::huge_pages;
 use crate::host::{machine, pod_logs};
 use crate::mesh::{ambient, intercept};
 use crate::pod::probe::{self, Target};
@@ -422,6 +423,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
     };
     let (netns, addresses) = network?;
     let sandbox = sandbox?;
+    huge_pages::limit(pod, &sandbox.cgroup_parent).map_err(|error| error.to_string())?;
     hosts::write(&manager.context.config, pod, &addresses, &context.directory)
         .map_err(|error| error.to_string())?;
     Ok(Sandboxed {

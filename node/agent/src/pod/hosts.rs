@@ -144,7 +144,10 @@ fn resolv_conf(config: &AgentConfig, pod: &Pod) -> String {
     let resolv = ResolvConf {
         cluster_domain: config.cluster_domain.clone(),
         server: config.cluster_dns,
-        node: std::fs::read_to_string(&config.resolv_conf).unwrap_or_default(),
+        node: match spec.host_network {
+            Some(true) => std::fs::read_to_string(&config.resolv_conf).unwrap_or_default(),
+            _ => crate::host::resolver::for_pods(&config.resolv_conf, config.cluster_dns),
+        },
     };
     let policy =
         DnsPolicy::parse(spec.dns_policy.as_deref().unwrap_or_default()).unwrap_or_default();

@@ -18,6 +18,7 @@ use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use trireme_model::quantity::Quantity;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -82,6 +83,16 @@ impl Records {
                 });
             }
             create(path).map_err(failed)?;
+        }
+        let capacity = || {
+            Quantity::parse(&volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?.0)
+                .ok()?
+                .value()
+                .try_into()
+                .ok()
+        };
+        if let Some(bytes) = capacity() {
+            super::project_quota::limit(path, bytes).map_err(failed)?;
         }
         if !recorded {
             std::fs::create_dir_all(self.0.join("created")).map_err(failed)?;

@@ -12,6 +12,7 @@ mod local_path;
 mod nfs;
 mod ownership;
 pub(crate) mod payload;
+mod project_quota;
 pub(crate) mod reclaim;
 pub(crate) mod remote;
 
@@ -187,9 +188,20 @@ async fn set_up_local(
         let memory = match source.medium.as_deref().unwrap_or_default() {
             "" => false,
             "Memory" => true,
+            medium if medium.starts_with("HugePages") => {
+                let options = format!(
+                    "mode=0777,pagesize={}",
+                    crate::host::huge_pages::page_size(sources.pod, medium)?
+                );
+                return blocking(move || {
+                    std::fs::create_dir_all(&path)?;
+                    mount_once(&path, "hugetlbfs", &options)
+                })
+                .await;
+            }
             other => {
                 return Err(format!(
-                    "unsupported emptyDir medium {other:?}: omit it or use Memory"
+                    "unsupported emptyDir medium {other:?}: omit it or use Memory or HugePages"
                 ));
             }
         };
@@ -230,19 +242,23 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Res
 
 /// Mounts a tmpfs at the path, unless the path is already a mount point.
 fn mount_tmpfs(path: &Path, limit_bytes: Option<u64>) -> io::Result<()> {
-    if is_mount_point(path)? {
-        return Ok(());
-    }
     let options = match limit_bytes {
         Some(bytes) => format!("size={bytes},mode=0777"),
         None => "mode=0777".to_owned(),
     };
+    mount_once(path, "tmpfs", &options)
+}
+
+fn mount_once(path: &Path, kind: &str, options: &str) -> io::Result<()> {
+    if is_mount_point(path)? {
+        return Ok(());
+    }
     mount(
-        Some("tmpfs"),
+        Some(kind),
         path,
-        Some("tmpfs"),
+        Some(kind),
         MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
-        Some(options.as_str()),
+        Some(options),
     )
     .map_err(io::Error::from)
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::pack::{Content, Entry, Files};
-use super::root::{Root, is_opaque, is_whiteout};
+use crate::root::{Root, is_opaque, is_whiteout};
 
 /// Returns the files that a `RUN` command changed, read from its OverlayFS `upper` directory. `lower` is the rootfs
 /// before the command ran. `mounted` lists the mount points that the runtime created, relative to the rootfs; they are

@@ -9,12 +9,12 @@ use super::Builder;
 use super::copying::{Copier, Owner};
 use super::pack::Files;
 use super::remote::{self, Remote};
-use super::root::Root;
 use super::scratch::{CONTENT, Scratch};
 use super::sources::{MatchedSource, SourceTree, clean};
 use crate::dockerfile::CopyArgs;
 use crate::dockerfile::mode::Mode;
 use crate::dockerfile::pattern::IgnoreRules;
+use crate::root::Root;
 use crate::store::Inner;
 
 /// A self-contained `COPY` or `ADD` operation that can run on a blocking thread. All variables are expanded.

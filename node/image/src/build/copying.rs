@@ -5,10 +5,10 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use super::pack::{Content, Entry, Files};
-use super::root::{FileInfo, Root};
 use super::sources::{MatchedSource, SourceTree, is_excluded};
 use crate::dockerfile::mode::Mode;
 use crate::dockerfile::pattern::IgnoreRules;
+use crate::root::{FileInfo, Root};
 
 /// Modification time of implicitly created directories. It is 1980-01-01, the earliest time that the ZIP format
 /// supports, so that tools do not fail when they add these directories to a ZIP archive.

@@ -14,12 +14,12 @@ use super::cache_mount::{self, CacheMount};
 use super::copying::Copier;
 use super::executor::{RunMount, RunMountSource};
 use super::pack::{self, Files};
-use super::root::Root;
 use super::scratch::{CONTENT, Scratch};
 use super::sources::SourceTree;
 use super::{Builder, run_blocking, ssh_agent};
 use crate::dockerfile::SCRIPT_PATH;
 use crate::dockerfile::mount::{Mount, MountType};
+use crate::root::Root;
 
 /// A mount whose source files have been read. It serializes to its part of the cache key, which includes the content of
 /// neither a secret nor a cache.

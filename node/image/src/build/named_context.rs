@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use super::copying::Owner;
 use super::remote::Remote;
-use super::root::Root;
 use super::scratch::Scratch;
 use super::sources::SourceTree;
 use super::{BuildError, BuildOptions, context};
 use crate::reference::Reference;
+use crate::root::Root;
 use crate::store::Inner;
 
 pub(super) enum NamedContext {

@@ -9,11 +9,12 @@ use std::time::{Duration, SystemTime};
 
 use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, LAST_MODIFIED};
+use trireme_http::{Client, chain};
 
 use super::copying::DEFAULT_MTIME;
 use super::git::Repository;
 use crate::digest::Hashing;
-use crate::registry::{chain, client_builder};
+
 use crate::unpack::MAX_LAYER_BYTES;
 
 pub(super) enum Remote<'a> {
@@ -53,7 +54,8 @@ pub(super) async fn download(
         )
     };
     let unwritable = |error| format!("failed to store the download: {error}");
-    let mut response = request(&url, secrets).await.map_err(failed)?;
+    let client = Client::new(&Default::default()).map_err(|error| error.to_string())?;
+    let mut response = request(&client, &url, secrets).await.map_err(failed)?;
     let mut file = Hashing::new(File::create(path).map_err(unwritable)?);
     while let Some(chunk) = response.chunk().await.map_err(failed)? {
         file.write_all(&chunk).map_err(unwritable)?;
@@ -89,16 +91,12 @@ pub(super) async fn download(
 }
 
 async fn request(
+    client: &Client,
     url: &Url,
     secrets: &BTreeMap<String, Vec<u8>>,
 ) -> reqwest::Result<reqwest::Response> {
-    let client = match client_builder().build() {
-        // Plain HTTP also works on a host without a CA bundle.
-        Err(_) if url.scheme() == "http" => client_builder().tls_certs_only([]).build(),
-        built => built,
-    };
     let secret = |kind| secrets.get(&format!("HTTP_AUTH_{kind}_{}", url.host_str()?));
-    let mut request = client?.get(url.clone());
+    let mut request = client.downloads.get(url.clone());
     if let Some(header) = secret("HEADER") {
         request = request.header(AUTHORIZATION, header.trim_ascii());
     } else if let Some(token) = secret("TOKEN") {

@@ -4,8 +4,8 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use super::copying::Owner;
-use super::root::{FileInfo, Root};
 use crate::dockerfile::pattern::{self, IgnoreRules};
+use crate::root::{FileInfo, Root};
 
 /// Maximum number of paths that a pattern may match. The limit is needed because, in a tree with symlinks to a parent
 /// directory, every `*/` in the pattern multiplies the number of matches.

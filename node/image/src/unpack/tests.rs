@@ -54,7 +54,7 @@ impl Layer {
 
     fn unpack(&mut self, root: &Path) -> Result<u64, ImageError> {
         self.0.finish().expect("finish");
-        unpack(self.0.get_ref().as_slice(), root, "test")
+        unpack(self.0.get_ref().as_slice(), root, "test").map(|it| it.bytes)
     }
 }
 
@@ -78,7 +78,11 @@ fn file_metadata_is_preserved() {
             h.set_mode(0o4755);
             h.set_gid(7);
         })
-        .entry(EntryType::Link, "tmp/hard", "tmp/file", b"")
+        .entry_with(EntryType::Link, "tmp/hard", "tmp/file", b"", |h| {
+            h.set_mode(0o4755);
+            h.set_uid(70000);
+            h.set_gid(7);
+        })
         .entry(EntryType::Symlink, "absolute", "/tmp/file", b"")
         .entry(EntryType::Fifo, "pipe", "", b"")
         .entry_with(EntryType::Char, "null", "", b"", |h| {
@@ -107,7 +111,7 @@ fn file_metadata_is_preserved() {
             .mode()
             & 0o7777
     };
-    assert_eq!((mode(""), mode("tmp"), mode("a")), (0o751, 0o1777, 0o755));
+    assert_eq!((mode(""), mode("tmp"), mode("a")), (0o755, 0o1777, 0o755));
     assert_eq!(
         fs::metadata(root.join("tmp")).expect("directory").mtime(),
         1_000_000
@@ -309,7 +313,9 @@ fn unterminated_archives_are_accepted() {
     let mut layer = Layer::new();
     layer.entry(EntryType::Regular, "file", "", b"abc");
     layer.0.finish().expect("finish");
-    let bytes = unpack(&layer.0.get_ref()[..515], root.path(), "abc").expect("unpack");
+    let bytes = unpack(&layer.0.get_ref()[..515], root.path(), "abc")
+        .expect("unpack")
+        .bytes;
     assert_eq!(bytes, 3);
     assert_eq!(fs::read(root.path().join("file")).expect("file"), b"abc");
 }

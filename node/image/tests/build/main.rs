@@ -5,6 +5,7 @@ mod remote;
 #[path = "../support/mod.rs"]
 mod support;
 mod syntax;
+mod tar_formats;
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};

@@ -92,16 +92,21 @@ pub fn release_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
 pub struct Server {
     address: SocketAddr,
     tasks: Vec<JoinHandle<()>>,
+    upstreams: watch::Sender<Vec<SocketAddr>>,
 }
 
 struct Shared {
     snapshot: watch::Receiver<Arc<Snapshot>>,
-    upstreams: Vec<SocketAddr>,
+    upstreams: watch::Receiver<Vec<SocketAddr>>,
     forwarded: Semaphore,
     rotation: AtomicUsize,
 }
 
 impl Shared {
+    fn upstreams(&self) -> Vec<SocketAddr> {
+        self.upstreams.borrow().clone()
+    }
+
     fn resolve_locally(&self, request: &DnsRequest) -> Option<Message> {
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let snapshot = self.snapshot.borrow().clone();
@@ -124,9 +129,10 @@ impl Server {
             let tcp = TcpListener::bind(config.address).await.map_err(failed)?;
             let address = tcp.local_addr().map_err(failed)?;
             let udp = UdpSocket::bind(address).await.map_err(failed)?;
+            let upstreams = watch::Sender::new(config.upstreams);
             let shared = Arc::new(Shared {
                 snapshot,
-                upstreams: config.upstreams,
+                upstreams: upstreams.subscribe(),
                 forwarded: Semaphore::new(MAX_FORWARDED),
                 rotation: AtomicUsize::new(0),
             });
@@ -134,8 +140,16 @@ impl Server {
                 tokio::spawn(serve_udp(Arc::new(udp), shared.clone())),
                 tokio::spawn(serve_tcp(tcp, shared)),
             ];
-            Ok(Server { address, tasks })
+            Ok(Server {
+                address,
+                tasks,
+                upstreams,
+            })
         })
+    }
+
+    pub fn set_upstreams(&self, upstreams: Vec<SocketAddr>) {
+        self.upstreams.send_replace(upstreams);
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -369,7 +383,8 @@ async fn forward(shared: &Shared, request: DnsRequest, udp_bytes: Option<usize>)
             encode_truncated(response, limit)
         }
         None => {
-            match upstream::exchange(&shared.upstreams, &request.bytes, udp_bytes.is_none()).await {
+            match upstream::exchange(&shared.upstreams(), &request.bytes, udp_bytes.is_none()).await
+            {
                 // Relay the response unchanged unless it exceeds the client's size limit.
                 Some(answer) if answer.len() <= limit => answer,
                 Some(answer) => match Message::from_vec(&answer) {
@@ -393,7 +408,7 @@ async fn resolve_alias(
     query.metadata.recursion_desired = true;
     query.add_query(hickory_proto::op::Query::query(target, kind));
     let answer = match query.to_vec() {
-        Ok(bytes) => upstream::exchange(&shared.upstreams, &bytes, false).await,
+        Ok(bytes) => upstream::exchange(&shared.upstreams(), &bytes, false).await,
         Err(_) => None,
     };
     let answer = answer.and_then(|answer| Message::from_vec(&answer).ok());

@@ -356,12 +356,16 @@ pub(super) fn script<A: Address>(
         true => format!("\t\t{marked} ip daddr != {cluster_cidr} masquerade\n"),
         false => String::new(),
     };
+    let tunnels = format!(
+        "{{ {VXLAN_INTERFACE:?}, {:?} }}",
+        crate::wireguard::INTERFACE
+    );
     let return_mark = format!("meta mark set meta mark | {:#x}", return_path::MARK);
     // Match packets that enter the VXLAN tunnel with a source address that is neither a pod address nor this node's
     // primary address. The peer node would not send the replies to such packets back through the tunnel, because it
     // does so only for those two kinds of address.
     let unroutable_source =
-        format!("oifname \"{VXLAN_INTERFACE}\" ip saddr != {cluster_cidr} ip saddr != {node_ip}");
+        format!("oifname {tunnels} ip saddr != {cluster_cidr} ip saddr != {node_ip}");
     // The `pod_leaks` chain drops packets that would leave the cluster network while still carrying a pod address. This
     // can happen in two ways: a packet that conntrack considers invalid bypasses NAT, or a packet that is addressed to
     // a deleted pod follows the default route.
@@ -386,7 +390,7 @@ pub(super) fn script<A: Address>(
 \t}}
 \tchain return_path {{
 \t\ttype filter hook prerouting priority -150; policy accept;
-\t\tiifname \"{VXLAN_INTERFACE}\" ip daddr {pod_cidr} {return_mark}
+\t\tiifname {tunnels} ip daddr {pod_cidr} {return_mark}
 \t\tct direction reply ct original ip daddr {pod_cidr} {return_mark}
 \t}}
 \tchain pod_leaks {{

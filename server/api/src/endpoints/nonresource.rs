@@ -5,6 +5,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use serde_json::{Value, json};
 use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_model::aggregation::documents;
+use trireme_model::daemon::Maintenance;
 use trireme_model::kinds::Kinds;
 use trireme_model::status::Status;
 use trireme_model::{discovery, openapi};
@@ -62,6 +63,19 @@ pub(crate) async fn serve(
         // Liveness ignores the health verdict, because restarting the server resolves none of its problems.
         Route::Health { ready: false } => Ok(health(request, &[Check::Store], &Health::default())),
         Route::Version => json(version()),
+        Route::Maintenance => {
+            let action = Maintenance::of(request.method().as_str(), request.uri().path());
+            let (serve, action) = handler
+                .maintenance
+                .get()
+                .copied()
+                .zip(action)
+                .ok_or_else(missing)?;
+            let result = tokio::task::spawn_blocking(move || serve(action))
+                .await
+                .unwrap_or_else(|error| Err(error.into()));
+            json(result.map_err(|error| Status::internal(error.to_string()))?)
+        }
         Route::Metrics => {
             let mut text = handler.metrics.render(handler.registry.store.replica())
                 + &handler.flow_control.render();
@@ -242,7 +256,7 @@ fn version() -> Value {
         "buildDate": "1970-01-01T00:00:00Z",
         "goVersion": "",
         "compiler": "rustc",
-        "platform": concat!("linux/", "amd64"),
+        "platform": if cfg!(target_arch = "aarch64") { "linux/arm64" } else { "linux/amd64" },
     })
 }
 

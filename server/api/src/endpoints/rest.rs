@@ -291,7 +291,9 @@ async fn serve_nonresource(
         let attributes = RequestInfo::non_resource(request).attributes();
         handler.registry.authorizer.check(identity, &attributes)?;
     }
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+    if !matches!(*request.method(), Method::GET | Method::HEAD)
+        && !matches!(route, Route::Maintenance)
+    {
         return Err(Status::method_not_allowed_here());
     }
     Params::parse(request.uri().query()).check_timeout()?;

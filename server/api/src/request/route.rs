@@ -91,6 +91,7 @@ pub(crate) enum Route {
         ready: bool,
     },
     Version,
+    Maintenance,
     Metrics,
     /// The results of the health checks, as metrics.
     HealthMetrics,
@@ -176,6 +177,7 @@ pub(crate) fn parse(kinds: &Kinds, path: &str) -> Result<Route, Status> {
         }
         ["readyz", check @ ..] if is_health_check(check) => Ok(Route::Health { ready: true }),
         ["version"] => Ok(Route::Version),
+        ["maintenance", _] => Ok(Route::Maintenance),
         ["metrics"] => Ok(Route::Metrics),
         ["metrics", "slis"] => Ok(Route::HealthMetrics),
         [".well-known", "openid-configuration"] => Ok(Route::TokenDiscovery),

@@ -113,6 +113,7 @@ impl Api {
             metrics,
             limits: config.limits,
             server_address: config.server_addresses.first().copied(),
+            maintenance: Default::default(),
         });
         Ok(Arc::new(Api {
             handler,
@@ -155,6 +156,11 @@ impl Api {
     /// Runs expensive requests and cache updates on `executor` instead of the runtime. Only the first call has an effect.
     pub fn offload_to(&self, executor: Arc<dyn Executor>) {
         self.registry().store.offloader().enable(executor);
+    }
+
+    /// Serves `/maintenance/`. Only the first call has an effect.
+    pub fn serve_maintenance(&self, handler: trireme_model::daemon::MaintenanceHandler) {
+        self.handler.maintenance.set(handler).ok();
     }
 
     /// Returns the kinds that are currently served.

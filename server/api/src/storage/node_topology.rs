@@ -6,7 +6,8 @@
 use trireme_model::{Value, meta};
 use trireme_state::{Event, EventKind};
 
-const FIELDS: [&str; 6] = [
+const FIELDS: [&str; 7] = [
+    "/metadata/annotations/trireme.dev~1wireguard-key",
     "/metadata/deletionTimestamp",
     "/metadata/labels",
     "/spec/podCIDR",

@@ -30,6 +30,7 @@ pub(crate) struct NodeIpamController {
     pub cluster_cidr: String,
     pub additional_cidrs: Vec<IpRange>,
     pub node_prefix: u8,
+    pub annotations: Vec<(&'static str, String)>,
     /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
     pub ipv6: Option<Ipv6>,
 }
@@ -103,6 +104,10 @@ impl NodeIpamController {
         let mut further = self.cluster_cidrs().skip(1);
         let is_complete = !node_cidrs.is_empty()
             && is_annotated
+            && self
+                .annotations
+                .iter()
+                .all(|(name, value)| annotations.and_then(|all| all.get(*name)) == Some(value))
             && self.missing_annotation(node).is_none()
             && further.all(|(cidr, _)| has_family(&node_cidrs, &cidr));
         !is_complete && node.metadata.deletion_timestamp.is_none()
@@ -204,6 +209,9 @@ impl Controller for NodeIpamController {
             if let Some(cidrs) = self.missing_annotation(node) {
                 patch["metadata"]["annotations"][ADDITIONAL_CIDRS_ANNOTATION] = cidrs.into();
             }
+            for (name, value) in &self.annotations {
+                patch["metadata"]["annotations"][name] = value.as_str().into();
+            }
             let mut intent = Intent::new(
                 NAME,
                 format!("node {name} needs a pod CIDR"),
@@ -264,6 +272,7 @@ mod tests {
             let ranges = NodeIpamController {
                 cluster_cidr: cluster_cidr.to_owned(),
                 additional_cidrs: Vec::new(),
+                annotations: Vec::new(),
                 node_prefix: 24,
                 ipv6: ipv6.parse().ok(),
             };

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::Replica;
 
-use super::{Backup, Header};
+use super::{Backup, Bucket, Header};
 use crate::directory::Identity;
 use crate::secrets::root::Root;
 
@@ -35,6 +35,8 @@ pub struct Schedule {
     pub interval: Duration,
     /// Number of this server's backups to keep; older ones are deleted.
     pub keep: usize,
+    /// Also receives the backups, in a folder that is named after the cluster's ID.
+    pub bucket: Option<Bucket>,
     /// Omit the encryption key for Secrets from the backups.
     pub without_key: bool,
 }
@@ -66,6 +68,19 @@ impl Schedule {
             schedule: self.clone(),
             server: identity.name.clone(),
             cluster_id,
+        };
+        // With a bucket, a backup counts once it is uploaded. An outage of the bucket must not affect the local series.
+        let (last_backup, _uploads) = match self.bucket.clone() {
+            Some(bucket) => {
+                let (written, receiver) = watch::channel(None);
+                let task =
+                    tokio::spawn(series.clone().keep_uploading(bucket, receiver, last_backup));
+                (
+                    written,
+                    Some(tokio_util::task::AbortOnDropHandle::new(task)),
+                )
+            }
+            None => (last_backup, None),
         };
         last_backup.send_replace(series.newest_time());
         let mut delay = series.time_until_next();
@@ -116,6 +131,71 @@ struct Series {
 }
 
 impl Series {
+    async fn keep_uploading(
+        self,
+        bucket: Bucket,
+        mut written: watch::Receiver<Option<SystemTime>>,
+        uploaded: watch::Sender<Option<SystemTime>>,
+    ) {
+        while written.changed().await.is_ok() {
+            let Some(time) = *written.borrow_and_update() else {
+                continue;
+            };
+            match self.upload_newest(&bucket).await {
+                Ok(()) => _ = uploaded.send_replace(Some(time)),
+                Err(error) => {
+                    tracing::error!(
+                        error = format!("{error:#}"),
+                        "failed to upload a backup; retrying"
+                    );
+                    tokio::time::sleep(self.schedule.interval.min(RETRY_INTERVAL)).await;
+                    written.mark_changed();
+                }
+            }
+        }
+    }
+
+    /// Uploads the newest backup unless the bucket has it, and then deletes this server's oldest uploads.
+    async fn upload_newest(&self, bucket: &Bucket) -> anyhow::Result<()> {
+        let path = self
+            .list()?
+            .pop()
+            .ok_or(io::Error::from(ErrorKind::NotFound))?;
+        let folder = format!("{}/", self.cluster_id);
+        let name = format!("{folder}{}", path.file_name().unwrap_or_default().display());
+        let mut older = bucket.list(&folder).await?;
+        if older.iter().all(|it| it.name != name) {
+            bucket.upload(&path, &name).await?;
+            tracing::info!(name, "uploaded a backup");
+        }
+        older.retain(|it| {
+            it.name != name
+                && it
+                    .name
+                    .strip_prefix(&folder)
+                    .is_some_and(|file| self.is_own_name(file))
+        });
+        for object in older.iter().rev().skip(self.schedule.keep - 1) {
+            if let Err(error) = bucket.delete(&object.name).await {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to delete old backups from the bucket"
+                );
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_own_name(&self, file: &str) -> bool {
+        let time = || {
+            file.strip_prefix(&self.server)?
+                .strip_prefix('-')?
+                .strip_suffix(EXTENSION)
+        };
+        time().is_some_and(|time| time.len() == TIME_BYTES && !time.contains('-'))
+    }
+
     /// Writes a backup and verifies it. Older backups are deleted only after the verification succeeds.
     fn add(
         &self,
@@ -197,12 +277,7 @@ impl Series {
         for entry in std::fs::read_dir(&self.schedule.directory)? {
             let entry = entry?;
             let (file, path) = (entry.file_name(), entry.path());
-            let time = file.to_str().and_then(|file| {
-                file.strip_prefix(&self.server)?
-                    .strip_prefix('-')?
-                    .strip_suffix(EXTENSION)
-            });
-            if time.is_some_and(|time| time.len() == TIME_BYTES && !time.contains('-'))
+            if file.to_str().is_some_and(|it| self.is_own_name(it))
                 && path.is_file()
                 && Header::read(&path).is_ok_and(|header| header.scheduled_by == self.cluster_id)
             {
@@ -223,6 +298,7 @@ mod tests {
     fn series(directory: &Path, server: &str, cluster_id: &str) -> Series {
         Series {
             schedule: Schedule {
+                bucket: None,
                 directory: directory.to_owned(),
                 interval: Duration::from_secs(3600),
                 keep: 2,

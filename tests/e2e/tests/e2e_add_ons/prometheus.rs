@@ -174,6 +174,9 @@ fn rule_groups() -> Result<Vec<Value>> {
                 .unwrap_or_default(),
         );
     }
+    groups
+        .iter_mut()
+        .for_each(|it| it["interval"] = "2s".into());
     let rules = groups
         .iter_mut()
         .filter_map(|it| it["rules"].as_array_mut())
@@ -213,7 +216,7 @@ pub fn check(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
     let mut pod = fixture.writer("filler");
     pod["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"] = "small".into();
     pod["spec"]["containers"][0]["command"][2] =
-        "cat /dev/zero > /data/full; while true; do true; done".into();
+        "busybox dd if=/dev/zero of=/tmp/io bs=4k count=9 oflag=direct; cat /dev/zero > /data/full; while true; do true; done".into();
     fixture.kubectl.apply(&pod.to_string())?;
 
     let directory = cluster.scratch().join("prometheus");

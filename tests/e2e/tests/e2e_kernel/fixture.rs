@@ -21,6 +21,7 @@ pub struct Fixture {
     pub machine: Machine,
     pub kubectl: Kubectl,
     image: String,
+    pub token: String,
     _server: Process,
     _registry: Registry,
     // The fixture's temporary directory. This field is declared last, so that the directory is removed only after the
@@ -72,6 +73,7 @@ impl Fixture {
             kubectl,
             machine,
             image,
+            token,
             _server: server,
             _registry: registry,
             _scratch: scratch,

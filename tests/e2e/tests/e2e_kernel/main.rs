@@ -7,7 +7,9 @@ mod cgroups;
 mod fixture;
 mod machine;
 mod nfs;
+mod resources;
 mod selinux;
+mod wireguard;
 
 use std::time::Instant;
 
@@ -35,6 +37,20 @@ fn with_selinux() -> Result<()> {
         "lsm=selinux",
         selinux::ENFORCE,
         &[("SELinux", selinux::check_all)],
+    )
+}
+
+#[test]
+#[ignore = "boots a kernel in an emulator, which takes minutes"]
+fn with_wireguard_and_quotas() -> Result<()> {
+    run_on_emulated_node(
+        "hugepages=8",
+        "",
+        &[
+            ("huge pages", resources::huge_pages),
+            ("volume sizes", resources::volume_sizes),
+            ("WireGuard", wireguard::check_all),
+        ],
     )
 }
 

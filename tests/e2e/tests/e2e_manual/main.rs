@@ -2,15 +2,13 @@
 //! machines that run systemd, and executes the manual's commands in order. It then advances the machines' clocks by
 //! years to test certificate renewal.
 
-mod page;
-
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use e2e::isolation::in_private_network;
 use e2e::machine::{Rack, package};
+use e2e::manual::{Block, Page};
 use e2e::{Kubectl, eventually};
-use page::{Block, Page};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -208,6 +206,9 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
         }
     }
 
+    check_upgrade_command(runner, &read("operations/upgrades.md")?)?;
+    check_virtual_ip(runner, &read("operations/api-endpoint.md")?)?;
+
     // Check that Trireme's systemd services start automatically after a clean reboot and after a power failure.
     runner.rack.reboot("s1")?;
     runner.rack.cut_power("s2")?;
@@ -278,6 +279,69 @@ fn run_manual(runner: &mut ManualRunner) -> Result<()> {
                 },
             )?;
         }
+    }
+    Ok(())
+}
+
+fn check_upgrade_command(runner: &mut ManualRunner, page: &Page) -> Result<()> {
+    let blocks = page.section("Drive an upgrade with one command")?;
+    runner.run_block(&blocks[0])?;
+    // The node cannot start again, so the upgrade must stop there.
+    runner
+        .rack
+        .run("n1", "echo 'misspelled: 1' > /etc/trireme/config.yaml")?;
+    let output = runner.rack.run(
+        "s1",
+        "! trireme upgrade --settle-seconds 1 --timeout-seconds 20 2>&1",
+    )?;
+    ensure!(
+        output.contains("[3/4] server/") && output.contains("stopped at node/n1"),
+        "{output}"
+    );
+    runner.rack.run("n1", "journalctl -u trireme-node | grep -q misspelled; rm /etc/trireme/config.yaml; systemctl start trireme-node")?;
+    runner.wait_until_healthy("the node is back", 3)?;
+    runner.rack.run("n1", &blocks[0].script)?;
+    let output = runner.run_block(&blocks[1])?;
+    ensure!(
+        output.contains("[1/1] node/n1") && output.contains("All machines"),
+        "{output}"
+    );
+    Ok(())
+}
+
+fn check_virtual_ip(runner: &mut ManualRunner, page: &Page) -> Result<()> {
+    runner.run_blocks(&page.section("Add a virtual IP")?)?;
+    let request = "curl -fsS -m 1 --cacert /var/lib/trireme/node/tls/ca.pem \
+        --resolve api.example.com:6443:192.0.2.10 https://api.example.com:6443/readyz";
+    // s1 announces the address. It must move both if s1 freezes and if s1 loses the other servers.
+    let isolate = "nft 'add table cut; add chain cut input { type filter hook input priority 0; }; \
+        add rule cut input ip saddr 192.0.2.12-192.0.2.13 drop'";
+    for (fault, repair) in [
+        (
+            "systemctl kill -s STOP trireme-server",
+            "systemctl kill -s CONT trireme-server",
+        ),
+        (isolate, "nft delete table cut"),
+    ] {
+        let own = runner.rack.run(
+            "s1",
+            "ip -o link show eth0 | grep -o 'ether [^ ]*' | cut -c 7-",
+        )?;
+        eventually("s1 serves the virtual IP", TIMEOUT, || {
+            runner.rack.run(
+                "n1",
+                &format!("{request}; ip neigh show 192.0.2.10 | grep {own}"),
+            )
+        })?;
+        runner.rack.run("s1", fault)?;
+        eventually("another server has it", TIMEOUT, || {
+            runner.rack.run(
+                "n1",
+                &format!("{request}; ip neigh show 192.0.2.10 | grep -v {own}"),
+            )
+        })?;
+        runner.rack.run("s1", repair)?;
+        runner.wait_until_healthy("s1 is back", 3)?;
     }
     Ok(())
 }

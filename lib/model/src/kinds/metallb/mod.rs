@@ -11,6 +11,8 @@ use crate::selector::LabelSelector;
 use crate::status::FieldError;
 use crate::validate::items;
 
+pub(super) mod bgpadvertisement;
+pub(super) mod bgppeer;
 pub(super) mod ipaddresspool;
 pub(super) mod l2advertisement;
 

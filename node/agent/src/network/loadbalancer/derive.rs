@@ -89,7 +89,7 @@ pub(super) struct Assignment {
 pub(super) struct Owner {
     pub key: (String, String),
     /// True for `externalTrafficPolicy: Local`.
-    local: bool,
+    pub local: bool,
 }
 
 /// Returns all load balancer IPs allocated from pools, with their Services.

@@ -2,8 +2,10 @@
 //! announce, and runs the thread that announces them with ARP.
 
 mod announcer;
+pub(crate) mod bgp;
 mod derive;
 mod message;
+pub(crate) mod virtual_ip;
 
 use crate::network::NodeNetwork;
 use announcer::{Announcer, AnnouncerEvent};
@@ -74,17 +76,12 @@ fn apply_change<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool
     }
 }
 
-/// Waits until the API server serves L2Advertisements. API servers that run older Trireme releases do not serve this
+/// Waits until the API server serves a kind. API servers that run older Trireme releases do not serve this
 /// resource.
-async fn wait_until_served(network: &NodeNetwork) {
+async fn wait_until_served(network: &NodeNetwork, kind: &kinds::Kind) {
     let options = ListOptions::default();
-    while let Err(error) = network
-        .context
-        .client
-        .list(kinds::L2_ADVERTISEMENT, &options)
-        .await
-    {
-        tracing::debug!(%error, "failed to list L2Advertisements");
+    while let Err(error) = network.context.client.list(kind, &options).await {
+        tracing::debug!(%error, "failed to list a load balancer resource");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
@@ -133,7 +130,7 @@ impl LinkCache {
 /// can announce.
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     tokio::select! {
-        () = wait_until_served(&network) => {}
+        () = wait_until_served(&network, kinds::L2_ADVERTISEMENT) => {}
         () = shutdown.cancelled() => return,
     }
     // Address pools and the election protocol support only IPv4.

@@ -355,9 +355,13 @@ async fn sync_rules_loop(
                     match result {
                         Ok(conflicts) => {
                             network.set_network_problem("rules", None);
-                            network
+                            if network
                                 .rules_synced_at
-                                .send_replace(Some(trireme_client::now()));
+                                .send_replace(Some(trireme_client::now()))
+                                .is_none()
+                            {
+                                crate::host::conntrack::ensure_size(config.conntrack_max_per_core);
+                            }
                             view.trigger_times.observe(&mut observed_changes);
                             for conflict in conflicts {
                                 tracing::warn!(conflict, "skipped a conflicting Service rule");

@@ -7,7 +7,7 @@ use crate::host::checkpoint::PodDirectory;
 use crate::host::kubelet_dir::driver_path;
 use crate::volumes::claim::{ResolvedVolume, resolved};
 use crate::volumes::remote::{Entry, Remote};
-use crate::volumes::{VolumeManager, blocking, volumes};
+use crate::volumes::{VolumeManager, blocking, project_quota, volumes};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde_json::Value;
 use std::sync::Arc;
@@ -33,7 +33,9 @@ pub(crate) fn watch_claims(manager: &Arc<VolumeManager>, pod: &Pod) {
         let claim = claim_of(pod.metadata.name.as_deref().unwrap_or_default(), volume);
         let entry = Entry::read(&directory, &volume.name).filter(|it| it.record.is_mounted());
         let Some(claim) = claim else { continue };
-        let is_local = resolved(&directory, &volume.name).is_some_and(|it| it.device.is_some());
+        let is_local = resolved(&directory, &volume.name)
+            .as_ref()
+            .is_some_and(is_resized_by_node);
         if is_local || entry.is_some_and(|it| matches!(it.record.remote, Remote::Driver(_))) {
             let namespace = pod.metadata.namespace.clone().unwrap_or_default();
             let key = (uid.clone(), volume.name.clone());
@@ -76,7 +78,7 @@ async fn watch_claim(
     let kind = kinds::PERSISTENT_VOLUME_CLAIM;
     let (_informer, mut changes) = Informer::start(manager.context.client.clone(), kind, options);
     let directory = PodDirectory::new(&manager.context.config.data, &key.0);
-    let local = resolved(&directory, &key.1).filter(|it| it.device.is_some());
+    let local = resolved(&directory, &key.1).filter(is_resized_by_node);
     let mut due: Option<Value> = None;
     let mut backoff = INITIAL_BACKOFF;
     loop {
@@ -84,7 +86,9 @@ async fn watch_claim(
             change = changes.recv() => match change {
                 Some(Change::Upsert(claim)) => {
                     let typed = PersistentVolumeClaim::read(claim.clone());
-                    let is_due = match local {
+                    let is_due = match &local {
+                        // The controller reports a directory's new capacity at once, so any change can require a new quota.
+                        Some(volume) if volume.device.is_none() => true,
                         Some(_) => storage_bytes(&claim["spec"]["resources"]["requests"]) > storage_bytes(&claim["status"]["capacity"]),
                         None => typed.is_ok_and(|it| needs_node_expansion(&it)),
                     };
@@ -178,6 +182,11 @@ async fn expand_volume(
     report_expanded(manager, snapshot, claim, &capacity).await
 }
 
+fn is_resized_by_node(volume: &ResolvedVolume) -> bool {
+    volume.device.is_some()
+        || (volume.local_volume.is_some() && project_quota::is_limited(&volume.path))
+}
+
 fn storage_bytes(resources: &Value) -> Option<i128> {
     Some(
         trireme_model::quantity::Quantity::parse(resources["storage"].as_str()?)
@@ -186,7 +195,8 @@ fn storage_bytes(resources: &Value) -> Option<i128> {
     )
 }
 
-/// Grows the file system of a local device. Returns false until an administrator has raised the PersistentVolume's capacity.
+/// Raises the quota of a directory, or grows the file system of a device.
+/// For a device, returns false until an administrator has raised the PersistentVolume's capacity.
 async fn expand_local_volume(
     manager: &VolumeManager,
     snapshot: &PodSnapshot,
@@ -200,6 +210,14 @@ async fn expand_local_volume(
         .get(kinds::PERSISTENT_VOLUME, "", name)
         .await;
     let capacity = persistent.map_err(|error| error.to_string())?["spec"]["capacity"].take();
+    if volume.device.is_none() {
+        let bytes = storage_bytes(&capacity)
+            .and_then(|it| it.try_into().ok())
+            .ok_or("the PersistentVolume has no capacity")?;
+        return blocking(move || project_quota::limit(&volume.path, bytes))
+            .await
+            .map(|()| true);
+    }
     if storage_bytes(&capacity) <= storage_bytes(&claim["status"]["capacity"]) {
         return Ok(false);
     }

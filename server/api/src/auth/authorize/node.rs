@@ -79,8 +79,12 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                     || request.name == node && (writes || matches!(request.verb, "get" | "delete")))
         }
         ("node.k8s.io", "runtimeclasses", "") => reads,
-        // Nodes need these objects to announce LoadBalancer IPs in L2 mode.
-        ("metallb.io", "ipaddresspools" | "l2advertisements", "") => reads,
+        // Nodes need these objects to announce LoadBalancer IPs.
+        (
+            "metallb.io",
+            "ipaddresspools" | "l2advertisements" | "bgppeers" | "bgpadvertisements",
+            "",
+        ) => reads,
         ("", "secrets", "") => {
             reads
                 && (is_referenced(graph, node, request, ReferenceKind::Secret)

@@ -53,7 +53,10 @@ async fn connect_and_get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<V
     if host.is_empty() || uri.scheme_str() != Some("https") {
         return Err("the URL must use https and have a host".to_owned());
     }
-    let stream = node_client::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?;
+    let stream = match trireme_http::connect_through_proxy(&uri).await {
+        Some(tunnel) => tunnel.map_err(|error| error.to_string())?,
+        None => node_client::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?,
+    };
     let sender = node_client::handshake(node_client::tls(tls, host, stream).await?).await?;
     Ok(get_json(sender, &uri).await?.0)
 }

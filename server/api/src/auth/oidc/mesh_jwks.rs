@@ -46,6 +46,11 @@ impl MeshJwksClient {
                     .map_err(|status| status.message.to_string())?;
                 return fetch_over(stream, host, &uri).await;
             }
+            if !host.parse().is_ok_and(is_local_address)
+                && let Some(tunnel) = trireme_http::connect_through_proxy(&uri).await
+            {
+                return fetch_over(tunnel.map_err(|error| error.to_string())?, host, &uri).await;
+            }
             let found: Vec<_> = tokio::net::lookup_host((host, port))
                 .await
                 .map_err(|error| format!("lookup {host}: {error}"))?

@@ -176,7 +176,7 @@ fn delegate_to(provisioner: &str, claim: &PersistentVolumeClaim, plan: &mut Plan
     record_event(normal(claim, "ExternalProvisioning", message), plan);
 }
 
-/// Expands a volume. A local-path directory has no size limit, so its PV's capacity is raised immediately. Other
+/// Expands a volume. The capacity of a local-path PV is raised immediately, and its node adjusts any quota. Other
 /// volumes wait for an external resizer.
 pub(super) fn expand(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Plan) {
     if annotation(&volume.metadata, PROVISIONED_BY) != Some(LOCAL_PATH) {

@@ -1,0 +1,29 @@
+//! The server that shares this node's machine, if there is one.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use trireme_server::Identity;
+
+use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
+
+/// Returns the API address of the server in the default data directory, if it has the node's address.
+pub(super) fn address(node: IpAddr) -> Option<String> {
+    let identity: Identity = serde_json::from_slice(
+        &std::fs::read(Path::new(SERVER_DIRECTORY).join("server.json")).ok()?,
+    )
+    .ok()?;
+    Some(identity.api_address).filter(|it| it.parse().is_ok_and(|it: SocketAddr| it.ip() == node))
+}
+
+/// Creates a node token that is valid for an hour.
+pub(super) async fn create_token() -> Result<String> {
+    let server = ClusterFlags {
+        data: Some(SERVER_DIRECTORY.into()),
+        ..ClusterFlags::default()
+    };
+    crate::token::create(&server.connect()?, true, 1)
+        .await
+        .context("failed to get a join token from the server on this machine")
+}

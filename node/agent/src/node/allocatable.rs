@@ -1,0 +1,90 @@
+//! Node allocatable: the machine's capacity, less the reserved resources and the eviction thresholds.
+
+use crate::config::{AgentConfig, Reserved};
+use crate::host::huge_pages;
+use crate::host::machine::{self, Machine};
+use serde_json::{Value, json};
+use trireme_container::{Cgroup, Limits};
+use trireme_model::quantity::Quantity;
+use trireme_node_lifecycle::eviction::Signal;
+
+impl Reserved {
+    /// Returns the default for a machine that also runs a server: a quarter of it, up to one CPU and 2 GiB.
+    pub fn for_server() -> Reserved {
+        let machine = Machine::read("/".as_ref());
+        Reserved {
+            cpu_millis: (machine.cpus * 250).min(1000),
+            memory_bytes: (machine.memory_bytes / 4).min(2 << 30),
+            storage_bytes: 0,
+        }
+    }
+
+    /// Applies a setting such as `cpu=500m`. Returns `None` if it is invalid, or reserves all CPUs or all memory.
+    pub fn with(mut self, setting: &str) -> Option<Reserved> {
+        let (name, amount) = setting.trim().split_once('=')?;
+        let amount = Quantity::parse(amount).ok()?;
+        match name {
+            "cpu" => self.cpu_millis = amount.milli().try_into().ok()?,
+            "memory" => self.memory_bytes = amount.value().try_into().ok()?,
+            "ephemeral-storage" => self.storage_bytes = amount.value().try_into().ok()?,
+            _ => return None,
+        }
+        let machine = Machine::read("/".as_ref());
+        (self.cpu_millis < machine.cpus * 1000 && self.memory_bytes < machine.memory_bytes)
+            .then_some(self)
+    }
+}
+
+fn quantities(machine: &Machine, config: &AgentConfig, less: Reserved) -> Value {
+    let cpu = (machine.cpus * 1000).saturating_sub(less.cpu_millis);
+    let mut all = json!({
+        "cpu": if cpu.is_multiple_of(1000) { (cpu / 1000).to_string() } else { format!("{cpu}m") },
+        "memory": format!("{}Ki", machine.memory_bytes.saturating_sub(less.memory_bytes) / 1024),
+        "ephemeral-storage": format!("{}Ki", machine.storage_bytes.saturating_sub(less.storage_bytes) / 1024),
+        "hugepages-2Mi": "0",
+        "pods": config.max_pods.to_string(),
+    });
+    for pool in huge_pages::pools() {
+        all[pool.resource()] = match pool.total_bytes {
+            0 => "0".into(),
+            bytes => format!("{}Ki", bytes / 1024).into(),
+        };
+    }
+    all
+}
+
+pub(super) fn capacity(machine: &Machine, config: &AgentConfig) -> Value {
+    quantities(machine, config, Reserved::default())
+}
+
+pub(super) fn allocatable(machine: &Machine, config: &AgentConfig) -> Value {
+    let mut less = config.reserved;
+    less.memory_bytes += huge_pages::pools()
+        .iter()
+        .map(|it| it.total_bytes)
+        .sum::<u64>();
+    less.memory_bytes = less.memory_bytes.saturating_add(
+        config
+            .eviction
+            .minimum(Signal::Memory, machine.memory_bytes),
+    );
+    less.storage_bytes = less
+        .storage_bytes
+        .saturating_add(config.eviction.minimum(Signal::Disk, machine.storage_bytes));
+    quantities(machine, config, less)
+}
+
+/// Limits the memory of all pods together, so that they cannot take the reserved memory.
+pub(crate) fn enforce(config: &AgentConfig) {
+    let memory_bytes = machine::memory_bytes()
+        .map(|(_, total)| total.saturating_sub(config.reserved.memory_bytes));
+    let pods = Cgroup::new(&config.cgroup_root);
+    if let Err(error) = pods.create().and_then(|()| {
+        pods.apply(&Limits {
+            memory_bytes,
+            ..Limits::default()
+        })
+    }) {
+        tracing::warn!(%error, "failed to keep pods out of the reserved memory");
+    }
+}

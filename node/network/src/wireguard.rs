@@ -1,0 +1,61 @@
+//! WireGuard keys and peers, managed with `wg` from wireguard-tools.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use crate::{NetworkError, PeerRoute, command};
+
+pub const INTERFACE: &str = "trireme-wg";
+const PORT: u16 = 51820;
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct Keys {
+    pub private: String,
+    /// The public keys of the other nodes, by node name.
+    pub peers: BTreeMap<String, String>,
+}
+
+pub fn generate_key() -> Result<String, NetworkError> {
+    command::run("wg", &["genkey"], "")
+}
+
+pub fn public_key(private: &str) -> Result<String, NetworkError> {
+    command::run("wg", &["pubkey"], private)
+}
+
+/// Returns true for 32 bytes in canonical base64. Nodes publish their own keys, and `wg` rejects all peers if one is invalid.
+fn is_key(text: &str) -> bool {
+    matches!(text.as_bytes(), [start @ .., last, b'='] if start.len() == 42 && b"AEIMQUYcgkosw048".contains(last))
+        && text
+            .bytes()
+            .take(42)
+            .all(|it| it.is_ascii_alphanumeric() || b"+/".contains(&it))
+}
+
+impl Keys {
+    /// Configures the interface without interrupting existing sessions. Traffic for a node without a key is dropped.
+    pub(crate) fn apply(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
+        let mut config = format!(
+            "[Interface]\nPrivateKey = {}\nListenPort = {PORT}\n",
+            self.private
+        );
+        for peer in peers {
+            let Some(key) = self.peers.get(&peer.node).filter(|it| is_key(it)) else {
+                continue;
+            };
+            let address = peer.addresses.first;
+            let allowed = [
+                Some(address.to_string()),
+                peer.addresses.second.map(|it| it.to_string()),
+                peer.ipv4.map(|it| it.to_string()),
+                peer.ipv6.map(|it| it.to_string()),
+            ];
+            let allowed = allowed.into_iter().flatten().collect::<Vec<_>>().join(",");
+            config += &format!(
+                "[Peer]\nPublicKey = {key}\nEndpoint = {}\nAllowedIPs = {allowed}\n",
+                SocketAddr::new(address, PORT)
+            );
+        }
+        command::run("wg", &["syncconf", INTERFACE, "/proc/self/fd/0"], &config).map(drop)
+    }
+}

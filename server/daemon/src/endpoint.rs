@@ -1,0 +1,75 @@
+//! The addresses of the API that do not belong to one server: the virtual IP, and the names of external load balancers.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use trireme_model::daemon::HealthyServer;
+use trireme_model::kinds::BGP_PEER;
+use trireme_raft::Replica;
+use trireme_state::RangeRequest;
+
+use crate::directory::Identity;
+use crate::stored;
+
+/// The file that lists the additional names of the serving certificate, one per line.
+pub(crate) const NAMES_FILE: &str = "tls/additional-names";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a server keeps the virtual IP while it is not ready, so that an election does not move the address.
+const UNREADY_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug, Default)]
+pub struct StableEndpoint {
+    pub virtual_ip: Option<Ipv4Addr>,
+    pub tls_sans: Vec<String>,
+    /// Receives the server's state while it can serve the virtual IP.
+    pub health: watch::Sender<Option<HealthyServer>>,
+}
+
+impl StableEndpoint {
+    pub(crate) fn names(&self) -> Vec<String> {
+        let mut names = self.tls_sans.clone();
+        names.extend(self.virtual_ip.map(|it| it.to_string()));
+        names.sort();
+        names.dedup();
+        names
+    }
+
+    pub(crate) async fn report_health(self, replica: Arc<Replica>, identity: Identity) {
+        let mut ready_at = Instant::now();
+        while self.virtual_ip.is_some() {
+            if replica.health().is_ready() {
+                ready_at = Instant::now();
+                self.health.send_replace(describe(&replica, &identity));
+            } else if ready_at.elapsed() > UNREADY_TIMEOUT {
+                self.health.send_replace(None);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn describe(replica: &Replica, identity: &Identity) -> Option<HealthyServer> {
+    let (start, end) = stored::prefix_range(&BGP_PEER.prefix(None));
+    let peers = replica
+        .range(&RangeRequest {
+            start,
+            end,
+            ..RangeRequest::default()
+        })
+        .ok()?;
+    Some(HealthyServer {
+        name: identity.name.clone(),
+        api_address: identity.api_address.parse().ok()?,
+        peer_address: identity.peer_address.parse().ok()?,
+        members: replica
+            .status()
+            .members
+            .values()
+            .flat_map(|it| it.peer_address.parse())
+            .collect(),
+        bgp_peers: peers.kvs.iter().filter_map(stored::object).collect(),
+    })
+}
