@@ -235,6 +235,7 @@ impl Netlink {
         )
     }
 
+    /// Creates an interface of a kind that needs no parameters.
     pub fn add_link(&mut self, name: &str, kind: InfoKind) -> Result<(), NetworkError> {
         let mut message = LinkMessage::default();
         message.header.flags = LinkFlags::Up;

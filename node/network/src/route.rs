@@ -1,6 +1,7 @@
 //! Routes to the pod CIDRs of other nodes. If a peer node is on the same L2 segment, the route to its pod CIDR uses the
 //! peer as the gateway. VXLAN is used instead if there is a router between the two nodes, or if the nodes have no
-//! address in the IP family of the pod CIDR. The tunnel runs between the nodes' primary addresses.
+//! address in the IP family of the pod CIDR. The tunnel runs between the nodes' primary addresses. A cluster can
+//! also be set to always use direct routes, VXLAN or WireGuard.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

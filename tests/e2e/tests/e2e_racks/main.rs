@@ -134,6 +134,7 @@ fn cluster_in_three_racks_survives_network_faults() -> Result<()> {
             network::nat,
             network::rack_loss,
             operations::backups,
+            operations::signing_keys,
             operations::support_bundle,
             operations::shutdown,
             network::settings,

@@ -1,4 +1,4 @@
-//! Backups to MinIO through a proxy, support bundles and graceful shutdown.
+//! Backups and signing keys through a proxy, support bundles and graceful shutdown.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -106,6 +106,38 @@ pub fn backups(site: &mut Site) -> Result<()> {
             "trireme backup restore --s3 $(grep -o '^.*backup' list) --data restored --address 10.1.3.11",
         )
     })
+}
+
+/// Runs an identity provider in MinIO's place, behind the proxy that [`backups`] started.
+pub fn signing_keys(site: &mut Site) -> Result<()> {
+    let certificate = on_router(
+        r#"cd /run/minio; mkdir .well-known; echo '{"keys": []}' | tee oidc-keys > mesh-keys
+        echo '{"issuer": "https://s3.test", "jwks_uri": "https://s3.test/oidc-keys"}' > .well-known/openid-configuration
+        cat public.crt"#,
+    )?;
+    let serve = format!(
+        "cd /run/minio; exec openssl s_server -WWW -accept {MINIO} -cert public.crt -key private.key > log 2>&1"
+    );
+    let _issuer = ChildGuard(Command::new("sh").args(["-c", &serve]).spawn()?);
+    for server in ["a1", "b1", "c1"] {
+        site.rack.run(server, &format!(r#"echo '{certificate}' > s3.pem
+            printf 'HTTPS_PROXY=http://10.1.3.1:3128\nSSL_CERT_FILE=/root/s3.pem\n' >> /etc/default/trireme-server
+            echo '{{apiVersion: apiserver.config.k8s.io/v1, kind: AuthenticationConfiguration, jwt: [{{
+              issuer: {{url: "https://s3.test", audiences: [a]}}, claimMappings: {{username: {{claim: sub, prefix: a}}}}}}]}}' > oidc.yaml
+            echo 'authentication-config: /root/oidc.yaml' >> /etc/trireme/config.yaml; systemctl restart trireme-server"#))?;
+    }
+    let policy = site.scratch.path().join("policy.yaml");
+    std::fs::write(
+        &policy,
+        "apiVersion: security.istio.io/v1\nkind: RequestAuthentication\nmetadata: {name: keys}
+spec: {jwtRules: [{issuer: a, jwksUri: 'https://s3.test/mesh-keys'}]}",
+    )?;
+    expect("keys", || {
+        site.kubectl(&format!("apply -f {}", policy.display()))
+    })?;
+    ["FILE:oidc-keys", "FILE:mesh-keys"]
+        .iter()
+        .try_for_each(|request| expect(request, || on_router("cat /run/minio/log")))
 }
 
 pub fn support_bundle(site: &mut Site) -> Result<()> {
