@@ -216,7 +216,7 @@ pub fn check(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
     let mut pod = fixture.writer("filler");
     pod["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"] = "small".into();
     pod["spec"]["containers"][0]["command"][2] =
-        "busybox dd if=/dev/zero of=/tmp/io bs=4k count=9 oflag=direct; cat /dev/zero > /data/full; while true; do true; done".into();
+        "cat /dev/zero > /data/full; while true; do true; done".into();
     fixture.kubectl.apply(&pod.to_string())?;
 
     let directory = cluster.scratch().join("prometheus");

@@ -48,6 +48,7 @@ fn with_wireguard_and_quotas() -> Result<()> {
         "",
         &[
             ("huge pages", resources::huge_pages),
+            ("block I/O", resources::block_io),
             ("volume sizes", resources::volume_sizes),
             ("WireGuard", wireguard::check_all),
         ],

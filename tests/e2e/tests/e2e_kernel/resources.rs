@@ -101,3 +101,39 @@ pub fn volume_sizes(fixture: &Fixture) -> Result<()> {
     }
     Ok(())
 }
+
+/// Block I/O is reported by device name. This needs cgroup v2: current kernels do not count it under v1 by default.
+pub fn block_io(fixture: &Fixture) -> Result<()> {
+    fixture.start("writer", json!({}))?;
+    fixture.kubectl.ok(&[
+        "exec",
+        "writer",
+        "--",
+        "busybox",
+        "dd",
+        "if=/dev/zero",
+        "of=/io",
+        "bs=4k",
+        "count=9",
+        "oflag=direct",
+    ])?;
+    eventually("the writes are counted", TIMEOUT, || {
+        let metrics =
+            fixture
+                .kubectl
+                .ok(&["get", "--raw", "/api/v1/nodes/guest/proxy/metrics/cadvisor"])?;
+        let parts = [
+            "container_fs_writes_bytes_total{",
+            r#"pod="writer""#,
+            r#"device="/dev/vda""#,
+        ];
+        ensure!(
+            metrics
+                .lines()
+                .any(|line| parts.iter().all(|it| line.contains(it)) && !line.ends_with(" 0")),
+            "{metrics}"
+        );
+        Ok(())
+    })
+    .map(drop)
+}

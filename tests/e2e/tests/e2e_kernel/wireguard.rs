@@ -44,7 +44,7 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
     fixture.start("client", json!({"nodeName": "guest"}))?;
     fixture.wait_until_ready("web")?;
     let large = format!(
-        "exec client -- timeout 10 wget -qO- http://web:8080/?{}",
+        "exec client -- busybox timeout 10 busybox wget -qO- http://web:8080/?{}",
         "x".repeat(5000)
     );
     let state = || fixture.machine.run("wg; ip route").unwrap_or_default();

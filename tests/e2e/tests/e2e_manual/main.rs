@@ -318,8 +318,8 @@ fn check_virtual_ip(runner: &mut ManualRunner, page: &Page) -> Result<()> {
         add rule cut input ip saddr 192.0.2.12-192.0.2.13 drop'";
     for (fault, repair) in [
         (
-            "systemctl kill -s STOP trireme-server",
-            "systemctl kill -s CONT trireme-server",
+            "systemctl kill --kill-whom=main -s STOP trireme-server",
+            "systemctl kill --kill-whom=main -s CONT trireme-server",
         ),
         (isolate, "nft delete table cut"),
     ] {
