@@ -111,7 +111,9 @@ impl Unpacker {
         let path = relative(name).map_err(|cause| self.entry_error(name, cause))?;
 
         let Some(file_name) = path.file_name().map(OsStr::to_os_string) else {
-            // Like containerd, ignore the entry of the root directory. It often has the mode of `mktemp -d`.
+            // Like containerd, ignore the owner and mode of the root directory, which often come from `mktemp -d`.
+            // Its time is kept, so that a build on top of this layer is reproducible.
+            self.times.insert(path, entry.modified);
             return Ok(());
         };
         let parent_path = path.parent().unwrap_or(Path::new("")).to_path_buf();
