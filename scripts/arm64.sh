@@ -7,8 +7,8 @@ cd "$(dirname "$0")/.."
 tools="${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/arm64"
 target=aarch64-unknown-linux-gnu
 
-# conda-forge's newest Rust that has a standard library for arm64.
-fetch_rust() {
+# conda-forge's newest Rust that has a standard library for arm64, and its qemu-user. Debian's lacks openat2(2).
+fetch_tools() {
   while read -r sum package; do
     curl -fsSL -o package.conda "https://conda.anaconda.org/conda-forge/$package.conda"
     sha256sum --check --quiet <<< "$sum  package.conda"
@@ -19,6 +19,8 @@ fetch_rust() {
 be1a6c99d1b9b03d6154a1de8580c8368753c8cd857f90f92298447bc206cff3 linux-64/rust-1.94.0-h53717f1_1
 d8a988a8d49c4f3c769ef9871e500512c3a8103003e632b683a35031da5d7e36 noarch/rust-std-x86_64-unknown-linux-gnu-1.94.0-h2c6d0dc_1
 b3b9f6624c01d34377742a44db9b8a2edbb849ea8285dd50361f76d6ef979203 noarch/rust-std-aarch64-unknown-linux-gnu-1.94.0-hbe8e118_0
+aca48faa8a4e3dac33326273e66ec973f513b911f6108eb948f30d87de9f239f linux-64/qemu-execve-aarch64-10.2.2-h8ac8581_0
+27dca4a5e0fcb913bd23d5628f913933b5b69931a17103cc249f6754db49f399 linux-64/libcapstone-5.0.9-hb03c661_0
 PACKAGES
 }
 
@@ -34,16 +36,19 @@ fetch_libraries() {
   cp -a apt/root/{,usr/}lib/aarch64-linux-gnu/* arm64-lib
   for library in rocksdb.so.7.8 seccomp.so.2 stdc++.so.6; do ln -s "lib$library" "arm64-lib/lib${library%%.*}.so"; done
   rm -r apt ./*.deb
+  mkdir -p sysroot/usr/lib
+  ln -s /usr/aarch64-linux-gnu/lib sysroot/lib
+  ln -s ../../../arm64-lib sysroot/usr/lib/aarch64-linux-gnu
 }
 
 if [ ! -d "$tools" ]; then
   rm -rf "$tools.partial" && mkdir -p "$tools.partial"
-  (cd "$tools.partial"; fetch_rust; fetch_libraries)
+  (cd "$tools.partial"; fetch_tools; fetch_libraries)
   mv "$tools.partial" "$tools"
 fi
 
 libraries="$tools/arm64-lib"
-runner=(qemu-aarch64 -L /usr/aarch64-linux-gnu -E "LD_LIBRARY_PATH=$libraries")
+runner=(qemu-execve-aarch64 -L "$tools/sysroot")
 export PATH="$tools/bin:$PATH" CARGO_INCREMENTAL=0
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}/arm64"
 export ROCKSDB_LIB_DIR="$libraries" PKG_CONFIG_ALLOW_CROSS=1 PKG_CONFIG_LIBDIR="$libraries/pkgconfig"
@@ -53,4 +58,17 @@ export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="${runner[*]}"
 options=(--locked --ignore-rust-version --target "$target" --package trireme --package 'trireme-*')
 cargo build "${options[@]}" --bin trireme --bin trireme-shim --bin trireme-proxy
 "${runner[@]}" "$CARGO_TARGET_DIR/$target/debug/trireme" --version
-cargo test "${options[@]}" --lib --bins --no-fail-fast
+skips=()
+while read -r name reason; do
+  echo "SKIPPED arm64 $name: $reason"
+  skips+=(--skip "$name")
+done <<'TESTS'
+kernel_enforces_device_rules qemu-user lacks bpf(2)
+finds_only_listeners_that_accept_the_address qemu-user lacks NETLINK_SOCK_DIAG
+reused_pid_is_not_mistaken_for_the_process qemu-user reports no memory in /proc/self/stat
+plugin_failures_name_their_cause under qemu-user, posix_spawn(3) does not report a missing program
+the_largest_dockerfile_parses_in_linear_time its time limit assumes native speed
+patterns_and_ignore_rules_are_limited its time limit assumes native speed
+bytes_arrive_in_order_and_are_counted its time limit assumes native speed
+TESTS
+cargo test "${options[@]}" --lib --bins --no-fail-fast -- "${skips[@]}"

@@ -47,7 +47,7 @@ wireguard-tools|configures WireGuard in the test VM
 xfsprogs|formats a volume in the test VM
 gcc-aarch64-linux-gnu|cross-compiles for arm64
 libc6-dev-arm64-cross|C library for arm64
-qemu-user|runs the unit tests for arm64
+libglib2.0-0|library of qemu-user, which runs the unit tests for arm64
 golang-go|compiles the Go example
 golang-google-grpc-dev|gRPC library for the Go example
 golang-github-golang-protobuf-1-5-dev|protobuf library for the Go example
