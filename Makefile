@@ -9,17 +9,18 @@ NODES ?= 2
 TRIREME = $(CARGO_TARGET_DIR)/release/trireme
 SUDO = $(if $(filter 0,$(shell id -u)),,sudo)
 
-.PHONY: help setup build package up down status test test-long bench fmt
+.PHONY: help setup build simulator package up down status test test-long bench fmt
 
 help:
 	@echo 'make up         build and start a local cluster with $(SERVERS) servers, $(NODES) nodes and a sample app'
 	@echo 'make down       stop the local cluster and delete all of its data'
 	@echo 'make status     show the status of the local cluster'
+	@echo 'make simulator  also build the binary behind trireme simulate and trireme chaos run'
 	@echo 'make package    build a Debian package with the binaries, systemd units, completions and man pages'
 	@echo 'make test       run all CI checks'
 	@echo 'make test-long  also run the slow tests: fuzzing, more simulation seeds and benchmarks'
 	@echo 'make bench      run all benchmarks, including comparisons with etcd, Envoy, crun and an earlier release'
-	@echo 'make bench NAME run the named benchmarks: scale, agents, api, node, store, proxy, mesh, scheduler or release'
+	@echo 'make bench NAME run the named benchmarks: scale, agents, api, node, store, proxy, mesh, scheduler, simulator or release'
 	@echo 'make setup      install missing dependencies (Debian, Ubuntu)'
 
 setup:
@@ -28,7 +29,10 @@ setup:
 build: setup
 	@scripts/build.sh
 
-package: build
+simulator: setup
+	@scripts/build.sh simulator
+
+package: simulator
 	@scripts/setup.sh package
 	@scripts/package.sh
 

@@ -20,6 +20,7 @@ case "${1:-all}" in
     shift; scripts/setup.sh test; scripts/peers.sh kubernetes
     "$CARGO_TARGET_DIR/release/bench" scale --kubernetes "${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/kubernetes" "$@"
     ;;
+  simulator) scripts/build.sh simulator; scripts/simulator-speed.sh 20; scripts/simulator-speed.sh 5 ;;
   scheduler) shift; "$CARGO_TARGET_DIR/release/bench" scheduler "$@" ;;
   node|agents)
     # Containers need root.
@@ -52,6 +53,7 @@ case "${1:-all}" in
     "$0" api
     "$0" scale
     "$0" scheduler
+    "$0" simulator
     "$0" node
     "$0" agents
     "$0" release

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds the release binaries: the product only, or also the binaries for `make test` or `make bench`.
-# Usage: scripts/build.sh [product|tests|bench]
+# Builds the release binaries: the product only, or also the simulator or the binaries for `make test` or `make bench`.
+# Usage: scripts/build.sh [product|simulator|tests|bench]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
@@ -19,9 +19,10 @@ fi
 # All selections enable the same features (enforced by `cargo xtask tidy`), so they share build artifacts.
 case "${1:-product}" in
   product) selection=(-p trireme -p trireme-proxy) ;;
+  simulator) selection=(-p trireme -p trireme-proxy -p simulation) ;;
   tests) selection=(--workspace --bin trireme --bin trireme-shim --bin trireme-proxy --bin configmaps --tests) ;;
   bench) selection=(-p trireme -p trireme-proxy -p bench) ;;
-  *) echo "build: unknown selection $1; expected one of: product tests bench" >&2; exit 1 ;;
+  *) echo "build: unknown selection $1; expected one of: product simulator tests bench" >&2; exit 1 ;;
 esac
 echo "build: cargo build --release ${selection[*]} (target directory $CARGO_TARGET_DIR)"
 (cd "$workdir" && cargo build --release --locked --manifest-path "$manifest" "${selection[@]}")

@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 built="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}/release"
 target=$(realpath -m "${1:-$built/..}")
-[ -x "$built/trireme" ] || { echo "package: $built/trireme does not exist: run make build" >&2; exit 1; }
+[ -x "$built/trireme" ] && [ -x "$built/simulation" ] || { echo "package: $built lacks the binaries: run make simulator" >&2; exit 1; }
 
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
@@ -14,6 +14,7 @@ install -d "$root/DEBIAN" "$root/usr/share/man/man1" "$root/usr/share/doc/trirem
   "$root/usr/share/bash-completion/completions" "$root/usr/share/zsh/vendor-completions" \
   "$root/usr/share/fish/vendor_completions.d"
 install -D -m 755 -t "$root/usr/bin" "$built"/trireme{,-shim,-proxy}
+install -s -m 755 "$built/simulation" "$root/usr/bin/trireme-simulate"
 install -D -m 644 -t "$root/lib/systemd/system" packaging/*.service
 install -d "$root/etc/trireme"
 install -d -m 700 "$root/etc/trireme/config.yaml.d"

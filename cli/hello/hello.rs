@@ -3,12 +3,16 @@
 //!
 //! Environment: `PORT` (8080), `VERSION` (v1), `POD_NAME` (the hostname), `NODE_NAME`, `UPSTREAM`
 //! (`http://HOST[:PORT]`, called for every greeting), and the greeting's `STATUS` (200) and `DELAY_MS` (0).
+//! `CAPACITY` limits the number of concurrent greetings. With `LOAD_RATE` and `LOAD_TIMEOUT_MS`, the program sends requests
+//! to `UPSTREAM` instead of serving.
 //!
 //! Paths: `/healthz` returns `ok`; `/status/CODE` returns that status code; `/delay/MS` delays the response; `/headers`
 //! echoes the request headers; `/call/HOST[:PORT]/PATH` calls another service and forwards its response. Any other path
 //! returns the greeting, as JSON if `Accept` contains `application/json`.
 
+mod capacity;
 mod graceful_shutdown;
+mod load;
 mod upstream;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -33,6 +37,7 @@ struct Identity {
     upstream: Option<upstream::Target>,
     status: u16,
     delay_ms: u64,
+    capacity: u64,
 }
 
 fn variable(name: &str, otherwise: impl FnOnce() -> String) -> String {
@@ -79,7 +84,11 @@ fn main() {
         upstream: upstream::Target::parse(&variable("UPSTREAM", String::new)),
         status: number("STATUS", 200),
         delay_ms: number("DELAY_MS", 0),
+        capacity: number("CAPACITY", u64::MAX).max(1),
     });
+    if let (Some(target), rate @ 0.001..) = (&identity.upstream, number("LOAD_RATE", 0.0)) {
+        return load::run(target, rate, Duration::from_millis(number("LOAD_TIMEOUT_MS", 1000)));
+    }
     let listener = TcpListener::bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
         .or_else(|_| TcpListener::bind(SocketAddr::from(([0, 0, 0, 0], port))));
     let listener = match listener {
@@ -232,6 +241,7 @@ fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, St
     let delay_ms = bare
         .strip_prefix("/delay/")
         .and_then(|text| text.parse().ok());
+    let _slot = capacity::Slot::acquire(identity.capacity);
     std::thread::sleep(Duration::from_millis(
         delay_ms.unwrap_or(identity.delay_ms).min(MAX_DELAY_MS),
     ));
@@ -264,7 +274,7 @@ fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, St
 
 /// Calls another service and returns its response.
 fn call(target: &upstream::Target, headers: Vec<(String, String)>) -> Response {
-    match upstream::get(target, &forwarded_headers(headers)) {
+    match upstream::get(target, &forwarded_headers(headers), upstream::RESPONSE_TIMEOUT) {
         Ok(respond) => (
             format!("{} Upstream", respond.status),
             forwarded_headers(respond.headers),

@@ -9,7 +9,7 @@ use std::time::Duration;
 const MAX_HEAD_BYTES: u64 = 16 * 1024;
 const MAX_BODY_BYTES: u64 = 1024 * 1024;
 /// Connect and read timeout for the upstream.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of attempts per DNS query.
 const DNS_ATTEMPTS: u32 = 2;
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,11 +53,11 @@ impl Target {
 }
 
 /// Sends a GET request with the given headers.
-pub fn get(target: &Target, headers: &[(String, String)]) -> io::Result<Response> {
+pub fn get(target: &Target, headers: &[(String, String)], timeout: Duration) -> io::Result<Response> {
     let address = resolve(&target.host)?;
     let stream =
-        TcpStream::connect_timeout(&SocketAddr::from((address, target.port)), RESPONSE_TIMEOUT)?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        TcpStream::connect_timeout(&SocketAddr::from((address, target.port)), timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     let mut request = format!(
         "GET {} HTTP/1.1\r\nhost: {}\r\nconnection: close\r\n",
         target.path, target.authority

@@ -18,6 +18,7 @@ mod audit;
 mod backup;
 mod balance;
 mod certificates;
+mod chaos;
 mod check;
 mod completions;
 mod config_file;
@@ -45,6 +46,7 @@ mod s3;
 mod secrets;
 mod server;
 mod shim;
+mod simulator;
 mod status;
 mod support_bundle;
 mod token;
@@ -107,6 +109,10 @@ enum Command {
     Image(image::Options),
     /// Explain a pod's scheduling or a request's route through the mesh
     Explain(explain::Options),
+    /// Simulate what failures would do to your manifests, without a cluster
+    Simulate(trireme_simulate_flags::Simulate),
+    /// Allow, run and stop chaos experiments on a live cluster
+    Chaos(chaos::Options),
     /// Run a local load balancer for the API servers
     Balance(balance::Options),
     /// Print a shell completion script
@@ -161,7 +167,12 @@ fn main() -> ExitCode {
     if args.next().as_deref() == Some("proxy") {
         return trireme_proxy::main(args);
     }
-    match parse().and_then(|it| run(it.command)) {
+    // A node runs `trireme stress` for a StressChaos.
+    let result = match std::env::args().nth(1).as_deref() {
+        Some("stress") => trireme_node::stress_main().map_err(Into::into),
+        _ => parse().and_then(|it| run(it.command)),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("trireme: {error:#}");
@@ -281,6 +292,8 @@ fn run(command: Command) -> Result<()> {
             Command::Mesh(options) => mesh::run(options).await,
             Command::Image(options) => image::run(options, shutdown).await,
             Command::Explain(options) => explain::run(options).await,
+            Command::Simulate(_) => simulator::exec(),
+            Command::Chaos(options) => chaos::run(options).await,
             Command::Balance(options) => balance::run(options, shutdown).await,
             Command::Completions(options) => {
                 completions::print_completions(

@@ -93,7 +93,7 @@ pub struct Options {
     #[arg(long, default_value = "cluster.local")]
     cluster_domain: String,
     /// Built-in components to disable, comma-separated: ingress-gateway, egress-gateway, load-balancer, local-storage,
-    /// metrics-api, gateway-api. Their default objects are deleted. Use the same value on all servers
+    /// metrics-api, gateway-api, chaos. Their default objects are deleted. Use the same value on all servers
     #[arg(
         long,
         value_name = "COMPONENTS",

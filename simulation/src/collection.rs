@@ -26,6 +26,13 @@ pub const CONFIG_MAPS: Collection = Collection {
     selected_prefix: CONFIG_MAP_PREFIX,
 };
 
+/// The ConfigMaps of the clients, in a cluster whose controllers also publish the CA.
+pub const CLIENT_CONFIG_MAPS: Collection = Collection {
+    path: "/api/v1/namespaces/default/configmaps?fieldSelector=metadata.name!%3Dkube-root-ca.crt&",
+    selected_prefix: "/registry/configmaps/default/c",
+    ..CONFIG_MAPS
+};
+
 /// The pods of one node, which a server serves from its pod index. Each watch times out, and so ends with a bookmark.
 pub const NODE_PODS: Collection = Collection {
     path: "/api/v1/pods?fieldSelector=spec.nodeName%3Da&",

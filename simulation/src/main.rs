@@ -28,17 +28,21 @@
 //! [`proxies`] simulates proxies between clients and upstreams, together with their control plane. It must find each of
 //! the planted bugs of `trireme-proxy-core`.
 //!
+//! [`cluster`] joins all of these with the control loop and the node agents' logic. [`scenarios`] runs a user's manifests
+//! in it. The package ships this binary as `trireme-simulate`.
+//!
 //! During a run, an operator changes the membership: servers are removed, their disks are wiped, and new servers with
 //! new IDs join at the same addresses.
 //!
 //! In some runs, all servers start as the first release, and are upgraded and rolled back under load. In the end all
 //! run the same release and finalize its [cluster version](trireme_state::cluster_version).
 //!
-//! Out of scope: TLS (it would dominate the cost of a dial; `server/raft/tests` covers peer authentication over real
+//! Out of scope: peer TLS (it would dominate the cost of a dial; `server/raft/tests` covers peer authentication over real
 //! TLS), RocksDB's files (its engine is tested against the same contract as the [`disk`]), steps of the wall clock,
-//! bit flips on links, the node agents, and the run loop of the controllers and the scheduler.
+//! and bit flips on links.
 
 mod client;
+mod cluster;
 mod collection;
 mod connection;
 mod determinism;
@@ -54,19 +58,25 @@ mod proxies;
 mod record;
 mod replicas;
 mod runner;
+mod scenarios;
 mod server;
 mod shrink;
 mod sim;
+mod trace_report;
 mod upgrade;
 mod verdict;
 mod watcher;
 mod world;
 
 use std::ops::Range;
+use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 use plan::{Planted, Reduction};
 use runner::Kind;
+
+#[global_allocator]
+static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
 
 #[derive(Parser)]
 #[command(about = "Runs deterministic simulations of Trireme's servers, controllers and proxies")]
@@ -94,10 +104,38 @@ struct Seeds {
     /// Succeed only if the planted bug is found within this many seeds.
     #[arg(long, requires = "planted")]
     within: Option<u64>,
+    /// Write an HTML report of the seed to this file.
+    #[arg(long, requires = "seed")]
+    report: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum Action {
+    /// Simulate what failures would do to your manifests.
+    Simulate(trireme_simulate_flags::Simulate),
+    /// Run a scenario on a live cluster.
+    #[command(subcommand)]
+    Chaos(Chaos),
+    /// Simulate servers, nodes and proxies together, and shrink the first failing seed.
+    Cluster {
+        #[arg(long, conflicts_with = "seeds")]
+        seed: Option<u64>,
+        /// Range of seeds to run, as A..B (B is excluded).
+        #[arg(long, value_parser = range, default_value = "0..1")]
+        seeds: Range<u64>,
+        /// Inject only the faults with these numbers.
+        #[arg(long, requires = "seed", value_delimiter = ',', num_args = 0..=1)]
+        only_faults: Option<Vec<usize>>,
+        /// Plant a known bug.
+        #[arg(long, value_parser = ["silent-pod-replaced"])]
+        planted: Option<String>,
+        /// Write an HTML report to this file.
+        #[arg(long)]
+        report: Option<PathBuf>,
+    },
+    /// Run one seed of a scenario in this process.
+    #[command(hide = true)]
+    ScenarioChild,
     /// Simulate a cluster of servers with clients and faults, for one or more seeds.
     World {
         #[command(flatten)]
@@ -154,6 +192,11 @@ enum Action {
         #[command(subcommand)]
         kind: ChildKind,
     },
+}
+
+#[derive(Subcommand)]
+enum Chaos {
+    Run(trireme_simulate_flags::Run),
 }
 
 #[derive(Subcommand)]
@@ -235,6 +278,11 @@ impl Seeds {
             minutes: self.minutes,
             kind,
         };
+        if let (Some(seed), Some(file)) = (self.seed, &self.report) {
+            let report =
+                trace_report::convert(options.kind.command(), seed, runner::seed(seed, &options)?);
+            std::fs::write(file, report.html())?;
+        }
         runner::seeds(self.range(), &options)
     }
 
@@ -260,8 +308,33 @@ impl Seeds {
     }
 }
 
+/// Exits with 0 if all expectations hold, with 1 if one fails, and with 2 if the run itself fails.
+fn exit(passed: anyhow::Result<bool>) -> ! {
+    scenarios::seeds::progress("");
+    let code = passed.inspect_err(|error| eprintln!("trireme: {error:#}"));
+    std::process::exit(code.map_or(2, |passed| i32::from(!passed)))
+}
+
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
+        Action::Simulate(flags) => exit(scenarios::simulate(&flags)),
+        Action::Chaos(Chaos::Run(flags)) => exit(scenarios::run_live(&flags)),
+        Action::Cluster {
+            seed,
+            seeds,
+            only_faults,
+            planted,
+            report,
+        } => {
+            let seeds = seed.map_or(seeds, |it| it..it.saturating_add(1));
+            exit(cluster::self_test::run(
+                seeds,
+                only_faults.as_deref(),
+                planted,
+                report.as_deref(),
+            ))
+        }
+        Action::ScenarioChild => scenarios::seeds::child(),
         Action::Child { seed, kind } => {
             let kind = match kind {
                 ChildKind::Servers { planted, reduction } => Kind::Servers {

@@ -33,6 +33,8 @@ pub struct Recorded {
     pub written: Vec<Write>,
     /// The store revision up to which all applied writes have been recorded in `written`.
     pub written_through: u64,
+    /// True if the store has a user's objects under the clients' keys, so that `written` stays empty.
+    pub ignores_writes: bool,
     /// Number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
     pub writes: u64,

@@ -13,9 +13,9 @@ use crate::{determinism, logic, proxies, replicas, world};
 
 /// Prefix of the last output line of a simulation process. The rest of that line is the run's result as JSON.
 const SUMMARY: &str = "summary ";
-/// glibc allocator settings. Simulations allocate and free constantly, so freed memory is retained and cached.
-const ALLOCATOR: &str = "glibc.malloc.tcache_count=2000:glibc.malloc.top_pad=67108864:\
-    glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=1073741824";
+
+/// Unoptimized builds, such as the one for coverage, need more than the default.
+const STACK_BYTES: usize = 64 << 20;
 /// CPU time limit of a simulation process. A normal run takes a few seconds.
 const MAX_CPU_S: u64 = 120;
 /// CPU time limit of a simulation process with `--every-crash`. That flag injects a crash after every write, which
@@ -110,7 +110,7 @@ impl Kind {
         )
     }
 
-    fn command(&self) -> &'static str {
+    pub fn command(&self) -> &'static str {
         match self {
             Kind::Servers { .. } => "world",
             Kind::Replicas { .. } => "replicas",
@@ -121,17 +121,25 @@ impl Kind {
     }
 }
 
-/// Entry point of a simulation's child process. Prints its trace and a summary.
-pub fn child(seed: u64, kind: Kind) -> anyhow::Result<()> {
+pub fn on_simulation_thread<T: Send + 'static>(
+    run: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
     std::panic::set_hook(Box::new(|panic| {
         // A panic in any task must end the whole simulation.
         eprintln!("{panic}");
         std::process::exit(101);
     }));
     // Use a new thread, so that the standard library's per-thread random state is derived from the seed.
-    let outcome = std::thread::spawn(move || kind.run(seed))
+    std::thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(run)?
         .join()
-        .map_err(|_| anyhow::anyhow!("the simulation thread panicked"))??;
+        .map_err(|_| anyhow::anyhow!("the simulation thread panicked"))?
+}
+
+/// Entry point of a simulation's child process. Prints its trace and a summary.
+pub fn child(seed: u64, kind: Kind) -> anyhow::Result<()> {
+    let outcome = on_simulation_thread(move || kind.run(seed))?;
     let summary = serde_json::json!({
         "simulated_ms": outcome.simulated_ms, "counts": outcome.counts, "violations": outcome.violations,
     });
@@ -161,29 +169,41 @@ pub struct Report {
     pub violations: Vec<String>,
 }
 
-fn start(seed: u64, options: &Options) -> anyhow::Result<Child> {
+/// Returns a command that runs this program in a reproducible environment. Its allocator keeps freed memory, because
+/// simulations allocate constantly.
+pub fn child_command(cpu_s: u64) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command
-        .arg("child")
-        .arg(seed.to_string())
-        .args(options.kind.arguments())
         .env_clear()
-        .env("GLIBC_TUNABLES", ALLOCATOR)
+        .env("MIMALLOC_PURGE_DELAY", "-1")
+        .envs(std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE"))
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
+    let prepare = move || {
+        // A container's seccomp profile can forbid the first call, and its limits the second. The run is still valid.
+        let _ = (determinism::disable_aslr(), limit_cpu(cpu_s));
+        // SAFETY: the call only makes this process end with the thread that waits for it.
+        unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
+        Ok(())
+    };
+    // SAFETY: the closure makes only system calls between `fork` and `exec`.
+    unsafe { command.pre_exec(prepare) };
+    command
+}
+
+fn start(seed: u64, options: &Options) -> anyhow::Result<Child> {
     let cpu_s = match options.kind {
         Kind::Logic {
             every_crash: true, ..
         } => EVERY_CRASH_CPU_S,
         _ => MAX_CPU_S,
     };
-    // SAFETY: the closure makes only two system calls between `fork` and `exec`.
-    unsafe {
-        command.pre_exec(move || determinism::disable_aslr().and_then(|()| limit_cpu(cpu_s)))
-    };
-    command
+    child_command(cpu_s)
+        .arg("child")
+        .arg(seed.to_string())
+        .args(options.kind.arguments())
         .spawn()
         .context("failed to start the simulation process")
 }

@@ -301,7 +301,7 @@ pub async fn bootstrap(api: Arc<Api>, replica: Arc<Replica>, record: Record) {
     record.note(&format!("id-{}", replica.id()), "bootstrapped");
 }
 
-async fn serve_clients(api: Arc<Api>, replica: Arc<Replica>, listener: TcpListener) {
+pub async fn serve_clients(api: Arc<Api>, replica: Arc<Replica>, listener: TcpListener) {
     while let Ok((stream, _)) = listener.accept().await {
         let (api, replica) = (api.clone(), replica.clone());
         let service = hyper::service::service_fn(move |request| {

@@ -17,7 +17,11 @@ use crate::server::RAW_PREFIX;
 const PAGE: usize = 1_000;
 
 /// The key prefixes that the clients write to.
-const PREFIXES: [&str; 3] = [CONFIG_MAP_PREFIX, POD_PREFIX, RAW_PREFIX];
+const PREFIXES: [&str; 3] = [
+    collection::CLIENT_CONFIG_MAPS.selected_prefix,
+    POD_PREFIX,
+    RAW_PREFIX,
+];
 
 /// What a server has stored, at the end of a simulation, under the keys that the simulated clients write.
 pub struct Stored {
@@ -37,8 +41,7 @@ fn value(key: &str, kv: &KeyValue) -> Option<u64> {
 
 fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
-    // Incrementing the last byte gives the end of the key range. This cannot overflow, because all prefixes end with a
-    // slash.
+    // Incrementing the last byte gives the end of the key range. This cannot overflow, because all prefixes are ASCII.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
@@ -83,6 +86,9 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
 /// Records the writes in a store's history that are not recorded yet. Writes are recorded during the run, because most
 /// of them have been compacted by the time the run ends.
 pub fn record_writes(record: &Record, disk: &Disk) {
+    if record.lock().ignores_writes {
+        return;
+    }
     let through = record.lock().written_through;
     match writes_after(disk, through) {
         Ok((writes, through)) => {

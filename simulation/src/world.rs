@@ -247,7 +247,7 @@ fn converged(machines: &Machines) -> bool {
 }
 
 /// Runs the clients and watchers of one host.
-async fn run_clients(
+pub async fn run_clients(
     clients: Vec<Client>,
     watchers: Vec<WatchClient>,
     pod_writer: Option<PodWriter>,

@@ -13,13 +13,27 @@ pub async fn run(client: &Client, namespace: &str, name: &str, output: Format) -
     let key = ObjectKey::new(namespace, name);
     let explanation = scheduler::explain(&snapshot.view, &key)
         .with_context(|| format!("pod {key} not found at revision {}", snapshot.revision))?;
+    let pod = client.get(trireme_model::kinds::POD, namespace, name).await;
+    let faults = pod
+        .as_ref()
+        .map(crate::chaos::faults_of)
+        .unwrap_or_default();
     match output {
-        Format::Text => print!(
-            "{}{}",
-            text(&explanation, &snapshot.revision),
-            snapshot.unreadable_footer()
-        ),
-        Format::Json => println!("{:#}", snapshot.document("explanation", &explanation)?),
+        Format::Text => {
+            print!(
+                "{}{}",
+                text(&explanation, &snapshot.revision),
+                snapshot.unreadable_footer()
+            );
+            if !faults.is_empty() {
+                println!("\nChaos experiments:\n  {}", faults.join("\n  "));
+            }
+        }
+        Format::Json => {
+            let mut document = snapshot.document("explanation", &explanation)?;
+            document["faults"] = faults.into();
+            println!("{document:#}");
+        }
     }
     Ok(())
 }

@@ -55,7 +55,7 @@ pub struct Options {
     #[arg(long)]
     no_sample: bool,
     /// Built-in components to disable, comma-separated: ingress-gateway, egress-gateway, load-balancer, local-storage,
-    /// metrics-api, gateway-api. Their default objects are deleted. Without a value, enables all components again
+    /// metrics-api, gateway-api, chaos. Their default objects are deleted. Without a value, enables all components again
     #[arg(num_args = 0..=1,
         long,
         value_name = "COMPONENTS",

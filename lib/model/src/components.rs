@@ -11,6 +11,7 @@ pub enum Component {
     LocalStorage,
     MetricsApi,
     GatewayApi,
+    Chaos,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -18,13 +19,14 @@ pub enum Component {
 pub struct UnknownComponent;
 
 impl Component {
-    pub const ALL: [Component; 6] = [
+    pub const ALL: [Component; 7] = [
         Component::IngressGateway,
         Component::EgressGateway,
         Component::LoadBalancer,
         Component::LocalStorage,
         Component::MetricsApi,
         Component::GatewayApi,
+        Component::Chaos,
     ];
 
     pub fn name(self) -> &'static str {
@@ -35,6 +37,7 @@ impl Component {
             Component::LocalStorage => "local-storage",
             Component::MetricsApi => "metrics-api",
             Component::GatewayApi => "gateway-api",
+            Component::Chaos => "chaos",
         }
     }
 
@@ -44,6 +47,7 @@ impl Component {
             Component::LoadBalancer => Some(crate::metallb::GROUP),
             Component::MetricsApi => Some(crate::kinds::POD_METRICS.group()),
             Component::GatewayApi => Some(crate::istio::gateway_api::GROUP),
+            Component::Chaos => Some(crate::kinds::POD_CHAOS.group()),
             _ => None,
         }
     }

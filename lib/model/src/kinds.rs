@@ -19,6 +19,7 @@ mod authorization;
 mod autoscaling;
 mod batch;
 mod certificates;
+mod chaos;
 mod coordination;
 mod core;
 mod coscheduling;
@@ -216,6 +217,10 @@ built_in! {
     L2_ADVERTISEMENT: metallb::l2advertisement::ROW,
     BGP_ADVERTISEMENT: metallb::bgpadvertisement::ROW,
     BGP_PEER: metallb::bgppeer::ROW,
+    HTTP_CHAOS: chaos::HTTP,
+    NETWORK_CHAOS: chaos::NETWORK,
+    POD_CHAOS: chaos::POD,
+    STRESS_CHAOS: chaos::STRESS,
 }
 
 impl PartialEq for Kind {
@@ -467,7 +472,8 @@ impl Kind {
     /// Returns true if clients treat this kind as a custom resource, and therefore use neither protobuf nor strategic
     /// merge patch for it. This includes built-in kinds that Kubernetes itself does not have, such as Istio's.
     pub fn is_custom(&self) -> bool {
-        let is_third_party = [coscheduling::GROUP, crate::metallb::GROUP].contains(&self.group());
+        let is_third_party =
+            [chaos::GROUP, coscheduling::GROUP, crate::metallb::GROUP].contains(&self.group());
         self.is_from_crd() || self.is_istio() || self.is_metrics() || is_third_party
     }
 

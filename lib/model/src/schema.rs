@@ -10,7 +10,7 @@ mod structural;
 pub mod tree;
 mod walk;
 
-pub use document::{parse_documents, parse_json, parse_yaml};
+pub use document::{decode_text, parse_documents, parse_json, parse_yaml};
 pub(crate) use structural::{ListType, Rule, SchemaType, field_path, shape};
 pub use structural::{Part, Structural};
 

@@ -218,6 +218,7 @@ pub(crate) async fn run(
         starts: Semaphore::new(cpus * STARTS_PER_CPU),
         allocation_lock: tokio::sync::Mutex::default(),
         allocation_changed: Notify::new(),
+        has_faults: Notify::new(),
     });
     let status_reporter = Arc::new(StatusReporter {
         context: context.clone(),
@@ -268,7 +269,13 @@ pub(crate) async fn run(
         status_reporter,
         shutdown.clone(),
     ));
-    tasks.spawn(heartbeat::run(context.clone(), shutdown.clone()));
+    let heartbeat = heartbeat::Heartbeat {
+        client: context.client.clone(),
+        name: context.config.name.clone(),
+        node: context.node.clone(),
+    };
+    tasks.spawn(heartbeat.run(shutdown.clone()));
+    tasks.spawn(crate::chaos::run(pod_manager.clone(), shutdown.clone()));
     tasks.spawn(reachability::run(context.clone(), shutdown.clone()));
     tasks.spawn(devices::registration::serve(
         device_manager,

@@ -28,6 +28,7 @@
 //! - `plugin_watcher`: discovery of CSI and DRA drivers
 //! - `security`: security contexts, AppArmor, SELinux, user namespaces
 //! - `pod`: the dispatcher and the pod workers
+//! - `chaos`: the faults of chaos experiments
 //! - `node`: node status and lease, eviction, image garbage collection
 //! - `kubelet_api`: the HTTPS server
 //! - `agent`: construction and supervision
@@ -45,6 +46,7 @@
 //! Out of scope: pod lifecycle decisions (see `trireme-node-lifecycle`) and the controller side of CSI.
 
 mod agent;
+mod chaos;
 mod config;
 mod context;
 mod devices;
@@ -62,6 +64,8 @@ mod pod;
 mod security;
 mod volumes;
 
+pub use chaos::stress::stress_main;
+// The simulator runs these parts of the agent.
 pub use config::{AgentConfig, BuiltinImage, Reserved};
 pub use context::metrics::count_renewal_errors;
 pub use devices::{ContainerEdits, cdi::build_step_edits};
@@ -70,7 +74,9 @@ pub use host::kubelet_dir::PRIVATE_LOG_DIR;
 pub use host::pod_logs::remove_pod_logs;
 pub use images::builtin::proxy_image;
 pub use network::loadbalancer::virtual_ip::VirtualIp;
+pub use node::heartbeat::Heartbeat;
 pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
+pub use pod::{StatusWriter, delete_object, has_pod_failure};
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::sysctl;
 

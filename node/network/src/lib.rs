@@ -37,6 +37,7 @@ pub mod address;
 pub mod arp;
 pub mod conntrack;
 pub mod dns;
+pub mod fault;
 pub mod firewall;
 pub mod intercept;
 pub mod listeners;

@@ -47,6 +47,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "plugin_watcher",
             "security",
             "pod",
+            "chaos",
             "node",
             "kubelet_api",
             "agent",

@@ -2,7 +2,7 @@
 //! service, the informer that feeds the service mesh, and revision compaction.
 //!
 //! This needs neither a data directory nor TLS, so the simulator can build its servers from the same components in the
-//! same way.
+//! same way. It also gets the leader's tasks and the heartbeat service from here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +13,10 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::{Api, ApiConfig, ConfigError};
 use trireme_xds_server::{Ads, MeshSource, Registry};
 
+pub use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
+pub use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
+pub use crate::peers::Peers;
+pub use crate::threads::use_single_thread;
 use crate::{compaction, mesh, workload_certs};
 
 /// The inputs of [`assemble`].

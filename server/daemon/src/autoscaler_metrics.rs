@@ -72,7 +72,7 @@ impl MetricsPoller {
 
     /// Waits for the running poll and returns its result. Returns `None` immediately if none is running.
     pub async fn finished(&mut self) -> Option<Usage> {
-        crate::control_loop::resume_panic(self.running.join_next().await?)
+        crate::threads::resume_panic(self.running.join_next().await?)
     }
 
     pub async fn stop(&mut self) {

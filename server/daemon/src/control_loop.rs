@@ -9,10 +9,9 @@ pub mod metrics;
 mod standby;
 mod work_queue;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
@@ -30,6 +29,7 @@ use crate::autoscaler_metrics::MetricsPoller;
 use crate::execute::{Executor, Outcome};
 use crate::heartbeats::HeartbeatService;
 use crate::informer::{Informer, InformerUpdate, changes};
+use crate::threads::{on_own_thread, resume_panic};
 use crate::{csr_signer, stored};
 use fair_queue::WorkItem;
 pub use standby::Standby;
@@ -54,41 +54,6 @@ const INHERITED_PER_ITERATION: usize = 1000;
 /// If the loop has not run for this long, which is half of the shortest grace period, the leader itself may have missed
 /// heartbeats. Every node then gets a new grace period.
 const MAX_STALL: Duration = Duration::from_secs(5);
-/// When the CPUs are saturated, a thread of the controllers gets a third of the time of an API or Raft thread.
-const NICE_INCREMENT: i32 = 5;
-
-/// The runtime of the controllers' writes. It outlives each leadership, because a write can open a connection to a
-/// webhook or a peer that later requests share.
-static WRITE_RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
-    let workers = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
-    let nice = rustix::process::getpriority_process(None)? + NICE_INCREMENT;
-    // On Linux, this sets the priority of the calling thread only. If it fails, the thread keeps the normal priority.
-    let lower_priority = move || _ = rustix::process::setpriority_process(None, nice);
-    Builder::new_multi_thread()
-        .on_thread_start(lower_priority)
-        .worker_threads(workers)
-        .thread_name("controllers")
-        .enable_all()
-        .build()
-});
-
-/// Runs `task` on a new thread of `WRITE_RUNTIME`.
-async fn on_own_thread<T: Send + 'static>(
-    task: impl Future<Output = T> + Send + 'static,
-) -> Option<T> {
-    let runtime = match &*WRITE_RUNTIME {
-        Ok(runtime) => runtime.handle().clone(),
-        Err(error) => {
-            tracing::warn!(%error, "failed to start the controllers' runtime; sharing that of the API server");
-            Handle::current()
-        }
-    };
-    resume_panic(
-        runtime
-            .spawn_blocking(|| Handle::current().block_on(task))
-            .await,
-    )
-}
 
 pub struct ControlLoop {
     executor: Arc<Executor>,
@@ -108,15 +73,6 @@ pub struct ControlLoop {
     scheduler_paused_until: Instant,
     metrics_poller: MetricsPoller,
     pending_pods: metrics::PendingPods,
-}
-
-/// Propagates a task's panic to the caller. A panic is a bug, and the process must not keep running while one of its
-/// tasks has stopped.
-pub(crate) fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
-    match joined {
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        joined => joined.ok(),
-    }
 }
 
 impl ControlLoop {

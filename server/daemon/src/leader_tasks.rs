@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trireme_api::Api;
-use trireme_client::{Client, ClientConfig, JoinToken};
+use trireme_client::{Client, ClientConfig, Dialer, JoinToken};
 use trireme_dashboard::SharedView;
 use trireme_identity::CertificateAuthority;
 use trireme_model::components::Component;
@@ -13,18 +14,27 @@ use trireme_raft::Replica;
 use trireme_xds_server::MeshSource;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
-use crate::control_loop::{ControlLoop, Standby, resume_panic};
-use crate::credentials::Credentials;
+use crate::control_loop::{ControlLoop, Standby};
 use crate::directory::{Directory, Identity, TOKEN_PUBLISHED, port_of};
 use crate::execute::Executor;
 use crate::heartbeats::HeartbeatService;
 use crate::node_options::NodeOptions;
+use crate::threads::resume_panic;
 use crate::token::TokenRestrictions;
 use crate::{conditions, token};
 
 /// What the leader's tasks need from the rest of the server.
 #[derive(Clone)]
 pub struct LeaderInputs {
+    pub identity: Identity,
+    /// The data directory, from which the initial join token is published.
+    pub directory: Option<Directory>,
+    /// Returns the cluster's current CA.
+    pub ca: Arc<dyn Fn() -> Arc<CertificateAuthority> + Send + Sync>,
+    pub ca_rotations: tokio::sync::watch::Receiver<u64>,
+    /// The client settings for this server's own API.
+    pub tls: rustls::ClientConfig,
+    pub dialer: Dialer,
     pub mesh_source: MeshSource,
     /// Signals when the status conditions of mesh resources need to be recomputed.
     pub mesh_changes: tokio::sync::watch::Receiver<u64>,
@@ -35,19 +45,24 @@ pub struct LeaderInputs {
 }
 
 /// Starts the leader's tasks when this server becomes the leader, and stops them when it loses leadership.
-pub async fn supervise_leader_tasks(
-    directory: &Directory,
-    identity: &Identity,
+pub fn supervise_leader_tasks<'a>(
+    replica: &'a Arc<Replica>,
+    api: &'a Arc<Api>,
+    inputs: &'a LeaderInputs,
+    shutdown: &'a CancellationToken,
+) -> BoxFuture<'a, ()> {
+    Box::pin(supervise(replica, api, inputs, shutdown))
+}
+
+async fn supervise(
     replica: &Arc<Replica>,
     api: &Arc<Api>,
-    credentials: &Credentials,
-    tls: &rustls::ClientConfig,
     inputs: &LeaderInputs,
     shutdown: &CancellationToken,
 ) {
     let mut leadership = replica.leadership();
     // Restart the leader's tasks after a CA rotation, so that the controllers publish the new CA certificate.
-    let mut ca_rotations = credentials.ca_rotations();
+    let mut ca_rotations = inputs.ca_rotations.clone();
     let mut leader_tasks: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
     let mut standby: Option<(DropGuard, JoinHandle<Option<Standby>>)> = None;
     loop {
@@ -78,10 +93,6 @@ pub async fn supervise_leader_tasks(
             let tasks = tokio::spawn(run_leader_tasks(
                 replica.clone(),
                 api.clone(),
-                identity.clone(),
-                directory.clone(),
-                credentials.ca(),
-                tls.clone(),
                 inputs.clone(),
                 standby.unwrap_or_else(|| Standby::empty(replica.clone())),
                 stop.clone(),
@@ -113,20 +124,21 @@ async fn stop_standby(
 async fn run_leader_tasks(
     replica: Arc<Replica>,
     api: Arc<Api>,
-    identity: Identity,
-    directory: Directory,
-    ca: Arc<CertificateAuthority>,
-    tls: rustls::ClientConfig,
     inputs: LeaderInputs,
     standby: Standby,
     stop: CancellationToken,
 ) {
+    let (identity, ca) = (inputs.identity, (inputs.ca)());
     let local = format!(
         "127.0.0.1:{}",
         port_of(&identity.api_address).unwrap_or(6443)
     );
     // Write through this server's own API, like any other client.
-    let client = match Client::fixed(ClientConfig::new(vec![local], tls, "trireme")) {
+    let config = ClientConfig::new(vec![local], inputs.tls, "trireme");
+    let client = match Client::fixed(ClientConfig {
+        dialer: inputs.dialer,
+        ..config
+    }) {
         Ok(client) => client,
         Err(error) => {
             tracing::error!(%error, "failed to create the leader's API client");
@@ -173,8 +185,15 @@ async fn run_leader_tasks(
         standby.view,
     );
     let writing = stop.clone();
+    let chaos = crate::chaos::run(replica.clone(), executor.clone());
+    let chaos = async {
+        if !inputs.disabled.contains(&Component::Chaos) {
+            chaos.await
+        }
+    };
     tokio::join!(
         writing.run_until_cancelled(writer.run()),
+        writing.run_until_cancelled(chaos),
         api.run_api_service_controller(&ca_pem, &writing),
         crate::jwks::run(
             api.clone(),
@@ -197,17 +216,18 @@ async fn run_leader_tasks(
         ),
         crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
         crate::api_endpoints::publish(replica, api.clone(), stop.clone()),
-        publish_initial_token(client, directory, identity.restored, stop),
+        publish_initial_token(client, inputs.directory, identity.restored, stop),
     );
 }
 
 /// Publishes the initial join token as a Secret. This happens only once, so that deleting the Secret revokes the token.
 async fn publish_initial_token(
     client: Client,
-    directory: Directory,
+    directory: Option<Directory>,
     restored: bool,
     stop: CancellationToken,
 ) {
+    let Some(directory) = directory else { return };
     let token = match (directory.read(TOKEN_PUBLISHED), directory.read("token")) {
         (Ok(None), Ok(Some(text))) => text.parse::<JoinToken>(),
         _ => return,

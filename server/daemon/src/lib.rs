@@ -20,6 +20,7 @@ mod autoscaler_metrics;
 mod backoff;
 pub mod backup;
 mod bootstrap;
+mod chaos;
 mod cluster;
 pub mod compaction;
 mod conditions;
@@ -55,6 +56,7 @@ pub mod secrets;
 mod server;
 mod status;
 mod stored;
+mod threads;
 pub mod token;
 mod workload_certs;
 

@@ -21,9 +21,9 @@ use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds_server::mesh::{IdentifyFn, Principal};
 use trireme_xds_server::{Admit, MeshSource};
 
-use crate::control_loop::resume_panic;
 use crate::execute::TimeSlice;
 use crate::stored::{self, object};
+use crate::threads;
 
 /// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
 const RELIST_DELAY: Duration = Duration::from_millis(100);
@@ -87,11 +87,11 @@ pub async fn read_off_runtime<T: Send + 'static>(
     read: impl FnOnce(&trireme_mesh::Mesh) -> T + Send + 'static,
 ) -> Option<T> {
     let (source, guard) = (source.clone(), source.lock_updates().await);
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = threads::blocking(move || {
         let _guard = guard;
         source.with(read)
     });
-    resume_panic(reading.await).flatten()
+    reading.await.flatten()
 }
 
 /// Lists the mesh's objects, then watches them until the watch ends or an error occurs. Returns the reason for

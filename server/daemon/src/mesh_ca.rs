@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +19,6 @@ use trireme_model::istio::mesh_config::{CONFIG_MAP, MeshConfig};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 use trireme_raft::Replica;
-use trireme_state::RangeRequest;
 
 const NAMESPACE: &str = "istio-system";
 /// The finalizer that protects the CA's Secret. Without the CA, workloads could not authenticate each other, so the
@@ -131,15 +129,8 @@ async fn reconcile(client: &Client, replica: &Replica) -> Result<()> {
     Ok(())
 }
 
-/// Reads an object from the local replica, which puts no load on other servers.
 fn stored(replica: &Replica, kind: &Kind, name: &str) -> Option<Value> {
-    let key = kind.key(NAMESPACE, name);
-    let range = RangeRequest {
-        end: Bytes::from(format!("{key}\0")),
-        start: Bytes::from(key),
-        ..RangeRequest::default()
-    };
-    crate::stored::object(replica.range(&range).ok()?.kvs.first()?)
+    crate::stored::get(replica, kind, NAMESPACE, name)
 }
 
 /// Marks the CA as in use once its certificate has propagated to all proxies. Returns true if the CA is in use.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use tonic::Status;
-use trireme_client::{Client, ClientConfig};
+use trireme_client::{Client, ClientConfig, Dialer};
 use trireme_proto::v1::{
     AddServerReply, HeartbeatReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus,
 };
@@ -14,13 +14,19 @@ const MAX_PEERS: usize = 64;
 
 pub struct Peers {
     tls: rustls::ClientConfig,
+    dialer: Dialer,
     clients: Mutex<BTreeMap<String, Client>>,
 }
 
 impl Peers {
     pub fn new(tls: rustls::ClientConfig) -> Self {
+        Self::with_dialer(tls, trireme_client::tcp_dialer())
+    }
+
+    pub fn with_dialer(tls: rustls::ClientConfig, dialer: Dialer) -> Self {
         Self {
             tls,
+            dialer,
             clients: Mutex::new(BTreeMap::new()),
         }
     }
@@ -78,8 +84,11 @@ impl Peers {
             return Ok(client.clone());
         }
         let config = ClientConfig::new(vec![address.to_owned()], self.tls.clone(), "trireme");
-        let client = Client::fixed(config)
-            .map_err(|error| Status::internal(format!("{address}: {error}")))?;
+        let client = Client::fixed(ClientConfig {
+            dialer: self.dialer.clone(),
+            ..config
+        })
+        .map_err(|error| Status::internal(format!("{address}: {error}")))?;
         if clients.len() >= MAX_PEERS {
             clients.clear();
         }

@@ -299,14 +299,6 @@ pub async fn run(
         dashboard.port(api.clone()),
         stop.clone(),
     ));
-    let leader_inputs = LeaderInputs {
-        mesh_source,
-        mesh_changes: conditions,
-        heartbeats,
-        nodes: options.nodes,
-        disabled: options.disabled,
-        shared_view,
-    };
     tracing::info!(
         name = identity.name,
         id = identity.id,
@@ -341,10 +333,23 @@ pub async fn run(
         tokio::spawn(backups);
     }
     tokio::spawn(keyring.run_reencryption(replica.clone(), stop.clone()));
+    let ca_source = credentials.clone();
+    let leader_inputs = LeaderInputs {
+        identity: identity.clone(),
+        directory: Some(directory.clone()),
+        ca: Arc::new(move || ca_source.ca()),
+        ca_rotations: credentials.ca_rotations(),
+        tls: client_tls.clone(),
+        dialer: trireme_client::tcp_dialer(),
+        mesh_source,
+        mesh_changes: conditions,
+        heartbeats,
+        nodes: options.nodes,
+        disabled: options.disabled,
+        shared_view,
+    };
     let failure = tokio::select! {
-        () = supervise_leader_tasks(
-            &directory, &identity, &replica, &api, &credentials, &client_tls, &leader_inputs, &shutdown,
-        ) => match shutdown.is_cancelled() {
+        () = supervise_leader_tasks(&replica, &api, &leader_inputs, &shutdown) => match shutdown.is_cancelled() {
             true => None,
             // Without a shutdown request, the leader tasks end only because Raft has stopped, which is a failure.
             false => Some(store_error(&directory, &identity, &replica, replica.failed().await, &shutdown).await),

@@ -31,7 +31,24 @@ pub fn watch(replica: &Replica, after: Revision) -> Result<Watch, String> {
 
 /// Lists the objects of a kind at a revision.
 pub fn all(replica: &Replica, kind: &Kind, revision: Revision) -> Result<Vec<KeyValue>, String> {
-    let (start, end) = prefix_range(&kind.prefix(None));
+    with_prefix(replica, &kind.prefix(None), revision)
+}
+
+/// Reads one object from the local replica, which puts no load on other servers.
+pub fn get(replica: &Replica, kind: &Kind, namespace: &str, name: &str) -> Option<Value> {
+    let request = RangeRequest {
+        start: kind.key(namespace, name).into(),
+        ..RangeRequest::default()
+    };
+    object(replica.range(&request).ok()?.kvs.first()?)
+}
+
+pub fn with_prefix(
+    replica: &Replica,
+    prefix: &str,
+    revision: Revision,
+) -> Result<Vec<KeyValue>, String> {
+    let (start, end) = prefix_range(prefix);
     let reply = replica.range(&RangeRequest {
         start,
         end,

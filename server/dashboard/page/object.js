@@ -8,6 +8,7 @@ import { linkTo, linkToReference, pathOf } from './kinds.js';
 import { objectTable } from './list.js';
 import { logs } from './logs.js';
 import { badge, card, empty, detailList, heading, loaded, tabs } from './components.js';
+import { faults } from './faults.js';
 import { containers, podDiagnostics } from './pod.js';
 import { link, route } from './route.js';
 import { shell } from './shell.js';
@@ -74,6 +75,7 @@ function summary(object, kind) {
   const condition = (it) =>
     h('.line', badge(toneOfCondition(it), `${it.type}: ${it.status}`), h('span.grow.quiet', it.message || it.reason), h('span.quiet', age(it.lastTransitionTime)));
   return [
+    kind.id === 'pods' && faults([object]),
     kind.id === 'pods' && podDiagnostics(object),
     h('.pair',
       card(kind.name, detailList({

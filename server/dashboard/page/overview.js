@@ -2,6 +2,7 @@
 
 import { h } from './dom.js';
 import { eventTable, eventsIn } from './events.js';
+import { faults } from './faults.js';
 import { total, trafficOf } from './metrics.js';
 import { isUnhealthy, toneOfFailures, toneOfRow } from './health.js';
 import { trafficHistory } from './history.js';
@@ -101,6 +102,7 @@ export function overview() {
       tile('Nodes', 'nodes', nodes, (all) => healthSummary(all, isReady, 'not ready')),
       tile('Pods', 'pods', pods, (all) => healthSummary(all, (it) => !isUnhealthy(it), 'pending or failing')),
       tile('Mesh requests', 'traffic', trafficOf(ns), requests)),
+    faults(pods.value ?? []),
     h('.pair', card('Needs attention', loaded(pods, (all) => problems(all, failingServices(ns)))), !nodes.error && card('Nodes', loaded(nodes, (all) => nodeList(all, pods.value ?? [])))),
     trafficHistory('sent', ns) || trafficHistory('received', ns),
     card('Warnings', warnings(ns, pods.value ?? [])),

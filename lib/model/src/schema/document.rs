@@ -16,7 +16,7 @@ use crate::status::{Status, abbreviated};
 const MAX_DUPLICATES: usize = 100;
 
 /// Decodes UTF-8 text, or UTF-16 text that starts with a byte order mark. Some text editors save files as UTF-16.
-fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
+pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
     let units = |pair: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes[2..]
             .chunks_exact(2)

@@ -20,7 +20,7 @@ GROUPS = "io.k8s.api.scheduling.v1alpha2."
 ADMISSION = "io.k8s.api.admissionregistration.v1."
 KINDS = pathlib.Path(__file__).resolve().parent.parent / "kinds"
 # Kinds from other projects, whose type tables are written by hand.
-HANDWRITTEN = ("apiextensions", "apiregistration", "coscheduling", "custom", "istio", "metallb", "metrics")
+HANDWRITTEN = ("apiextensions", "apiregistration", "chaos", "coscheduling", "custom", "istio", "metallb", "metrics")
 
 
 def served():

@@ -1,15 +1,15 @@
 //! Proves that this node is alive, with Lease renewals and heartbeats; see [`trireme_model::heartbeat`].
 
-use crate::context::NodeContext;
 use futures_util::future::select_ok;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use trireme_client::{Error, HeartbeatSender, PatchType};
+use trireme_client::{Client, Error, HeartbeatSender, PatchType};
 use trireme_model::heartbeat::{self, INTERVAL, LEASE_NAMESPACE};
 use trireme_model::kinds::LEASE;
 
@@ -20,12 +20,21 @@ const HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// grown.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) {
-    let (sender, receiver) = watch::channel(INTERVAL);
-    tokio::select! {
-        () = run_heartbeats(&context, sender) => {}
-        () = run_lease_renewals(&context, receiver) => {}
-        () = shutdown.cancelled() => {}
+pub struct Heartbeat {
+    pub client: Client,
+    pub name: String,
+    /// The Node object, which owns the Lease.
+    pub node: watch::Receiver<Option<Arc<Node>>>,
+}
+
+impl Heartbeat {
+    pub async fn run(self, shutdown: CancellationToken) {
+        let (sender, receiver) = watch::channel(INTERVAL);
+        tokio::select! {
+            () = run_heartbeats(&self, sender) => {}
+            () = run_lease_renewals(&self, receiver) => {}
+            () = shutdown.cancelled() => {}
+        }
     }
 }
 
@@ -35,7 +44,7 @@ fn ticker() -> Interval {
     ticker
 }
 
-async fn run_heartbeats(context: &NodeContext, renew_interval: watch::Sender<Duration>) {
+async fn run_heartbeats(context: &Heartbeat, renew_interval: watch::Sender<Duration>) {
     let (client, mut ticker) = (&context.client, ticker());
     let sender = HeartbeatSender::new(client.clone());
     loop {
@@ -64,7 +73,7 @@ async fn run_heartbeats(context: &NodeContext, renew_interval: watch::Sender<Dur
     }
 }
 
-async fn run_lease_renewals(context: &NodeContext, mut renew_interval: watch::Receiver<Duration>) {
+async fn run_lease_renewals(context: &Heartbeat, mut renew_interval: watch::Receiver<Duration>) {
     let mut ticker = ticker();
     let (mut renewed_at, mut promised_interval) = (Instant::now(), INTERVAL);
     loop {
@@ -116,8 +125,8 @@ fn lease(name: &str, node_uid: Option<&str>, interval: Duration) -> Value {
     lease
 }
 
-async fn renew_lease(context: &NodeContext, interval: Duration) -> Result<Value, Error> {
-    let (client, name) = (&context.client, &context.config.name);
+async fn renew_lease(context: &Heartbeat, interval: Duration) -> Result<Value, Error> {
+    let (client, name) = (&context.client, &context.name);
     let node = context.node.borrow().clone();
     let uid = node.as_ref().and_then(|it| it.metadata.uid.as_deref());
     let lease = lease(name, uid, interval);

@@ -449,7 +449,7 @@ pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<()
 }
 
 /// Deletes the Pod object. Returns `None` if the object still exists because it has finalizers.
-pub(crate) async fn delete_object(manager: &PodManager, pod: &Pod) -> Option<Report> {
+pub async fn delete_object(client: &trireme_client::Client, pod: &Pod) -> Option<Report> {
     let options = DeleteOptions {
         grace_period_seconds: Some(0),
         uid: pod.metadata.uid.clone().unwrap_or_default(),
@@ -457,12 +457,7 @@ pub(crate) async fn delete_object(manager: &PodManager, pod: &Pod) -> Option<Rep
     };
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     let name = pod.metadata.name.clone().unwrap_or_default();
-    match manager
-        .context
-        .client
-        .delete(kinds::POD, &namespace, &name, &options)
-        .await
-    {
+    match client.delete(kinds::POD, &namespace, &name, &options).await {
         Ok(deletion) if deletion.deleted => Some(Report::Deleted),
         Ok(_) => None,
         Err(error) if error.is_not_found() || error.is_conflict() => Some(Report::Deleted),

@@ -28,9 +28,12 @@ use crate::mesh::ambient::Ambient;
 use crate::network::NodeNetwork;
 use crate::security::userns::UserNamespaces;
 use crate::volumes::VolumeManager;
+pub use execute::delete_object;
+pub use status::StatusWriter;
 use std::sync::Arc;
 use tokio::sync::{Mutex, Notify, Semaphore};
 use trireme_container::Runtime;
+pub use worker::has_pod_failure;
 
 /// The subsystems that pod workers drive, and the state that the workers share.
 pub(crate) struct PodManager {
@@ -52,4 +55,6 @@ pub(crate) struct PodManager {
     pub allocation_lock: Mutex<()>,
     /// Signalled when a pod requests a resize or releases resources.
     pub allocation_changed: Notify,
+    /// Signalled when a pod with the fault of a chaos experiment changes.
+    pub has_faults: Notify,
 }

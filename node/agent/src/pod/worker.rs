@@ -20,6 +20,7 @@ use std::time::Instant;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
+use trireme_chaos::Fault;
 use trireme_node_lifecycle::resize::{self, Allocation};
 use trireme_node_lifecycle::{
     Action, EventRecord, Instance, PodRuntime, Report, VolumeState, containers, decide, manifest,
@@ -65,6 +66,14 @@ pub(crate) struct Worker {
     /// containers keep running, but the worker starts nothing new.
     confirmed: bool,
     shutdown: CancellationToken,
+}
+
+/// Returns true if a chaos experiment keeps the pod's containers from starting.
+pub fn has_pod_failure(pod: &Pod, now: Timestamp) -> bool {
+    let faults = Fault::active(pod.metadata.annotations.as_ref(), now);
+    faults
+        .iter()
+        .any(|(_, it)| it.action == trireme_chaos::Action::PodFailure)
 }
 
 impl Worker {
@@ -202,6 +211,10 @@ impl Worker {
             if !self.confirmed {
                 plan.actions.retain(|action| !action.creates_resources());
             }
+            if has_pod_failure(&self.pod, now) {
+                plan.actions
+                    .retain(|action| !matches!(action, Action::Start { .. }));
+            }
             self.runtime.record_status(&plan.status);
             for action in &plan.actions {
                 self.runtime.begin(action, now);
@@ -291,6 +304,14 @@ impl Worker {
             }
             changed
         });
+        if !Fault::active(
+            self.pod.metadata.annotations.as_ref(),
+            trireme_client::now(),
+        )
+        .is_empty()
+        {
+            self.manager.has_faults.notify_one();
+        }
         if releases_resources {
             self.manager.allocation_changed.notify_one();
         }
@@ -543,7 +564,7 @@ impl Worker {
         let (manager, pod, sender) = (self.manager.clone(), self.pod.clone(), self.sender.clone());
         self.tasks.spawn(async move {
             flushed.await;
-            if let Some(report) = execute::delete_object(&manager, &pod).await {
+            if let Some(report) = execute::delete_object(&manager.context.client, &pod).await {
                 let _ = sender.send(PodMessage::report(report)).await;
             }
         });

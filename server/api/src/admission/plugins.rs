@@ -2,6 +2,7 @@
 
 mod ambient;
 mod certificate;
+mod chaos;
 mod crd;
 mod dra;
 mod host_ownership;
@@ -37,6 +38,7 @@ pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     // so that the later plugins give the proxy container the same defaults as other containers.
     &sidecar_injection::SidecarInjection,
     &ambient::Ambient,
+    &chaos::PodFaults,
     &limit_ranger::Defaults,
     &service_account::ServiceAccount,
     &node_restriction::NodeRestriction,
@@ -62,6 +64,7 @@ pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
 pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &service::ServiceAllocator,
     &validation::Validation,
+    &chaos::Experiments,
     &dra::DeviceAllocation,
     &pod_security::PodSecurity,
     &rbac_escalation::Escalation,

@@ -15,9 +15,9 @@ use trireme_model::kinds::{Kind, Kinds, POD};
 use trireme_raft::Replica;
 use trireme_state::{Event, EventKind, RangeRequest};
 
-use super::{on_own_thread, resume_panic};
 use crate::informer::{Informer, InformerUpdate, changes};
 use crate::stored;
+use crate::threads::{self, on_own_thread};
 
 /// With fewer pods, a new leader loads its view in about a second, and the followers save the memory.
 pub(super) const MIN_PODS: usize = 5000;
@@ -116,7 +116,7 @@ async fn wait_until_large(replica: &Arc<Replica>) {
                 .range(&request)
                 .is_ok_and(|it| it.kvs.len() == MIN_PODS)
         };
-        if resume_panic(tokio::task::spawn_blocking(is_large).await) == Some(true) {
+        if threads::blocking(is_large).await == Some(true) {
             return;
         }
     }

@@ -79,6 +79,18 @@ impl Shop {
             .map(drop)
     }
 
+    fn write_simulation_report(&self) -> Result<()> {
+        let output = Command::new(trireme()?)
+            .args(
+                "simulate -f manifests.yaml --scenario scenario.yaml --seeds 1 --report".split(' '),
+            )
+            .arg(self.cluster.scratch().join("report.html"))
+            .current_dir(test_dir().join("../../../../docs/examples/scenarios/retry-storm"))
+            .output()?;
+        ensure!(output.status.code() == Some(1), "{output:?}");
+        Ok(())
+    }
+
     fn check_all(&self) -> Result<()> {
         self.deploy()?;
         let prometheus = monitoring::Prometheus::start(self)?;
@@ -96,6 +108,7 @@ impl Shop {
         let mut link = String::new();
         BufReader::new(relay.0.stdout.take().context("piped")?).read_line(&mut link)?;
         authorization::check_local_relay_requires_token(link.trim())?;
+        self.write_simulation_report()?;
         let servers = ["server-1", "server-2", "server-3"].map(|name| self.cluster.machine(name));
         let tour_status = Command::new("python3")
             .arg("-B")

@@ -251,6 +251,35 @@ def survives_server_failure(page, direct):
     page.wait_for(".node", "catalog-v1")
 
 
+def shows_active_faults(page: Browser) -> None:
+    experiment = FILES / "experiment.json"
+    spec = {"mode": "one", "selector": {"labelSelectors": {"app": "visitor"}}, "stressors": {"memory": {"workers": 1, "size": "1MB"}}}
+    experiment.write_text(json.dumps({"apiVersion": "chaos-mesh.org/v1alpha1", "kind": "StressChaos", "metadata": {"name": "hog"}, "spec": spec}))
+    kubectl("annotate namespace shop chaos-mesh.org/inject=enabled")
+    kubectl(f"-n shop apply -f {experiment}")
+    page.go("/overview")
+    page.click("a.line", "visitor.*StressChaos/hogstress")
+    page.wait_for(".tabs a", "YAML")
+    page.wait_for(".card", "Active faults")
+    kubectl("-n shop delete stresschaos hog")
+    page.wait_for_absent(".card", "Active faults")
+
+
+def simulation_report_explains_a_retry_storm(page: Browser) -> None:
+    page.open((FILES / "report.html").as_uri())
+    page.wait_for("h1", "FAIL")
+    page.wait_for("tr", "checkout recovers within 12s.*did not recover")
+    page.wait_for(".finding", r"VirtualService default/checkout spec.http\[0\].retries.attempts")
+    page.wait_for(".Faults span", "status 500. in 3 pods of checkout")
+    page.wait_for(".Leadership span", "server-")
+    heights = page.value("[...document.querySelectorAll('svg path')].map((it) => it.getBoundingClientRect().height)")
+    # The success rate, the latency and the retries change. The ready pods, overflows and ejections do not.
+    assert [it > 20 for it in heights] == [True, True, False, True, False, False], heights
+    assert page.value("performance.getEntriesByType('resource').length") == 0
+    page.call("Emulation.setDeviceMetricsOverride", width=390, height=800, deviceScaleFactor=1, mobile=False)
+    page.until("document.documentElement.scrollWidth <= innerWidth")
+
+
 def step(test, *pages):
     begin = time.monotonic()
     test(*pages)
@@ -267,8 +296,10 @@ if __name__ == "__main__":
         step(scales_workload, browser)
         step(summarizes_objects, browser)
         step(edits_yaml_after_a_dry_run, browser)
+        step(shows_active_faults, browser)
         step(token_is_limited_to_its_namespace, browser)
         with Browser(FILES, with_certificate=True) as cert_browser:
             step(client_certificate_is_rejected_cross_origin, cert_browser)
             step(survives_server_failure, browser, cert_browser)
         step(large_table_is_virtualized, browser)
+        step(simulation_report_explains_a_retry_storm, browser)

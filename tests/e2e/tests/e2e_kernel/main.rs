@@ -6,6 +6,7 @@ mod apparmor;
 mod cgroups;
 mod fixture;
 mod machine;
+mod netem;
 mod nfs;
 mod resources;
 mod selinux;
@@ -50,6 +51,7 @@ fn with_wireguard_and_quotas() -> Result<()> {
             ("huge pages", resources::huge_pages),
             ("block I/O", resources::block_io),
             ("volume sizes", resources::volume_sizes),
+            ("NetworkChaos", netem::check_all),
             ("WireGuard", wireguard::check_all),
         ],
     )

@@ -29,7 +29,7 @@ mkdir -p "$root"/{dev,proc,sys,run,tmp,root,usr/local/bin,etc/selinux/test/conte
 cp /bin/busybox "$(command -v flock)" "$root/bin/"
 ln -s busybox "$root/bin/sh"
 ln -s ../bin/busybox "$root/sbin/modprobe"
-cp "$@" "$(command -v nft)" "$(command -v wg)" "$(command -v ip)" "$(command -v resize2fs)" "$(command -v blkid)" \
+cp "$@" "$(command -v nft)" "$(command -v wg)" "$(command -v ip)" "$(command -v tc)" "$(command -v resize2fs)" "$(command -v blkid)" \
   "$(command -v mkfs.ext4)" "$(command -v mkfs.xfs)" "$root/usr/local/bin/"
 cp /etc/{protocols,services,rpc,netconfig,mke2fs.conf} "$root/etc/"
 cp "$here/init" "$root/"

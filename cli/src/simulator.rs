@@ -1,0 +1,24 @@
+//! Passes `trireme simulate` and `trireme chaos run` on to the simulator's binary.
+
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+/// The binary's name in the package, and in a build directory.
+const NAMES: [&str; 2] = ["trireme-simulate", "simulation"];
+
+/// Replaces this process with the simulator, which parses the same command line.
+pub fn exec() -> Result<()> {
+    let executable =
+        std::env::current_exe().context("failed to get the path of the current executable")?;
+    let program = NAMES
+        .iter()
+        .map(|it| executable.with_file_name(it))
+        .find(|it| it.is_file());
+    let program = program.context("the simulator is not installed; install the Debian package, or run `make simulator` in a checkout")?;
+    let error = Command::new(&program)
+        .args(std::env::args_os().skip(1))
+        .exec();
+    Err(error).with_context(|| format!("failed to run {}", program.display()))
+}

@@ -1,0 +1,188 @@
+//! The HTTP/1 proxy that applies an HTTPChaos in front of a pod's application.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response, Uri, header};
+use http_body_util::{BodyExt, Either, Full, Limited};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use trireme_chaos::http::HttpFault;
+
+/// These limits bound the agent's memory. Further connections and patches wait.
+const MAX_CONNECTIONS: usize = 1024;
+const MAX_BUFFER_BYTES: usize = 64 << 10;
+const MAX_PATCHED_BODY_BYTES: usize = 256 << 10;
+const MAX_CONCURRENT_PATCHES: usize = 16;
+/// Time for open requests to finish when the fault ends.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+type Body = Either<Incoming, Full<Bytes>>;
+/// An error closes the client's connection.
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+struct Proxy {
+    pod_ip: IpAddr,
+    fault: Arc<HttpFault>,
+    patches: Semaphore,
+    stop: CancellationToken,
+}
+
+pub(super) async fn serve(
+    listener: TcpListener,
+    pod_ip: IpAddr,
+    fault: Arc<HttpFault>,
+    stop: CancellationToken,
+) {
+    let proxy = Arc::new(Proxy {
+        pod_ip,
+        fault,
+        patches: Semaphore::new(MAX_CONCURRENT_PATCHES),
+        stop,
+    });
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            biased;
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                Ok((stream, _)) => drop(connections.spawn(proxy.clone().serve_connection(stream))),
+                Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
+            },
+            () = proxy.stop.cancelled() => break,
+        }
+    }
+    drop(listener);
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, connections.join_all()).await;
+}
+
+impl Proxy {
+    async fn serve_connection(self: Arc<Self>, stream: TcpStream) -> Result<()> {
+        stream.set_nodelay(true)?;
+        let service = hyper::service::service_fn(|request| self.clone().forward(request));
+        let mut builder = hyper::server::conn::http1::Builder::new();
+        builder
+            .timer(TokioTimer::new())
+            .max_buf_size(MAX_BUFFER_BYTES)
+            .preserve_header_case(true);
+        let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
+        if self
+            .stop
+            .run_until_cancelled(&mut connection)
+            .await
+            .is_none()
+        {
+            connection.as_mut().graceful_shutdown();
+            connection.await?;
+        }
+        Ok(())
+    }
+
+    async fn forward(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>> {
+        let (fault, (mut head, mut body)) = (&self.fault, request.map(Either::Left).into_parts());
+        let matches = fault.matches_request(&head.method, head.uri.path(), &head.headers);
+        if matches && !fault.on_response {
+            body = self.apply(&mut head.headers, body).await?;
+            head.uri = change_uri(fault, &head.uri)?;
+            head.method = fault.replace_method.parse().unwrap_or(head.method);
+        }
+        let stream = TcpStream::connect((self.pod_ip, fault.port)).await?;
+        stream.set_nodelay(true)?;
+        let mut builder = hyper::client::conn::http1::Builder::new();
+        builder
+            .max_buf_size(MAX_BUFFER_BYTES)
+            .preserve_header_case(true);
+        let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
+        // The task ends with the response, or with this thread's runtime.
+        tokio::spawn(connection);
+        let response = sender.send_request(Request::from_parts(head, body)).await?;
+        let (mut head, mut body) = response.map(Either::Left).into_parts();
+        if matches
+            && fault.on_response
+            && fault.matches_response(head.status.as_u16(), &head.headers)
+        {
+            body = self.apply(&mut head.headers, body).await?;
+            head.status = fault.replace_code.try_into().unwrap_or(head.status);
+        }
+        Ok(Response::from_parts(head, body))
+    }
+
+    /// Applies the actions that requests and responses have in common.
+    async fn apply(&self, headers: &mut HeaderMap, mut body: Body) -> Result<Body> {
+        let fault = &self.fault;
+        if fault.abort {
+            return Err("aborted by an HTTPChaos".into());
+        }
+        self.stop
+            .run_until_cancelled(tokio::time::sleep(fault.delay))
+            .await;
+        fault.change_headers(headers);
+        if let Some(encoded) = &fault.replace_body {
+            body = Either::Right(
+                base64::engine::general_purpose::STANDARD
+                    .decode(encoded)?
+                    .into(),
+            );
+        }
+        if let Some(patch) = &fault.patch_body {
+            let _permit = self.patches.acquire().await?;
+            let bytes = read(body).await?;
+            let patched = serde_json::from_slice(&bytes)
+                .ok()
+                .and_then(|it| trireme_model::patch::merge(&it, patch).ok());
+            body = Either::Right(Full::new(patched.map_or(bytes, |it| it.to_string().into())));
+        }
+        if let Either::Right(_) = body {
+            headers.remove(header::CONTENT_LENGTH);
+            headers.remove(header::TRANSFER_ENCODING);
+        }
+        Ok(body)
+    }
+}
+
+fn read(body: Body) -> futures_util::future::BoxFuture<'static, Result<Bytes>> {
+    use futures_util::TryFutureExt;
+    Box::pin(
+        Limited::new(body, MAX_PATCHED_BODY_BYTES)
+            .collect()
+            .map_ok(|it| it.to_bytes()),
+    )
+}
+
+fn change_uri(fault: &HttpFault, uri: &Uri) -> Result<Uri> {
+    let path = if fault.replace_path.is_empty() {
+        uri.path()
+    } else {
+        &fault.replace_path
+    };
+    let is_kept = |pair: &&str| {
+        form_urlencoded::parse(pair.as_bytes())
+            .all(|(key, _)| !fault.replace_queries.contains_key(&*key))
+    };
+    let kept: Vec<_> = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(is_kept)
+        .collect();
+    let mut query = form_urlencoded::Serializer::new(kept.join("&"));
+    Ok(
+        match query
+            .extend_pairs(&fault.replace_queries)
+            .extend_pairs(&fault.add_queries)
+            .finish()
+            .as_str()
+        {
+            "" => path.parse()?,
+            query => format!("{path}?{query}").parse()?,
+        },
+    )
+}

@@ -1,0 +1,68 @@
+//! The flags of `trireme simulate` and `trireme chaos run`.
+//!
+//! The simulator's binary runs these commands. The `trireme` binary shares their flags for its help, completions and
+//! manual pages, without depending on the simulator.
+
+#![forbid(unsafe_code)]
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum, value_parser};
+
+#[derive(Args, Debug)]
+pub struct Simulate {
+    /// Manifest file or directory; `-` means standard input. Can be repeated
+    #[arg(long, short, value_name = "PATH", required_unless_present_any = ["kubeconfig", "context"], conflicts_with_all = ["kubeconfig", "context"])]
+    pub filename: Vec<PathBuf>,
+    /// Read all namespaces of the live cluster, except those of the system
+    #[arg(long, short = 'A', conflicts_with = "filename")]
+    pub all_namespaces: bool,
+    /// Scenario file [default: lose each node, each zone and the leader, and roll out each Deployment]
+    #[arg(long, value_name = "FILE")]
+    pub scenario: Option<PathBuf>,
+    /// Replay this seed only
+    #[arg(long, conflicts_with = "seeds")]
+    pub seed: Option<u64>,
+    /// Inject only the faults with these numbers, as printed for a shrunk seed
+    #[arg(long, requires = "seed", value_name = "N,...", value_delimiter = ',', num_args = 0..=1)]
+    pub only_faults: Option<Vec<usize>>,
+    #[command(flatten)]
+    pub common: Common,
+}
+
+#[derive(Args, Debug)]
+pub struct Run {
+    /// Scenario file
+    #[arg(long, value_name = "FILE")]
+    pub scenario: PathBuf,
+    #[command(flatten)]
+    pub common: Common,
+}
+
+#[derive(Args, Debug)]
+pub struct Common {
+    /// Kubeconfig of the live cluster to read
+    #[arg(long, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Kubeconfig context of the live cluster to read
+    #[arg(long, value_name = "NAME")]
+    pub context: Option<String>,
+    /// Namespace of the application [default: that of the manifests or the context]
+    #[arg(long, short)]
+    pub namespace: Option<String>,
+    /// Number of seeds to simulate
+    #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = value_parser!(u64).range(1..=100_000))]
+    pub seeds: u64,
+    /// Write an HTML report to this file
+    #[arg(long, value_name = "FILE")]
+    pub report: Option<PathBuf>,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t = Output::Text)]
+    pub output: Output,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Output {
+    Text,
+    Json,
+}

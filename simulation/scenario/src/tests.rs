@@ -1,0 +1,167 @@
+use std::time::Duration;
+
+use super::*;
+
+const MANIFESTS: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  replicas: 3
+  selector: {matchLabels: {app: web}}
+  template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: web}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80}]}}
+";
+
+fn load(text: impl AsRef<[u8]>) -> Result<(Scenario, Manifests), InputError> {
+    let mut manifests = Manifests::new(Source::parse("app.yaml", MANIFESTS.as_bytes())?, None)?;
+    Ok((
+        Scenario::load("s.yaml", text.as_ref(), &mut manifests)?,
+        manifests,
+    ))
+}
+
+/// Returns a timeline with one request per second, which fails for each `x`.
+fn timeline(pattern: &str) -> Timeline {
+    let seconds = pattern.chars().map(|it| {
+        let mut second = Second::default();
+        second
+            .requests
+            .entry("web".into())
+            .or_default()
+            .record(if it == 'x' { 503 } else { 200 }, Duration::from_millis(7));
+        second
+    });
+    Timeline {
+        seconds: seconds.collect(),
+        ..Timeline::default()
+    }
+}
+
+#[test]
+fn errors_name_the_file_line_and_field() {
+    for (text, expected) in [
+        ("load: []\nduration: soon", "2: duration: invalid value"),
+        (
+            "load:\n- service: web\n  rat: 5",
+            "3: load[0]: unknown field `rat`",
+        ),
+        (
+            "load:\n- service: web\n- rate: 5\n  service: wob",
+            "4: load[1].service: \"wob\" is not a Service",
+        ),
+        ("load:\n- service: web\n  rate: .nan", ""),
+        (
+            "faults:\n- at: 1s\n  type: meteor",
+            "3: faults[0].type: unknown variant `meteor`",
+        ),
+        (
+            "duration: 10s\nfaults:\n- type: rollout\n  at: 20s",
+            "4: faults[0].at: the scenario ends at 10s",
+        ),
+        (
+            "faults:\n- type: zone-loss\n  at: 1s\n  target: z",
+            "4: faults[0].target: \"z\" is not a zone",
+        ),
+        (
+            "faults:\n- {type: latency, at: 1s}",
+            "2: faults[0].delay: is required",
+        ),
+        (
+            "faults:\n- {type: rollout, random: 1001}",
+            "2: faults: 1001 faults exceed",
+        ),
+        ("nodes:\n- count: 4000000000", "2: nodes[0].count:"),
+        (
+            "applications:\n  web:\n    calls: [web]",
+            "3: applications.web.calls[0]: the calls form a cycle",
+        ),
+        ("applications:\n  web: {}\n  web: {}", "2: duplicate field"),
+        (
+            "expectations:\n- workload: web\n  readyReplicas: 4",
+            "3: expectations[0].readyReplicas: web has only 3",
+        ),
+        (
+            "expectations:\n- service: web\n  successRate: 0.99",
+            "3: expectations[0].successRate: invalid value",
+        ),
+        ("# nothing\n", "1: "),
+    ] {
+        let error = load(text).expect_err(text).to_string();
+        assert!(error.starts_with(&format!("s.yaml:{expected}")), "{error}");
+    }
+}
+
+#[test]
+fn encodings_and_line_ends_do_not_matter() {
+    let text = "\u{feff}faults: []\r\nduration: 1m\r\n";
+    for bytes in [
+        text.into(),
+        text.encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect::<Vec<_>>(),
+    ] {
+        assert_eq!(load(bytes).unwrap().0.duration, Millis(60_000));
+    }
+}
+
+#[test]
+fn the_default_loses_each_node_each_zone_and_the_leader_and_rolls_out() {
+    let (scenario, manifests) = load("{}").unwrap();
+    let targets: Vec<_> = scenario
+        .plan(&manifests, 0)
+        .into_iter()
+        .map(|it| it.target)
+        .collect();
+    assert_eq!(
+        targets,
+        [
+            "a-1", "a-2", "b-1", "b-2", "c-1", "c-2", "a", "b", "c", "", "web"
+        ]
+    );
+}
+
+#[test]
+fn recovery_is_the_longest_outage() {
+    let (scenario, _) = load("expectations: [{service: web, recovery: 4s}]").unwrap();
+    for (pattern, passed, observed) in [
+        ("...", true, "0s"),
+        (".xx.....xxxx.", true, "4s"),
+        (".x...x.", false, "5s"),
+        ("..x", false, "did not recover"),
+        ("", false, "no data"),
+    ] {
+        let verdict = scenario.verdicts(&timeline(pattern)).remove(0);
+        assert_eq!(
+            (verdict.passed, &*verdict.observed),
+            (passed, observed),
+            "{pattern}"
+        );
+    }
+}
+
+#[test]
+fn a_guard_is_not_diluted_by_earlier_successes() {
+    let (scenario, _) =
+        load("expectations: [{service: web, successRate: 80%, guard: true}]").unwrap();
+    let trips = |end| scenario.expectations[0].trips(&timeline(&(".".repeat(100) + end)).seconds);
+    assert_eq!((trips("xx"), trips("xxx")), (false, true));
+}
+
+#[test]
+fn user_text_stays_text_in_the_page() {
+    let text = "'\"><script>alert(1)</script>";
+    let mut timeline = timeline(".x");
+    timeline.add_event(Lane::Faults, Millis(0), Millis(1), text.into());
+    timeline.seconds[0].ready.insert(text.into(), 1);
+    timeline.violations.push(text.into());
+    let page = Report {
+        title: text.into(),
+        notes: vec![text.into()],
+        simulated: Run::new(0, Vec::new(), timeline),
+        ..Report::default()
+    }
+    .html();
+    assert!(page.contains("alert(1)") && !page.contains("<script") && !page.contains("'\"><s"));
+}

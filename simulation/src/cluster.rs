@@ -1,0 +1,314 @@
+//! A whole cluster in one simulation.
+//!
+//! The servers run Raft, the API server, the control loop with the scheduler and all controllers, the mesh CA and xDS.
+//! Each [`node`] runs the agent's pod lifecycle, status writer and heartbeat over simulated containers and a simulated pod
+//! [`network`]. A [`sidecar`] is the real proxy. An [`application`] is a model.
+
+mod application;
+mod invariants;
+mod network;
+mod node;
+mod pod;
+pub mod self_test;
+mod server;
+mod sidecar;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::hash::Hasher;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use futures_util::future::LocalBoxFuture;
+use serde_json::json;
+use tokio::time::sleep;
+use trireme_client::ApplyOptions;
+use trireme_controllers::planted;
+use trireme_model::istio::mesh_config;
+use trireme_model::{kinds, meta};
+use trireme_scenario::{FaultType, PlannedFault, Timeline};
+
+use crate::disk::{Disk, DiskProfile};
+use crate::machine::{self, Machines};
+use crate::record::Record;
+use crate::scenarios::Job;
+use crate::scenarios::driver::{self, Driver, POLL_INTERVAL, Platform};
+use crate::scenarios::recorder::Recorder;
+use crate::sim::{NetworkConfig, Sim};
+use crate::{determinism, verdict};
+
+/// The default of `--node-monitor-grace-seconds`.
+pub const NODE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const SERVERS: u64 = 3;
+const DISK: DiskProfile = DiskProfile {
+    sync_min_us: 200,
+    sync_max_us: 2000,
+    reports_size: false,
+};
+const MAX_LATENCY: Duration = Duration::from_millis(1);
+/// The node of the load generators. It never fails, and takes no part in scheduling.
+const LOAD_NODE: &str = "scenario-load";
+const DRIVER_HOST: &str = "driver";
+const LEADER_POLL_MS: u128 = 20;
+
+/// The state that the simulated hosts share.
+struct World {
+    job: Rc<Job>,
+    record: Record,
+    recorder: Rc<RefCell<Recorder>>,
+    machines: Machines,
+    credentials: server::Credentials,
+    network: network::PodNetwork,
+    running: invariants::RunningPods,
+    /// The faults that should be in effect, by number.
+    outages: RefCell<BTreeMap<usize, Outage>>,
+}
+
+#[derive(Clone, PartialEq)]
+struct Outage {
+    hosts: Vec<String>,
+    /// The hosts keep running, but are cut off from all others.
+    is_partition: bool,
+}
+
+/// Runs one seed. Call it on a new thread of a process that runs nothing else.
+pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
+    determinism::begin(seed);
+    trireme_server::assembly::use_single_thread();
+    planted::ALL
+        .iter()
+        .filter(|it| job.bug.as_deref() == Some(it.1))
+        .for_each(|it| planted::plant(it.0));
+    // Dropping the hosts would only cost time.
+    let sim = Box::leak(Box::new(Sim::new(NetworkConfig {
+        seed,
+        latency: MAX_LATENCY,
+    })));
+    let job = Rc::new(job);
+    let world = Rc::new(World {
+        recorder: Rc::new(RefCell::new(Recorder::new(job.clone()))),
+        job,
+        record: Record::default(),
+        machines: Machines::default(),
+        credentials: server::Credentials::generate()?,
+        network: Default::default(),
+        running: Default::default(),
+        outages: RefCell::default(),
+    });
+    world.record.lock().ignores_writes = !world.job.checks_store;
+    for number in 1..=SERVERS {
+        world
+            .machines
+            .install(number, number, Disk::new(rand::random(), DISK));
+        let world = world.clone();
+        sim.host(machine::name(number), move || {
+            server::run(world.clone(), number)
+        });
+    }
+    for name in world.nodes() {
+        let (world, name) = (world.clone(), name.to_owned());
+        sim.host(node::host(&name), move || {
+            node::run(world.clone(), name.clone())
+        });
+    }
+    let (sender, mut finished) = tokio::sync::oneshot::channel();
+    let driven = world.clone();
+    sim.client(DRIVER_HOST, async move {
+        let _ = sender.send(driven.drive(&faults).await);
+        Ok(())
+    });
+    let (mut applied, mut clients) = (BTreeMap::new(), None);
+    while finished.try_recv().ok().transpose()?.is_none() {
+        sim.step()
+            .map_err(|error| anyhow!("a simulated host failed: {error}"))?;
+        world.apply_outages(sim, &mut applied);
+        if sim.elapsed().as_millis().is_multiple_of(LEADER_POLL_MS) {
+            let mut recorder = world.recorder.borrow_mut();
+            recorder.set_leader(
+                world
+                    .machines
+                    .leader()
+                    .map_or("no leader".into(), machine::name),
+            );
+            if world.job.checks_store && !recorder.pods.is_empty() {
+                clients.get_or_insert_with(|| invariants::StoreClients::start(sim, &world.record));
+            }
+        }
+    }
+    let mut timeline = std::mem::take(&mut world.recorder.borrow_mut().timeline);
+    world.outages.take();
+    world.apply_outages(sim, &mut applied);
+    match clients {
+        Some(clients) => clients.check(sim, &world)?,
+        None => verdict::check_consensus(&world.record),
+    }
+    let (recorded, mut hash) = (world.record.lock(), twox_hash::XxHash64::default());
+    hash.write(recorded.trace.as_bytes());
+    (timeline.violations, timeline.trace_hash) = (
+        recorded.violations.clone(),
+        format!("{:016x}", hash.finish()),
+    );
+    Ok(timeline)
+}
+
+impl World {
+    fn nodes(&self) -> impl Iterator<Item = &str> {
+        self.job
+            .manifests
+            .nodes()
+            .map(meta::name)
+            .chain([LOAD_NODE])
+    }
+
+    /// Changes the hosts and links from the `applied` outages to the current ones. Outages may overlap.
+    fn apply_outages(&self, sim: &mut Sim, applied: &mut BTreeMap<usize, Outage>) {
+        if *applied == *self.outages.borrow() {
+            return;
+        }
+        let old = std::mem::replace(applied, self.outages.borrow().clone());
+        let has = |outages: &BTreeMap<_, Outage>, host, is_partition| {
+            outages
+                .values()
+                .any(|it| it.is_partition == is_partition && it.hosts.contains(host))
+        };
+        let hosts: Vec<_> = (1..=SERVERS)
+            .map(machine::name)
+            .chain(self.nodes().map(node::host))
+            .chain([DRIVER_HOST.into()])
+            .collect();
+        for (host, number) in hosts.iter().zip(1..) {
+            match (has(&old, host, false), has(applied, host, false)) {
+                (false, true) => {
+                    sim.cut_power(host);
+                    if let Some(disk) = self.machines.disk(number) {
+                        self.machines.stopped(number);
+                        disk.crash();
+                    }
+                }
+                (true, false) => sim.bounce(host),
+                _ => {}
+            }
+            for other in hosts.iter().filter(|it| *it < host) {
+                match [&old, applied].map(|it| has(it, host, true) || has(it, other, true)) {
+                    [false, true] => sim.partition(host, other),
+                    [true, false] => sim.repair(host, other),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    async fn drive(&self, faults: &[PlannedFault]) -> Result<()> {
+        let driver = Driver {
+            client: self.credentials.client("scenario")?,
+            job: self.job.clone(),
+            recorder: self.recorder.clone(),
+            created: RefCell::default(),
+        };
+        let client = &driver.client;
+        // The mesh CA is the last thing that a new leader creates.
+        while client
+            .get(
+                kinds::SECRET,
+                "istio-system",
+                trireme_mesh::SELF_SIGNED_CA_SECRET,
+            )
+            .await
+            .is_err()
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+        let mut mesh_config = client
+            .get(kinds::CONFIG_MAP, "istio-system", mesh_config::CONFIG_MAP)
+            .await?;
+        sidecar::disable_access_logs(&mut mesh_config)?;
+        client.update(kinds::CONFIG_MAP, &mesh_config).await?;
+        let _pods = driver.watch_pods(None);
+        let taints = json!([{"key": driver::LOAD_LABEL, "effect": "NoSchedule"}]);
+        let load_node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": LOAD_NODE}, "spec": {"taints": taints}});
+        client.create(kinds::NODE, "", &load_node).await?;
+        let mut last_kind = "Node";
+        for source in self.job.manifests.in_order() {
+            let (mut object, kind) = (source.object.clone(), driver::kind_of(&source.object)?);
+            if std::mem::replace(&mut last_kind, meta::kind(&source.object)) == "Namespace"
+                && last_kind != "Namespace"
+            {
+                // Let the nodes become ready, and the namespaces get their ServiceAccounts.
+                sleep(Duration::from_secs(1)).await;
+            }
+            if kind == *kinds::NAMESPACE {
+                meta::set_annotation(
+                    &mut object,
+                    trireme_chaos::ENABLE_ANNOTATION,
+                    trireme_chaos::ENABLED,
+                );
+            }
+            sidecar::disable_access_logs(&mut object).with_context(|| source.location.clone())?;
+            let written = match client
+                .create(&kind, meta::namespace(&object), &object)
+                .await
+            {
+                Err(error) if error.is_already_exists() => {
+                    client
+                        .apply(
+                            &kind,
+                            &object,
+                            &ApplyOptions {
+                                force: true,
+                                ..Default::default()
+                            },
+                        )
+                        .await
+                }
+                other => other,
+            };
+            written.with_context(|| source.location.clone())?;
+        }
+        driver.start_load(Some(LOAD_NODE)).await?;
+        // A pod without a probe is ready before its application is.
+        sleep(driver.slowest_startup()).await;
+        driver.run(self, faults).await
+    }
+}
+
+impl Platform for World {
+    fn fail_machines<'a>(
+        &'a self,
+        _: &'a Driver,
+        fault: &'a PlannedFault,
+    ) -> LocalBoxFuture<'a, Result<()>> {
+        let hosts = match fault.fault_type.affects_leader() {
+            true => Vec::from_iter(self.machines.leader().map(machine::name)),
+            false => fault
+                .nodes(&self.job.manifests)
+                .iter()
+                .map(|it| node::host(it))
+                .collect(),
+        };
+        let is_partition = matches!(
+            fault.fault_type,
+            FaultType::NodePartition | FaultType::LeaderPartition
+        );
+        self.outages.borrow_mut().insert(
+            fault.number,
+            Outage {
+                hosts,
+                is_partition,
+            },
+        );
+        Box::pin(async {
+            sleep(fault.length.duration()).await;
+            self.outages.borrow_mut().remove(&fault.number);
+            Ok(())
+        })
+    }
+
+    fn tick(&self) -> Result<()> {
+        self.network
+            .sandboxes()
+            .iter()
+            .for_each(|it| sidecar::sample(it));
+        Ok(())
+    }
+}

@@ -1,0 +1,167 @@
+//! The invariants that span servers, controllers and nodes.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use anyhow::{Context, Result};
+use k8s_openapi::api::core::v1::{Node as NodeObject, Pod};
+use trireme_check::statefulset::{self, Running};
+
+use super::node::Node;
+use super::{SERVERS, World, server};
+use crate::client::Client;
+use crate::record::Record;
+use crate::sim::Sim;
+use crate::watcher::WatchClient;
+use crate::{collection, verdict, world};
+
+const CLIENTS: u64 = 3;
+const THINK_MS: u64 = 200;
+/// Longer than a write with an unknown outcome can be in flight.
+const SETTLE_MS: u64 = 15_000;
+/// A run with fewer acknowledged writes has checked too little.
+const MIN_WRITES: u64 = 100;
+
+/// The pods whose main container runs on any node, by namespace and name.
+#[derive(Default)]
+pub struct RunningPods(RefCell<BTreeMap<String, Weak<Running>>>);
+
+impl RunningPods {
+    /// Checks that no pod of this name runs. The pod counts as running until the result is dropped.
+    pub fn add(&self, node: &Node, pod: &Pod) -> Rc<Running> {
+        let [namespace, name, uid] = [
+            &pod.metadata.namespace,
+            &pod.metadata.name,
+            &pod.metadata.uid,
+        ]
+        .map(|it| it.clone().unwrap_or_default());
+        let new = Rc::new(Running {
+            name: format!("{namespace}/{name}"),
+            uid,
+            node: node.name.clone(),
+        });
+        node.world
+            .record
+            .note(&node.name, format_args!("starts {}", new.name));
+        let old = self
+            .0
+            .borrow_mut()
+            .insert(new.name.clone(), Rc::downgrade(&new))
+            .and_then(|it| it.upgrade());
+        let both: Vec<_> = old
+            .iter()
+            .chain([&new])
+            .map(|it| Running::clone(it))
+            .collect();
+        if let Err(error) = statefulset::at_most_one(&both) {
+            node.world
+                .record
+                .violation(format_args!("a pod never runs twice: {error}"));
+        }
+        new
+    }
+}
+
+/// Checks that the node's admission agrees with the scheduler, even if leaders change between two bindings.
+pub fn check_fit(
+    record: &Record,
+    node: &NodeObject,
+    others: impl Iterator<Item = Arc<Pod>>,
+    pod: &Pod,
+) {
+    let has_ended = |pod: &Pod| {
+        matches!(
+            pod.status.as_ref().and_then(|it| it.phase.as_deref()),
+            Some("Succeeded" | "Failed")
+        )
+    };
+    let others: Vec<_> = others.filter(|it| !has_ended(it)).collect();
+    let node = NodeObject {
+        spec: None,
+        ..node.clone()
+    };
+    if let Err(outcome) = trireme_node_lifecycle::admit::admit(
+        &node,
+        &others.iter().map(|it| &**it).collect::<Vec<_>>(),
+        pod,
+    ) && !has_ended(pod)
+    {
+        record.violation(format_args!(
+            "no node is overcommitted: {}",
+            outcome.message
+        ));
+    }
+}
+
+/// The clients and the watcher of the server simulation.
+pub struct StoreClients {
+    stop: Arc<AtomicBool>,
+    last_revision: Arc<AtomicU64>,
+}
+
+impl StoreClients {
+    pub fn start(sim: &mut Sim, record: &Record) -> StoreClients {
+        let this = StoreClients {
+            stop: Arc::default(),
+            last_revision: Arc::new(u64::MAX.into()),
+        };
+        let clients = (1..=CLIENTS).map(|id| Client {
+            id,
+            servers: SERVERS,
+            seed: rand::random(),
+            think_ms: THINK_MS,
+            record: record.clone(),
+            stop: this.stop.clone(),
+        });
+        let watcher = WatchClient {
+            id: 1,
+            collection: collection::CLIENT_CONFIG_MAPS,
+            servers: SERVERS,
+            seed: rand::random(),
+            history: server::HISTORY,
+            record: record.clone(),
+            last_revision: this.last_revision.clone(),
+        };
+        sim.client(
+            "clients",
+            world::run_clients(clients.collect(), vec![watcher], None),
+        );
+        this
+    }
+
+    /// Stops the clients and runs the checkers: no acknowledged write is lost, linearizability, watches and lists.
+    pub fn check(
+        self,
+        sim: &mut Sim,
+        World {
+            record, machines, ..
+        }: &World,
+    ) -> Result<()> {
+        self.stop.store(true, Ordering::Relaxed);
+        (0..SETTLE_MS)
+            .try_for_each(|_| sim.step())
+            .map_err(anyhow::Error::msg)?;
+        self.last_revision
+            .store(verdict::newest_config_map(record), Ordering::Relaxed);
+        let steps = 0..SETTLE_MS + 4 * server::HISTORY.as_millis() as u64;
+        steps
+            .take_while(|_| record.lock().watchers.is_empty())
+            .try_for_each(|_| sim.step())
+            .map_err(anyhow::Error::msg)?;
+        let (writes, watchers) = {
+            let recorded = record.lock();
+            (recorded.writes, recorded.watchers.len())
+        };
+        if writes < MIN_WRITES || watchers == 0 {
+            record.violation(format_args!(
+                "the clients make progress: {writes} writes, {watchers} finished watches"
+            ));
+        }
+        let disk = machines.disk(1).context("machine 1 has no disk")?;
+        verdict::check(record, &verdict::stored(&disk)?);
+        Ok(())
+    }
+}

@@ -1,0 +1,248 @@
+//! A server with the leader's tasks, assembled from the product's own parts.
+//!
+//! A client is identified by its address instead of a certificate or a token. It is authorized as usual.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use tokio::io::AsyncReadExt;
+use tokio::task::spawn_local;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+use trireme_api::{Identity, MASTERS, Port};
+use trireme_client::v1::heartbeats_server::HeartbeatsServer;
+use trireme_client::{Client, ClientConfig, Dialer};
+use trireme_identity::CertificateAuthority;
+use trireme_model::components::Component;
+use trireme_raft::{Replica, Timing};
+use trireme_server::NodeOptions;
+use trireme_server::assembly::{
+    self, AssemblyInputs, HeartbeatEndpoint, HeartbeatService, LeaderInputs, Peers,
+};
+use trireme_xds_server::{MeshSource, Registry};
+
+use super::{NODE_GRACE_PERIOD, SERVERS, World, node};
+use crate::machine::name;
+use crate::server::{self, API_PORT, Server};
+use crate::sim::{self, Exit, TcpListener, TcpStream};
+
+/// The API for `trireme-client`, which needs TLS, and the API for proxies, which first send their pod's address.
+const TLS_PORT: u16 = 6444;
+pub const XDS_PORT: u16 = 6445;
+pub const HISTORY: Duration = Duration::from_secs(30);
+const LOOPBACK: &str = "127.0.0.1";
+
+pub struct Credentials {
+    ca: Arc<CertificateAuthority>,
+    token_key_pem: String,
+    client_tls: rustls::ClientConfig,
+    acceptor: TlsAcceptor,
+}
+
+/// Returns the servers' addresses, starting with a random one.
+pub fn addresses(port: u16) -> Vec<String> {
+    let first = rand::random_range(0..SERVERS);
+    (0..SERVERS)
+        .map(|it| format!("{}:{port}", name((first + it) % SERVERS + 1)))
+        .collect()
+}
+
+/// `own_host` takes the place of the loopback address.
+fn dialer(own_host: String) -> Dialer {
+    Arc::new(move |address| {
+        let host = address
+            .split(':')
+            .next()
+            .filter(|it| *it != LOOPBACK)
+            .unwrap_or(&own_host)
+            .to_owned();
+        Box::pin(async { Ok(Box::new(TcpStream::connect((host, TLS_PORT)).await?) as _) })
+    })
+}
+
+impl Credentials {
+    pub fn generate() -> Result<Credentials> {
+        let serving = rcgen::generate_simple_self_signed(
+            (1..=SERVERS)
+                .map(name)
+                .chain([LOOPBACK.into()])
+                .collect::<Vec<_>>(),
+        )?;
+        let key = trireme_identity::private_key(&serving.signing_key.serialize_pem())?;
+        let mut tls = rustls::ServerConfig::builder()
+            .with_no_client_auth()
+            .with_single_cert(vec![serving.cert.der().clone()], key)?;
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(Credentials {
+            ca: CertificateAuthority::generate("simulation")?.into(),
+            token_key_pem: trireme_identity::signing_key_pem()?,
+            client_tls: trireme_client::client_config(&serving.cert.pem(), None)?,
+            acceptor: Arc::new(tls).into(),
+        })
+    }
+
+    pub fn client(&self, field_manager: &str) -> Result<Client> {
+        let config = ClientConfig::new(addresses(API_PORT), self.client_tls.clone(), field_manager);
+        Ok(Client::new(ClientConfig {
+            dialer: dialer(String::new()),
+            ..config
+        })?)
+    }
+}
+
+pub async fn run(world: Rc<World>, machine: u64) -> Exit {
+    let server = Server {
+        machine,
+        machines: world.machines.clone(),
+
+        // The mesh CA needs the finalized cluster version.
+        timing: Timing {
+            finalize_ms: 1,
+            ..Timing::default()
+        },
+        history: HISTORY,
+        token_key_pem: world.credentials.token_key_pem.clone(),
+        record: world.record.clone(),
+    };
+    server::supervise(&server, serve(&server, world)).await
+}
+
+async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
+    let (replica, member, never) = (
+        server::open(server).await?,
+        server::member(server.machine),
+        CancellationToken::new(),
+    );
+    let (tls, dialer, ca) = (
+        world.credentials.client_tls.clone(),
+        dialer(member.name.clone()),
+        world.credentials.ca.clone(),
+    );
+    let heartbeats = Arc::new(HeartbeatService::new(
+        replica.clone(),
+        Peers::with_dialer(tls.clone(), dialer.clone()),
+    ));
+    tokio::spawn(heartbeats.clone().run_relay());
+    let (mut api, source) = (
+        server::api_config(server, replica.clone())?,
+        MeshSource::new(),
+    );
+    api.extra_grpc = api
+        .extra_grpc
+        .with(HeartbeatsServer::new(HeartbeatEndpoint {
+            service: heartbeats.clone(),
+            shutdown: never.clone(),
+        }));
+    (api.add_ons, api.disabled) = (
+        true,
+        vec![Component::IngressGateway, Component::EgressGateway],
+    );
+    let identity = trireme_server::Identity {
+        id: server.machine,
+        name: member.name.clone(),
+        api_address: member.api_address,
+        peer_address: member.peer_address,
+        cluster_cidr: "10.42.0.0/16".into(),
+        service_cidr: api.service_cidr.clone(),
+        cluster_domain: api.cluster_domain.clone(),
+        cluster_dns: String::new(),
+        bootstrap: false,
+        member: true,
+        others: Vec::new(),
+        restored: false,
+        ipv6: String::new(),
+    };
+    let inputs = AssemblyInputs {
+        name: member.name,
+        api,
+        source: source.clone(),
+        registry: Registry::new(),
+        history: server.history,
+    };
+    let assembly::Assembly {
+        api, conditions, ..
+    } = assembly::assemble(inputs, never.clone())?;
+    let leader = LeaderInputs {
+        identity,
+        directory: None,
+        ca: Arc::new(move || ca.clone()),
+        ca_rotations: tokio::sync::watch::channel(0).1,
+        tls,
+        dialer,
+        mesh_source: source,
+        mesh_changes: conditions,
+        heartbeats,
+        nodes: NodeOptions {
+            grace_period: NODE_GRACE_PERIOD,
+            cidr_mask_size: 24,
+            additional_cidrs: Vec::new(),
+            annotations: Vec::new(),
+        },
+        disabled: Vec::new(),
+        shared_view: Default::default(),
+    };
+    spawn_local(server::serve_clients(
+        api.clone(),
+        replica.clone(),
+        TcpListener::bind(API_PORT)?,
+    ));
+    for number in [TLS_PORT, XDS_PORT] {
+        let (listener, port, world) = (
+            TcpListener::bind(number)?,
+            Port::new(api.clone()),
+            world.clone(),
+        );
+        spawn_local(async move {
+            while let Ok((stream, peer)) = listener.accept().await {
+                spawn_local(serve_connection(
+                    world.clone(),
+                    port.clone(),
+                    number,
+                    stream,
+                    peer.ip(),
+                ));
+            }
+        });
+    }
+    let led = replica.clone();
+    spawn_local(async move { assembly::supervise_leader_tasks(&led, &api, &leader, &never).await });
+    Ok(replica)
+}
+
+async fn serve_connection(
+    world: Rc<World>,
+    port: Port,
+    number: u16,
+    mut stream: TcpStream,
+    peer: IpAddr,
+) -> Option<()> {
+    let (identity, stream): (_, Box<dyn trireme_client::Stream>) = if number == XDS_PORT {
+        let pod = world
+            .network
+            .sandbox(stream.read_u32().await.ok()?.into())?
+            .pod();
+        let account = pod.spec.as_ref()?.service_account_name.as_ref()?;
+        (
+            Identity::of_service_account(pod.metadata.namespace.as_ref()?, account, ""),
+            Box::new(stream),
+        )
+    } else {
+        let identity = match world
+            .nodes()
+            .find(|it| sim::lookup(&node::host(it)) == peer)
+        {
+            Some(node) => Identity::new(format!("system:node:{node}"), ["system:nodes"]),
+            None => Identity::new("simulation", [MASTERS]),
+        };
+        (
+            identity,
+            Box::new(world.credentials.acceptor.accept(stream).await.ok()?),
+        )
+    };
+    port.serve_connection(stream, Some(identity), true, CancellationToken::new())
+        .await
+        .ok()
+}

@@ -1,0 +1,211 @@
+//! The real proxy and its xDS client, inside a simulated pod.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{Mutex, mpsc};
+use tokio_util::sync::CancellationToken;
+use trireme_model::{ambient, meta, schema};
+use trireme_proxy::net::{
+    Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream,
+};
+use trireme_proxy::{Drain, Shared, Worker, xds};
+use trireme_xds::node::NodeMetadata;
+use trireme_xds::{NodeId, NodeType};
+
+use super::network::{APPLICATION, Sandbox};
+use super::server::{self, XDS_PORT};
+use crate::sim::{self, TcpStream};
+
+/// Istio's default `terminationDrainDuration`.
+const DRAIN_DURATION: Duration = Duration::from_secs(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+fn has_sidecar(pod: &Pod) -> bool {
+    trireme_node_lifecycle::containers(pod)
+        .iter()
+        .any(|it| it.container.name == ambient::PROXY_CONTAINER)
+}
+
+pub fn is_ambient(pod: &Pod) -> bool {
+    let label = pod
+        .metadata
+        .labels
+        .as_ref()
+        .and_then(|it| it.get(ambient::LABEL));
+    let by_namespace = pod
+        .metadata
+        .annotations
+        .as_ref()
+        .is_some_and(|it| it.contains_key(ambient::ENROLLED_AT_CREATION));
+    (by_namespace || label.is_some_and(|it| it == ambient::AMBIENT)) && !has_sidecar(pod)
+}
+
+pub fn is_meshed(pod: &Pod) -> bool {
+    has_sidecar(pod) || is_ambient(pod)
+}
+
+/// Removes the access logs from an object that has a MeshConfig. The proxies would write them to this machine's files.
+pub fn disable_access_logs(object: &mut serde_json::Value) -> anyhow::Result<()> {
+    if let Some(serde_json::Value::String(text)) = object.pointer_mut("/data/mesh") {
+        let (mut config, _) = schema::parse_yaml(text.as_bytes())?;
+        meta::map_mut(&mut config).retain(|key, _| {
+            !matches!(
+                &**key,
+                "accessLogFile" | "access_log_file" | "defaultProviders" | "default_providers"
+            )
+        });
+        *text = config.to_string();
+    }
+    Ok(())
+}
+
+pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
+    let pod = sandbox.pod();
+    let [name, namespace] =
+        [&pod.metadata.name, &pod.metadata.namespace].map(|it| it.clone().unwrap_or_default());
+    let id = NodeId {
+        node_type: NodeType::Sidecar,
+        address: sandbox.ip.into(),
+        pod: name.clone(),
+        namespace: namespace.clone(),
+        domain: format!("{namespace}.svc.cluster.local"),
+    };
+    let metadata = NodeMetadata {
+        name,
+        namespace,
+        labels: pod.metadata.labels.clone().unwrap_or_default(),
+        service_account: pod
+            .spec
+            .as_ref()
+            .and_then(|it| it.service_account_name.clone())
+            .unwrap_or_default(),
+        node_name: sandbox.node.name.clone(),
+        cluster_id: "Kubernetes".into(),
+        workload_name: ambient::workload_name(&pod.metadata).into(),
+        generator: String::new(),
+    };
+    let shared = Shared::new(
+        Default::default(),
+        rand::random(),
+        trireme_client::now().as_nanosecond() as u64,
+    );
+    sandbox.proxy.replace(Arc::downgrade(&shared));
+    let net: Rc<dyn Net> = Rc::new(PodNet(sandbox));
+    trireme_proxy::spawn_background(&shared, &net);
+    let options = xds::Options {
+        servers: server::addresses(XDS_PORT),
+        ca_file: None,
+        server_name: None,
+        token: None,
+        node: trireme_xds::node::node(&id, &metadata, "simulation", None),
+    };
+    tokio::task::spawn_local(xds::run(shared.clone(), net.clone(), options));
+    let drain = Drain::new();
+    let stop = async {
+        terminate.cancelled().await;
+        shared.drain();
+        drain.start();
+        let since = tokio::time::Instant::now();
+        while shared.active_connections() > 0 && since.elapsed() < DRAIN_DURATION {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        drain.close();
+    };
+    Worker::new(shared.clone(), net, drain.clone())
+        .run(stop)
+        .await;
+}
+
+/// Records the statistics of a pod's proxy.
+pub fn sample(sandbox: &Sandbox) {
+    let Some(shared) = sandbox.proxy.borrow().upgrade() else {
+        return;
+    };
+    let (proxy, mut recorder) = (
+        sandbox.ip.to_string(),
+        sandbox.node.world.recorder.borrow_mut(),
+    );
+    for cluster in shared.live().in_use() {
+        let ejected = cluster
+            .detector()
+            .map(|it| ("outlier_detection_ejections_active", it.ejected().into()));
+        for (name, value) in cluster.stats.iter().chain(ejected).filter(|it| it.1 > 0) {
+            recorder.statistic(&proxy, &cluster.config.name, name, value);
+        }
+    }
+}
+
+struct PodNet(Rc<Sandbox>);
+
+struct PodListener(SocketAddr, Mutex<mpsc::UnboundedReceiver<Accepted>>);
+
+impl Listener for PodListener {
+    fn local(&self) -> io::Result<SocketAddr> {
+        Ok(self.0)
+    }
+
+    fn accept(&self) -> Local<'_, io::Result<Accepted>> {
+        Box::pin(async {
+            self.1
+                .lock()
+                .await
+                .recv()
+                .await
+                .ok_or(ErrorKind::AddrInUse.into())
+        })
+    }
+}
+
+impl Net for PodNet {
+    fn listen(
+        &self,
+        address: SocketAddr,
+        _: ListenOptions,
+    ) -> Local<'_, io::Result<Box<dyn Listener>>> {
+        Box::pin(async move {
+            Ok(Box::new(PodListener(address, self.0.listen(address.port()).into())) as _)
+        })
+    }
+
+    fn connect(
+        &self,
+        address: SocketAddr,
+        options: ConnectOptions,
+    ) -> Local<'_, io::Result<Stream>> {
+        Box::pin(async move {
+            let SocketAddr::V4(to) = address else {
+                return Err(ErrorKind::NetworkUnreachable.into());
+            };
+            if to.ip().is_loopback() || options.source.is_some_and(|it| it.ip().is_loopback()) {
+                return self.0.connect_locally(APPLICATION, to);
+            }
+            if !(1..=super::SERVERS)
+                .any(|it| sim::lookup(&crate::machine::name(it)) == address.ip())
+            {
+                return self.0.connect_directly(to).await;
+            }
+            let mut stream = TcpStream::connect(address).await?;
+            stream.write_u32(self.0.ip.into()).await?;
+            Ok(Box::new(stream) as _)
+        })
+    }
+
+    /// Only the servers have names. Hosts outside the cluster do not exist.
+    fn resolve<'a>(&'a self, name: &'a str) -> Local<'a, io::Result<Resolved>> {
+        let server = (1..=super::SERVERS)
+            .map(crate::machine::name)
+            .find(|it| it == name);
+        Box::pin(async {
+            Ok(Resolved {
+                addresses: vec![sim::lookup(&server.ok_or(ErrorKind::NotFound)?)],
+                ttl: None,
+            })
+        })
+    }
+}

@@ -1,0 +1,40 @@
+//! Converts the trace of a server, replica, logic or proxy simulation into the report of `trireme simulate`.
+
+use trireme_scenario::{Lane, Millis, Report, Run, Second, Timeline};
+
+use crate::runner;
+
+pub fn convert(command: &str, seed: u64, result: runner::Report) -> Report {
+    let mut timeline = Timeline {
+        seconds: vec![Second::default(); result.simulated_ms.div_ceil(1000) as usize],
+        violations: result.violations,
+        trace_hash: result.trace_hash,
+        ..Timeline::default()
+    };
+    for (time, text) in result
+        .trace
+        .lines()
+        .filter_map(|it| it.trim_start().split_once(' '))
+    {
+        let lane = match text {
+            _ if text.starts_with("fault ") || text.starts_with("violation ") => Lane::Faults,
+            _ if text.contains(" is the leader ") => Lane::Leadership,
+            _ if text.contains(" hosts, ejected ") => Lane::Pods,
+            _ => continue,
+        };
+        timeline.add_event(
+            lane,
+            Millis(time.parse().unwrap_or(0)),
+            Millis(0),
+            text.into(),
+        );
+    }
+    Report {
+        title: format!("simulation {command}"),
+        passed: timeline.violations.is_empty(),
+        seeds: 1,
+        replay: format!("--seed {seed} --trace"),
+        simulated: Run::new(seed, Vec::new(), timeline),
+        ..Report::default()
+    }
+}
