@@ -35,6 +35,8 @@ const EXAMPLES: &[Example] = &[
     ("backup save", "Save a backup of the cluster's state", "/var/backups/cluster.backup"),
     ("backup verify", "Check the integrity of a backup", "/var/backups/cluster.backup"),
     ("backup restore", "Restore a backup as the first server of a cluster", "/var/backups/cluster.backup --address 10.0.0.1"),
+    ("import", "List what a snapshot would bring into this cluster", "--etcd-snapshot snapshot.db --encryption-config encryption.yaml --dry-run"),
+    ("import", "Copy the objects of a running cluster", "--kubeconfig old.yaml --target-kubeconfig new.yaml"),
     ("recover", "Show what recovery would do on this stopped server", ""),
     ("recover", "Make this server the only member after a permanent loss of quorum", "--force-new-cluster"),
     ("simulate", "Test manifests against a scenario", "-f manifests/ --scenario rack-loss.yaml --seeds 200 --report report.html"),

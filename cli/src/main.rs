@@ -30,6 +30,7 @@ mod examples;
 mod explain;
 mod hello;
 mod image;
+mod import;
 mod leave;
 mod local_path;
 mod machines;
@@ -101,6 +102,8 @@ enum Command {
     Secrets(secrets::Options),
     /// Save, verify and restore backups of the cluster state
     Backup(backup::Options),
+    /// Copy the objects of a kubeadm or k3s cluster into this cluster
+    Import(import::Options),
     /// Recover the cluster from one server after a permanent loss of quorum
     Recover(disaster_recovery::Options),
     /// Inspect the service mesh's proxies and traffic, and bootstrap other xDS clients
@@ -288,6 +291,7 @@ fn run(command: Command) -> Result<()> {
             Command::Certificates(options) => certificates::run(options).await,
             Command::Secrets(options) => secrets::run(options).await,
             Command::Backup(options) => backup::run(options).await,
+            Command::Import(options) => import::run(options).await,
             Command::Recover(options) => disaster_recovery::run(&options),
             Command::Mesh(options) => mesh::run(options).await,
             Command::Image(options) => image::run(options, shutdown).await,

@@ -13,6 +13,7 @@
 mod cluster;
 mod http1;
 mod http2;
+mod import;
 mod node;
 mod proxy;
 
@@ -26,6 +27,8 @@ pub const PROPERTIES: &[(&str, Property)] = &[
     ("client_hello", proxy::client_hello),
     ("detect", proxy::detect),
     ("dns", node::dns),
+    ("etcd_snapshot", import::snapshot),
+    ("etcd_value", import::value),
     ("expressions", cluster::expressions),
     ("h2_client", http2::h2_client),
     ("h2_server", http2::h2_server),
