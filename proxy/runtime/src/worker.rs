@@ -49,13 +49,22 @@ const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// A hash map with a deterministic hasher. Its keys come from the configuration.
 type Map<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
 
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq)]
 struct PoolKey {
     host: usize,
+    address: SocketAddr,
     high: bool,
     http2: Option<bool>,
     source: Option<SocketAddr>,
     server_name: Option<Arc<str>>,
+}
+
+/// Leaves out the host's pointer. Otherwise the memory layout would decide the order in which pools close, and a
+/// simulation could not be replayed.
+impl std::hash::Hash for PoolKey {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        (self.address, self.source, &self.server_name).hash(state);
+    }
 }
 
 struct PoolEntry {
@@ -408,6 +417,7 @@ impl Worker {
         };
         let key = PoolKey {
             host: Arc::as_ptr(host) as usize,
+            address: host.address,
             high: priority == Priority::High,
             http2,
             source,
