@@ -117,9 +117,14 @@ fn input_that_cannot_run_is_an_error_and_not_a_verdict() {
 
 #[test]
 fn the_whole_cluster_finds_a_statefulset_pod_that_runs_twice() {
+    // Naming the faults skips the shrinking.
+    let all: Vec<_> = (1..=21).map(|it| it.to_string()).collect();
     let (code, stdout, stderr) = run(
         "",
-        "cluster --seeds 0..4 --planted silent-pod-replaced",
+        &format!(
+            "cluster --seed 0 --only-faults {} --planted silent-pod-replaced",
+            all.join(",")
+        ),
         Stdio::null(),
     );
     assert!(
