@@ -211,3 +211,11 @@ fn a_seed_is_deterministic() {
     assert!(trace_of(&output).is_some());
     assert_eq!(trace_of(&output), trace_of(&other));
 }
+
+#[test]
+fn cluster_regression_seeds_pass() {
+    for seed in seeds("cluster") {
+        let output = simulation("cluster", &["--seed", &seed]);
+        assert!(output.status.success(), "{}", output_text(&output));
+    }
+}
