@@ -19,7 +19,7 @@ use trireme_simulate_flags::{Common, Output, Run, Simulate};
 
 use rest::Rest;
 
-/// What to run.
+/// The manifests, scenario and options of a run.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Job {
     pub manifests: Manifests,

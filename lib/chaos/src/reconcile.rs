@@ -207,7 +207,7 @@ fn set_finalizer(experiment: &Value, is_needed: bool) -> Option<Write> {
     })
 }
 
-/// What an experiment's status reports.
+/// The contents of an experiment's status.
 struct Progress {
     records: Vec<Record>,
     is_running: bool,

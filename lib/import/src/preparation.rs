@@ -9,7 +9,7 @@ use crate::selection::is_kubernetes;
 pub enum Stage {
     Definitions,
     Namespaces,
-    /// What admission looks up for other objects.
+    /// The objects that admission reads when it admits other objects.
     Prerequisites,
     Others,
     /// These precede their owners, which would otherwise create their own.

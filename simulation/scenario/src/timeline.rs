@@ -1,4 +1,4 @@
-//! What happened during one run, second by second.
+//! The events and per-second measurements of one run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

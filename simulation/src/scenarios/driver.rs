@@ -29,7 +29,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An API request is retried this often while there is no leader.
 const MAX_ATTEMPTS: u32 = 30;
 
-/// What differs between the simulated cluster and a live one.
+/// The operations that differ between the simulated cluster and a live one.
 pub trait Platform {
     /// Carries out a fault of nodes or of the leader, and returns at its end.
     fn fail_machines<'a>(
