@@ -6,12 +6,15 @@
 
 mod application;
 mod invariants;
+mod mesh_invariants;
+mod mirror;
 mod network;
 mod node;
 mod pod;
 pub mod self_test;
 mod server;
 mod sidecar;
+mod workload;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,15 +24,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use futures_util::future::LocalBoxFuture;
+use rand::SeedableRng;
 use serde_json::json;
 use tokio::time::sleep;
 use trireme_client::ApplyOptions;
 use trireme_controllers::planted;
 use trireme_model::istio::mesh_config;
 use trireme_model::{kinds, meta};
+use trireme_node_lifecycle::PodRuntime;
 use trireme_scenario::{FaultType, PlannedFault, Timeline};
 
+use crate::cluster::self_test::Suite;
 use crate::disk::{Disk, DiskProfile};
+use crate::logic::CLUSTER_WORKLOADS;
+use crate::logic::drive::Workload;
 use crate::machine::{self, Machines};
 use crate::record::Record;
 use crate::scenarios::Job;
@@ -50,7 +58,8 @@ const MAX_LATENCY: Duration = Duration::from_millis(1);
 /// The node of the load generators. It never fails, and takes no part in scheduling.
 const LOAD_NODE: &str = "scenario-load";
 const DRIVER_HOST: &str = "driver";
-const LEADER_POLL_MS: u128 = 20;
+/// Interval between samples of the leadership, the proxies and the committed objects.
+const POLL_MS: u64 = 20;
 
 /// The state that the simulated hosts share.
 struct World {
@@ -61,6 +70,10 @@ struct World {
     credentials: server::Credentials,
     network: network::PodNetwork,
     running: invariants::RunningPods,
+    /// The agents' pod checkpoints by UID. They survive a power loss.
+    checkpoints: RefCell<BTreeMap<String, PodRuntime>>,
+    /// Present while a controller workload runs.
+    mirror: Option<RefCell<mirror::Mirror>>,
     /// The faults that should be in effect, by number.
     outages: RefCell<BTreeMap<usize, Outage>>,
 }
@@ -86,6 +99,12 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         latency: MAX_LATENCY,
     })));
     let job = Rc::new(job);
+    let checks_application = job.suite == Some(Suite::Application);
+    let workload = (job.suite == Some(Suite::Controllers)).then(|| {
+        CLUSTER_WORKLOADS[seed as usize % CLUSTER_WORKLOADS.len()](&mut SeedableRng::seed_from_u64(
+            seed,
+        ))
+    });
     let world = Rc::new(World {
         recorder: Rc::new(RefCell::new(Recorder::new(job.clone()))),
         job,
@@ -94,9 +113,11 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         credentials: server::Credentials::generate()?,
         network: Default::default(),
         running: Default::default(),
+        checkpoints: RefCell::default(),
+        mirror: workload.as_ref().map(|it| mirror::Mirror::new(it).into()),
         outages: RefCell::default(),
     });
-    world.record.lock().ignores_writes = !world.job.checks_store;
+    world.record.lock().ignores_writes = !checks_application;
     for number in 1..=SERVERS {
         world
             .machines
@@ -115,15 +136,17 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
     let (sender, mut finished) = tokio::sync::oneshot::channel();
     let driven = world.clone();
     sim.client(DRIVER_HOST, async move {
-        let _ = sender.send(driven.drive(&faults).await);
+        let _ = sender.send(driven.drive(workload, &faults).await);
         Ok(())
     });
     let (mut applied, mut clients) = (BTreeMap::new(), None);
+    let mut samples = mesh_invariants::Samples::default();
     while finished.try_recv().ok().transpose()?.is_none() {
         sim.step()
             .map_err(|error| anyhow!("a simulated host failed: {error}"))?;
         world.apply_outages(sim, &mut applied);
-        if sim.elapsed().as_millis().is_multiple_of(LEADER_POLL_MS) {
+        if sim.elapsed().as_millis().is_multiple_of(POLL_MS.into()) {
+            world.follow_commits()?;
             let mut recorder = world.recorder.borrow_mut();
             recorder.set_leader(
                 world
@@ -131,7 +154,8 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
                     .leader()
                     .map_or("no leader".into(), machine::name),
             );
-            if world.job.checks_store && !recorder.pods.is_empty() {
+            if checks_application && !recorder.pods.is_empty() {
+                samples.take(&world);
                 clients.get_or_insert_with(|| invariants::StoreClients::start(sim, &world.record));
             }
         }
@@ -140,7 +164,10 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
     world.outages.take();
     world.apply_outages(sim, &mut applied);
     match clients {
-        Some(clients) => clients.check(sim, &world)?,
+        Some(clients) => {
+            samples.check(&world);
+            clients.check(sim, &world)?
+        }
         None => verdict::check_consensus(&world.record),
     }
     let (recorded, mut hash) = (world.record.lock(), twox_hash::XxHash64::default());
@@ -154,11 +181,24 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
 
 impl World {
     fn nodes(&self) -> impl Iterator<Item = &str> {
-        self.job
-            .manifests
-            .nodes()
-            .map(meta::name)
-            .chain([LOAD_NODE])
+        self.job.manifests.nodes().map(meta::name).chain(
+            if self.mirror.is_some() {
+                &workload::NODES[..]
+            } else {
+                &[LOAD_NODE]
+            }
+            .iter()
+            .copied(),
+        )
+    }
+
+    fn follow_commits(&self) -> Result<()> {
+        let Some(mirror) = &self.mirror else {
+            return Ok(());
+        };
+        (1..=SERVERS)
+            .filter_map(|it| self.machines.disk(it))
+            .try_for_each(|disk| mirror.borrow_mut().follow(&disk, &self.record))
     }
 
     /// Changes the hosts and links from the `applied` outages to the current ones. Outages may overlap.
@@ -199,7 +239,7 @@ impl World {
         }
     }
 
-    async fn drive(&self, faults: &[PlannedFault]) -> Result<()> {
+    async fn drive(&self, workload: Option<Workload>, faults: &[PlannedFault]) -> Result<()> {
         let driver = Driver {
             client: self.credentials.client("scenario")?,
             job: self.job.clone(),
@@ -218,6 +258,11 @@ impl World {
             .is_err()
         {
             sleep(POLL_INTERVAL).await;
+        }
+        if let Some((workload, mirror)) = workload.as_ref().zip(self.mirror.as_ref()) {
+            return workload::run(self, mirror, workload, &driver, faults)
+                .await
+                .context(workload.name);
         }
         let mut mesh_config = client
             .get(kinds::CONFIG_MAP, "istio-system", mesh_config::CONFIG_MAP)
@@ -268,7 +313,11 @@ impl World {
         driver.start_load(Some(LOAD_NODE)).await?;
         // A pod without a probe is ready before its application is.
         sleep(driver.slowest_startup()).await;
-        driver.run(self, faults).await
+        driver.run(self, faults).await?;
+        if self.job.suite.is_some() {
+            mesh_invariants::check_without_servers(self).await;
+        }
+        Ok(())
     }
 }
 
@@ -297,6 +346,9 @@ impl Platform for World {
                 is_partition,
             },
         );
+        if let Some(mirror) = &self.mirror {
+            mirror.borrow_mut().model.crashes += 1;
+        }
         Box::pin(async {
             sleep(fault.length.duration()).await;
             self.outages.borrow_mut().remove(&fault.number);

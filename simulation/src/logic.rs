@@ -17,12 +17,12 @@
 //! A known bug can be enabled deliberately (`trireme_controllers::planted`) to test the simulation itself. The
 //! scenarios for the affected controller then run until the bug is found.
 
-mod action;
+pub mod action;
 mod daemonset;
 mod deployment;
 mod devices;
 mod disks;
-mod drive;
+pub mod drive;
 mod gang;
 mod ingress;
 mod job;
@@ -88,6 +88,28 @@ const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     gang::gang_scheduling,
     namespace::expiring,
     devices::device_claims,
+];
+/// The workloads that also run in a [whole cluster](crate::cluster). The others need resource metrics, hours of simulated
+/// time, or a cluster without its built-in objects.
+pub const CLUSTER_WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 18] = [
+    statefulset::on_lost_nodes,
+    job::completions_and_backoff,
+    daemonset::rolling_update,
+    deployment::node_drain,
+    volumes::static_provisioning,
+    job::cron_job,
+    statefulset::ordered_updates,
+    job::on_lost_nodes,
+    deployment::resource_quota,
+    statefulset::with_claims,
+    daemonset::on_changing_nodes,
+    deployment::preemption,
+    job::suspend_and_resume,
+    statefulset::partitioned_rollout,
+    disks::volume_attachment,
+    gang::gang_scheduling,
+    devices::device_claims,
+    deployment::rolling_update,
 ];
 /// Number of test scenarios from `WORKLOADS` that one seed runs. The first six seeds together cover all scenarios.
 const WORKLOADS_PER_SEED: usize = 4;

@@ -118,6 +118,8 @@ enum Action {
     Chaos(Chaos),
     /// Simulate servers, nodes and proxies together, and shrink the first failing seed.
     Cluster {
+        #[arg(long, value_enum, default_value = "application")]
+        suite: cluster::self_test::Suite,
         #[arg(long, conflicts_with = "seeds")]
         seed: Option<u64>,
         /// Range of seeds to run, as A..B (B is excluded).
@@ -127,7 +129,7 @@ enum Action {
         #[arg(long, requires = "seed", value_delimiter = ',', num_args = 0..=1)]
         only_faults: Option<Vec<usize>>,
         /// Plant a known bug.
-        #[arg(long, value_parser = ["silent-pod-replaced"])]
+        #[arg(long, value_parser = trireme_controllers::planted::ALL.iter().map(|it| it.1).collect::<Vec<_>>())]
         planted: Option<String>,
         /// Write an HTML report to this file.
         #[arg(long)]
@@ -320,6 +322,7 @@ fn main() -> anyhow::Result<()> {
         Action::Simulate(flags) => exit(scenarios::simulate(&flags)),
         Action::Chaos(Chaos::Run(flags)) => exit(scenarios::run_live(&flags)),
         Action::Cluster {
+            suite,
             seed,
             seeds,
             only_faults,
@@ -328,6 +331,7 @@ fn main() -> anyhow::Result<()> {
         } => {
             let seeds = seed.map_or(seeds, |it| it..it.saturating_add(1));
             exit(cluster::self_test::run(
+                suite,
                 seeds,
                 only_faults.as_deref(),
                 planted,

@@ -24,8 +24,8 @@ use rest::Rest;
 pub struct Job {
     pub manifests: Manifests,
     pub scenario: Scenario,
-    /// Adds the clients whose histories are checked for linearizability and lost writes.
-    pub checks_store: bool,
+    /// Set if the run tests Trireme itself.
+    pub suite: Option<crate::cluster::self_test::Suite>,
     /// A planted bug of the controllers.
     pub bug: Option<String>,
 }

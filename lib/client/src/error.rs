@@ -105,6 +105,11 @@ impl Error {
             _ => false,
         }
     }
+
+    /// Returns true if an idempotent request should be repeated: the error is transient, or the outcome is unknown.
+    pub fn is_retryable(&self) -> bool {
+        self.is_transient() || self.status().is_none_or(|it| it.code >= 500)
+    }
 }
 
 /// Extracts the Kubernetes `Status` from a gRPC error.

@@ -76,7 +76,7 @@ pub use images::builtin::proxy_image;
 pub use network::loadbalancer::virtual_ip::VirtualIp;
 pub use node::heartbeat::Heartbeat;
 pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
-pub use pod::{StatusWriter, delete_object, has_pod_failure};
+pub use pod::{StatusWriter, delete_object, pod_failure_end};
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::sysctl;
 

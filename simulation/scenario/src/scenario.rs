@@ -173,7 +173,8 @@ impl Scenario {
             group.labels.iter().for_each(|(key, value)| labels[key] = json!(value));
             let resources = json!({"cpu": group.cpu, "memory": group.memory, "pods": "250", "ephemeral-storage": "1Ti"});
             json!({
-                "apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels},
+                "apiVersion": "v1", "kind": "Node",
+                "metadata": {"name": name, "labels": labels, "annotations": {trireme_model::volumes::DIRECTORY: "/volumes"}},
                 "status": {"capacity": resources, "allocatable": resources},
             })
         }).collect()

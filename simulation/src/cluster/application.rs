@@ -18,7 +18,9 @@ use trireme_chaos::{Action, Fault};
 use trireme_proxy::net::{Accepted, Stream};
 use trireme_scenario::{Application, Target};
 
+use super::mesh_invariants::{self, CALLER_HEADER};
 use super::network::{APPLICATION, Sandbox};
+use super::self_test::Suite;
 
 /// The 99th percentile of the standard normal distribution.
 const Z_99: f64 = 2.326;
@@ -63,7 +65,7 @@ pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: Cancellati
             .calls
             .iter()
             .filter_map(|it| job.manifests.target(it).ok())
-            .map(Upstream::new)
+            .map(|it| Upstream::new(it, &sandbox))
             .collect(),
         slots: Semaphore::new(model.capacity as usize),
         waiting: Cell::new(0),
@@ -96,7 +98,12 @@ pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: Cancellati
 impl Server {
     async fn serve_connection(self: Rc<Self>, accepted: Accepted, closing: CancellationToken) {
         let port = accepted.original.map_or(0, |it| it.port());
-        let service = hyper::service::service_fn(move |_| self.clone().respond(port));
+        let service = hyper::service::service_fn(move |request: http::Request<_>| {
+            if self.sandbox.node.world.job.suite == Some(Suite::Application) {
+                mesh_invariants::check_request(&self.sandbox, &self.workload, &request);
+            }
+            self.clone().respond(port)
+        });
         let builder = hyper_util::server::conn::auto::Builder::new(LocalExecutor);
         let mut connection =
             std::pin::pin!(builder.serve_connection(TokioIo::new(accepted.stream), service));
@@ -187,12 +194,29 @@ struct Upstream {
 }
 
 impl Upstream {
-    fn new(target: Target) -> Upstream {
+    fn new(target: Target, from: &Sandbox) -> Upstream {
+        let pod = from.pod();
+        let account = pod
+            .spec
+            .as_ref()
+            .and_then(|it| it.service_account_name.as_ref())
+            .filter(|_| from.node.world.job.suite.is_some());
+        let caller = pod
+            .metadata
+            .namespace
+            .as_ref()
+            .zip(account)
+            .map(|(namespace, account)| {
+                format!("{CALLER_HEADER}: spiffe://cluster.local/ns/{namespace}/sa/{account}\r\n")
+            });
         let Target {
             host, port, path, ..
         } = &target;
         Upstream {
-            request: format!("GET {path} HTTP/1.1\r\nhost: {host}:{port}\r\n\r\n"),
+            request: format!(
+                "GET {path} HTTP/1.1\r\nhost: {host}:{port}\r\n{}\r\n",
+                caller.unwrap_or_default()
+            ),
             target,
             idle: RefCell::default(),
         }
@@ -245,7 +269,10 @@ pub async fn generate_load(sandbox: Rc<Sandbox>, index: usize) -> Option<Infalli
     let job = &sandbox.node.world.job;
     let load = job.scenario.load.get(index)?;
     let (upstream, limit) = (
-        Rc::new(Upstream::new(job.manifests.target(&load.service).ok()?)),
+        Rc::new(Upstream::new(
+            job.manifests.target(&load.service).ok()?,
+            &sandbox,
+        )),
         load.timeout.duration(),
     );
     let mut ticks = tokio::time::interval(Duration::from_secs_f64(1.0 / load.rate));

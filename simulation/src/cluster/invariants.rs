@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::{Node as NodeObject, Pod};
 use trireme_check::statefulset::{self, Running};
+use trireme_reference_model::cluster::Task;
 
 use super::node::Node;
 use super::{SERVERS, World, server};
@@ -29,9 +30,37 @@ const MIN_WRITES: u64 = 100;
 #[derive(Default)]
 pub struct RunningPods(RefCell<BTreeMap<String, Weak<Running>>>);
 
+/// A pod's main container. It counts as running until it is dropped.
+pub struct Container {
+    world: Rc<World>,
+    running: Rc<Running>,
+    /// The work of a Job's pod in a controller workload.
+    pub task: Option<Task>,
+}
+
+impl Container {
+    /// Records that the container's task is complete, and returns the exit code.
+    pub fn complete(&self) -> Option<i32> {
+        self.world
+            .mirror
+            .as_ref()?
+            .borrow_mut()
+            .model
+            .record_completion(&self.running.uid)
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        if let Some(mirror) = &self.world.mirror {
+            mirror.borrow_mut().model.record_stop(&self.running.uid);
+        }
+    }
+}
+
 impl RunningPods {
-    /// Checks that no pod of this name runs. The pod counts as running until the result is dropped.
-    pub fn add(&self, node: &Node, pod: &Pod) -> Rc<Running> {
+    /// Checks that no pod of this name runs.
+    pub fn add(&self, node: &Node, pod: &Pod) -> Container {
         let [namespace, name, uid] = [
             &pod.metadata.namespace,
             &pod.metadata.name,
@@ -61,7 +90,17 @@ impl RunningPods {
                 .record
                 .violation(format_args!("a pod never runs twice: {error}"));
         }
-        new
+        let task = node.world.mirror.as_ref().and_then(|mirror| {
+            let mut mirror = mirror.borrow_mut();
+            let task = mirror.model.record_start(&serde_json::json!(pod));
+            mirror.check(&node.world.record);
+            task
+        });
+        Container {
+            world: node.world.clone(),
+            running: new,
+            task,
+        }
     }
 }
 

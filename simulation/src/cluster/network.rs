@@ -22,6 +22,7 @@ use trireme_proxy::net::{Accepted, Stream};
 
 use super::node::{self, Node};
 use super::sidecar;
+use crate::proxies::proxy::Instance;
 use crate::sim::{self, TcpListener, TcpStream};
 
 /// The listener of the application, which accepts connections to any port.
@@ -55,7 +56,7 @@ impl PodNetwork {
 pub struct Sandbox {
     pub node: Rc<Node>,
     pub ip: Ipv4Addr,
-    pub proxy: RefCell<std::sync::Weak<trireme_proxy::Shared>>,
+    pub proxy: RefCell<Weak<Instance>>,
     pod: watch::Receiver<Arc<Pod>>,
     is_meshed: bool,
     listeners: RefCell<BTreeMap<u16, mpsc::UnboundedSender<Accepted>>>,

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node as NodeObject, Pod};
 use serde_json::json;
@@ -17,15 +18,21 @@ use trireme_model::typed::Typed;
 use trireme_node::Heartbeat;
 
 use super::network::{self, Services};
+use super::self_test::Suite;
 use super::{LOAD_NODE, World, invariants, pod};
 use crate::scenarios::{driver, recorder};
 use crate::sim::Exit;
+
+/// In a test of Trireme itself, each agent is restarted at random intervals up to this length.
+const MAX_AGENT_UPTIME: Duration = Duration::from_secs(30);
 
 pub struct Node {
     pub world: Rc<World>,
     pub name: String,
     pub client: Client,
     pub services: RefCell<Services>,
+    /// Notifies the pod workers that the agent was killed.
+    pub agent_restarts: watch::Sender<()>,
 }
 
 /// Returns the name of a node's host, which cannot clash with that of a server.
@@ -40,9 +47,13 @@ pub async fn run(world: Rc<World>, name: String) -> Exit {
         name: name.clone(),
         client: client.clone(),
         services: RefCell::default(),
+        agent_restarts: watch::Sender::default(),
     });
     let (sender, mut object) = watch::channel(None);
     spawn_local(network::serve(node.clone()));
+    if node.world.job.suite.is_some() {
+        spawn_local(node.clone().restart_agent());
+    }
     spawn_local(node.clone().report_ready(sender));
     for kind in [kinds::SERVICE, kinds::ENDPOINT_SLICE] {
         let node = node.clone();
@@ -70,6 +81,14 @@ pub async fn run(world: Rc<World>, name: String) -> Exit {
 }
 
 impl Node {
+    async fn restart_agent(self: Rc<Self>) {
+        loop {
+            tokio::time::sleep(rand::random_range(Duration::ZERO..MAX_AGENT_UPTIME)).await;
+            self.world.record.note(&self.name, "restarts its agent");
+            self.agent_restarts.send_replace(());
+        }
+    }
+
     fn watch(&self, kind: &Kind, field_selector: String) -> (Informer, mpsc::Receiver<Change>) {
         Informer::start(
             self.client.clone(),
@@ -129,7 +148,7 @@ impl Node {
                         self.world.job.manifests.workload_of(&object),
                         Arc::new(Pod::read(object)?),
                     );
-                    if self.world.job.checks_store && self.name != LOAD_NODE {
+                    if self.world.job.suite == Some(Suite::Application) && self.name != LOAD_NODE {
                         invariants::check_fit(
                             &self.world.record,
                             node,

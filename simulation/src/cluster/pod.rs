@@ -12,12 +12,13 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use trireme_chaos::Fault;
+
 use trireme_client::now;
 use trireme_model::ambient::{self, PROXY_CONTAINER};
 use trireme_node::StatusWriter;
 use trireme_node_lifecycle::{
-    Action, ContainerClass, ImageOutcome, PodRuntime, ProbeOutcome, Report, containers, decide,
+    Action, ContainerClass, ImageOutcome, Instance, PodRuntime, ProbeOutcome, Report, SandboxState,
+    containers, decide,
 };
 
 use super::network::Sandbox;
@@ -27,6 +28,7 @@ use crate::scenarios::driver::LOAD_LABEL;
 
 /// The time of an operation of the container runtime. Images are already on the node.
 const RUNTIME_LATENCY: Duration = Duration::from_millis(30);
+const AGENT_DOWNTIME: Duration = Duration::from_millis(500);
 const MAX_SLEEP: Duration = Duration::from_secs(3600);
 
 /// The signals of a running container.
@@ -42,7 +44,10 @@ struct Worker {
     runtime: PodRuntime,
     status: StatusWriter,
     processes: BTreeMap<String, Process>,
+    /// The actions in progress. They end with the agent.
     tasks: JoinSet<Option<Report>>,
+    /// The containers, which outlive the agent.
+    containers: JoinSet<Report>,
     /// In ambient mode, the node proxy's thread for this pod.
     node_proxy: Option<AbortOnDropHandle<()>>,
 }
@@ -64,18 +69,48 @@ pub async fn run(node: Rc<Node>, workload: String, mut versions: watch::Receiver
         workload,
         processes: BTreeMap::new(),
         tasks: JoinSet::new(),
+        containers: JoinSet::new(),
         node_proxy: None,
     };
+    let mut restarts = node.agent_restarts.subscribe();
+    worker.adopt_after_reboot();
     while let Some(pause) = worker.sync() {
         tokio::select! {
             biased;
             Some(report) = worker.tasks.join_next() => worker.observe(report.ok().flatten()),
+            Some(report) = worker.containers.join_next() => worker.observe(report.ok()),
+            Ok(()) = restarts.changed() => worker.restart().await,
             changed = versions.changed(), if !worker.runtime.gone => {
                 worker.status.observe(&worker.sandbox.pod());
                 worker.observe(changed.err().map(|_| Report::Deleted));
             }
             () = sleep(pause) => {}
         }
+    }
+}
+
+async fn mount_volumes(sandbox: Rc<Sandbox>) -> Option<Report> {
+    loop {
+        sleep(RUNTIME_LATENCY).await;
+        let (pod, mirror) = (sandbox.pod(), sandbox.node.world.mirror.as_ref());
+        if pod.metadata.deletion_timestamp.is_some()
+            || mirror.is_none_or(|it| it.borrow().model.can_mount_volumes(&serde_json::json!(pod)))
+        {
+            return Some(Report::VolumesReady);
+        }
+    }
+}
+
+/// Returns the report of a container's exit. A container without an exit code was killed.
+fn exited(container: String, attempt: u32, code: Option<i32>) -> Report {
+    Report::Exited {
+        container,
+        attempt,
+        exit_code: code.unwrap_or(128 + libc::SIGKILL),
+        signal: code.is_none().then_some(libc::SIGKILL),
+        oom_killed: false,
+        message: String::new(),
+        at: now(),
     }
 }
 
@@ -112,7 +147,76 @@ fn is_main(pod: &Pod, container: &str) -> bool {
         .is_some_and(|it| it == container)
 }
 
+impl Drop for Worker {
+    fn drop(&mut self) {
+        let mut checkpoints = self.sandbox.node.world.checkpoints.borrow_mut();
+        checkpoints.extend(
+            self.sandbox
+                .pod()
+                .metadata
+                .uid
+                .clone()
+                .filter(|_| !self.runtime.gone)
+                .map(|uid| (uid, self.runtime.clone())),
+        );
+    }
+}
+
 impl Worker {
+    /// Continues from the pod's checkpoint, if it has one. Its containers, sandbox and mounts are gone.
+    fn adopt_after_reboot(&mut self) {
+        let uid = self.sandbox.pod().metadata.uid.clone().unwrap_or_default();
+        let Some(checkpoint) = self
+            .sandbox
+            .node
+            .world
+            .checkpoints
+            .borrow_mut()
+            .remove(&uid)
+        else {
+            return;
+        };
+        self.runtime = checkpoint;
+        self.runtime.adopt(|_, _| false);
+        if matches!(self.runtime.sandbox, SandboxState::Ready { .. }) {
+            self.observe(Some(Report::SandboxLost));
+        }
+        self.observe(Some(Report::VolumesLost));
+        for (container, record) in self.runtime.containers.clone() {
+            if let Instance::Running { attempt, .. } = record.instance {
+                self.observe(Some(exited(container, attempt, None)));
+            }
+        }
+    }
+
+    /// Abandons the actions in progress and continues from the checkpoint. Checks invariant I6: no container is disturbed.
+    async fn restart(&mut self) {
+        self.tasks.shutdown().await;
+        sleep(AGENT_DOWNTIME).await;
+        let (pod, node) = (self.sandbox.pod(), self.sandbox.node.clone());
+        let signals = |runtime: &PodRuntime| {
+            decide(&pod, runtime, now())
+                .actions
+                .iter()
+                .any(|it| matches!(it, Action::Signal { .. }))
+        };
+        let was_stopping = signals(&self.runtime) || self.runtime.termination.is_some();
+        match serde_json::to_vec(&self.runtime).and_then(|it| serde_json::from_slice(&it)) {
+            Ok(runtime) => self.runtime = runtime,
+            Err(error) => node
+                .world
+                .record
+                .violation(format_args!("a pod checkpoint is readable: {error}")),
+        }
+        self.runtime.adopt(|_, _| true);
+        self.status = StatusWriter::start(node.client.clone(), &pod);
+        if !was_stopping && signals(&self.runtime) {
+            node.world
+                .record
+                .violation("an agent restart stops no container");
+        }
+    }
+
     fn observe(&mut self, report: Option<Report>) {
         if let Some(report) = report {
             self.runtime.observe(&self.sandbox.pod(), report, now());
@@ -124,7 +228,8 @@ impl Worker {
         let (pod, now) = (self.sandbox.pod(), now());
         loop {
             let mut plan = decide(&pod, &self.runtime, now);
-            if trireme_node::has_pod_failure(&pod, now) {
+            let failure_end = trireme_node::pod_failure_end(&pod, now);
+            if failure_end.is_some() {
                 self.processes.values().for_each(|it| it.kill.cancel());
                 plan.actions
                     .retain(|it| !matches!(it, Action::Start { .. }));
@@ -146,10 +251,7 @@ impl Worker {
                 self.status.report(&Arc::new(plan.status));
             }
             if plan.actions.is_empty() {
-                let fault_ends = Fault::active(pod.metadata.annotations.as_ref(), now)
-                    .into_iter()
-                    .map(|it| it.1.until);
-                let next = fault_ends.chain(plan.wake_at).min();
+                let next = failure_end.into_iter().chain(plan.wake_at).min();
                 return Some(next.map_or(MAX_SLEEP, |it| {
                     it.duration_since(now).try_into().unwrap_or_default()
                 }));
@@ -167,7 +269,9 @@ impl Worker {
         let mut latency = RUNTIME_LATENCY;
         let report = match action {
             Action::AllocateDevices => Report::DevicesAllocated(Default::default()),
-            Action::PrepareVolumes => Report::VolumesReady,
+            Action::PrepareVolumes => {
+                return drop(self.tasks.spawn_local(mount_volumes(self.sandbox.clone())));
+            }
             Action::RemoveVolumes => Report::VolumesRemoved,
             Action::CreateSandbox => {
                 let proxy = || {
@@ -226,7 +330,7 @@ impl Worker {
                         .proxy
                         .borrow()
                         .upgrade()
-                        .is_some_and(|it| it.is_ready()),
+                        .is_some_and(|it| it.shared.is_ready()),
                     name => !is_main(pod, name) || self.sandbox.is_application_listening(),
                 };
                 let outcome = if passes {
@@ -291,7 +395,16 @@ impl Worker {
             .and_then(|it| it.get(LOAD_LABEL)?.parse().ok());
         let registration =
             is_main(pod, &container).then(|| sandbox.node.world.running.add(&sandbox.node, pod));
+        let (task, terminate) = (
+            registration.as_ref().and_then(|it| it.task),
+            process.terminate.clone(),
+        );
         let program = match load {
+            _ if let Some(task) = task => process
+                .terminate
+                .run_until_cancelled_owned(sleep(Duration::from_secs(task.seconds.unsigned_abs())))
+                .map(drop)
+                .boxed_local(),
             _ if container == PROXY_CONTAINER => {
                 sidecar::run(sandbox, process.terminate).boxed_local()
             }
@@ -314,24 +427,14 @@ impl Worker {
             id: format!("{container}-{attempt}"),
             at: now(),
         }));
-        self.tasks.spawn_local(async move {
-            let _registration = registration;
-            let signal = process
-                .kill
-                .run_until_cancelled(as_process(program))
-                .await
-                .is_none()
-                .then_some(libc::SIGKILL);
-            let exit_code = signal.map_or(0, |it| 128 + it);
-            Some(Report::Exited {
-                container,
-                attempt,
-                exit_code,
-                signal,
-                oom_killed: false,
-                message: String::new(),
-                at: now(),
-            })
+        self.containers.spawn_local(async move {
+            let ended = process.kill.run_until_cancelled(as_process(program)).await;
+            let code = ended.and_then(|()| match task {
+                None => Some(0),
+                Some(_) if terminate.is_cancelled() => None,
+                Some(_) => registration?.complete(),
+            });
+            exited(container, attempt, code)
         });
     }
 }

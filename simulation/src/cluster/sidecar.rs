@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -20,6 +20,7 @@ use trireme_xds::{NodeId, NodeType};
 
 use super::network::{APPLICATION, Sandbox};
 use super::server::{self, XDS_PORT};
+use crate::proxies::proxy::Instance;
 use crate::sim::{self, TcpStream};
 
 /// Istio's default `terminationDrainDuration`.
@@ -95,7 +96,14 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
         rand::random(),
         trireme_client::now().as_nanosecond() as u64,
     );
-    sandbox.proxy.replace(Arc::downgrade(&shared));
+    let began_ms = crate::determinism::elapsed_ns() / 1_000_000;
+    let instance = Rc::new(Instance {
+        number: began_ms,
+        began_ms,
+        workers: 1,
+        shared: shared.clone(),
+    });
+    sandbox.proxy.replace(Rc::downgrade(&instance));
     let net: Rc<dyn Net> = Rc::new(PodNet(sandbox));
     trireme_proxy::spawn_background(&shared, &net);
     let options = xds::Options {
@@ -124,14 +132,14 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
 
 /// Records the statistics of a pod's proxy.
 pub fn sample(sandbox: &Sandbox) {
-    let Some(shared) = sandbox.proxy.borrow().upgrade() else {
+    let Some(instance) = sandbox.proxy.borrow().upgrade() else {
         return;
     };
     let (proxy, mut recorder) = (
         sandbox.ip.to_string(),
         sandbox.node.world.recorder.borrow_mut(),
     );
-    for cluster in shared.live().in_use() {
+    for cluster in instance.shared.live().in_use() {
         let ejected = cluster
             .detector()
             .map(|it| ("outlier_detection_ejections_active", it.ejected().into()));

@@ -48,7 +48,7 @@ pub fn add_node(world: &mut World, name: &str, cores: &str) {
         .expect("the node should exist");
 }
 
-fn key(kind: &Kind, name: &str) -> ObjectKey {
+pub fn key(kind: &Kind, name: &str) -> ObjectKey {
     match name.split_once('/') {
         Some((namespace, name)) => ObjectKey::new(namespace, name),
         None if kind.is_namespaced() => ObjectKey::new("default", name),

@@ -10,6 +10,7 @@ use trireme_check::autoscaling;
 use trireme_check::budget::{within_disruption_budget, within_quota};
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
+use trireme_reference_model::cluster::invariants::{Bounds, within_bounds};
 
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
@@ -263,5 +264,40 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
     workload
         .cleanup
         .push(UserAction::Delete(kinds::HORIZONTAL_POD_AUTOSCALER, "web"));
+    workload
+}
+
+/// Returns a workload of overlapping rollouts, which must stay within `maxSurge` and `maxUnavailable`.
+pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
+    let (replicas, surge) = (random.random_range(3..=6), random.random_range(0..=2));
+    let unavailable = random.random_range(i64::from(surge == 0)..=1);
+    let mut web = deployment("web", replicas, "100m");
+    web["spec"]["strategy"] =
+        json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+    let mut workload = workload("Deployment rolling update", vec![web]);
+    for number in 2..=6 {
+        let patch = json!({"spec": {"template": {"metadata": {"annotations": {"release": number.to_string()}}}}});
+        workload.actions.push((
+            UserAction::Patch(kinds::DEPLOYMENT, "web", patch),
+            Pause::steps(random.random_range(0..=100)),
+        ));
+    }
+    workload.invariant =
+        invariant(
+            move |world| match world.get(kinds::DEPLOYMENT, "default", "web") {
+                Some(_) => within_bounds(
+                    world,
+                    "web",
+                    Bounds {
+                        replicas,
+                        surge,
+                        unavailable,
+                    },
+                )
+                .map_err(|it| it.to_string()),
+                None => Ok(()),
+            },
+        );
+    workload.final_state = all_ready("web", replicas);
     workload
 }

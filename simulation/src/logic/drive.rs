@@ -253,7 +253,7 @@ fn run(
 }
 
 /// Runs a workload once without a leader crash, and then several times with a leader crash at different points.
-pub fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut Results) {
+pub(super) fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut Results) {
     let faults = WatchFaults {
         seed: random.random(),
         lost_per_mille: random.random_range(0..=20),

@@ -192,7 +192,7 @@ fn end_outage(proxy: u64, record: &Record) {
 
 /// Returns the name of an Envoy cluster that a route refers to but that is missing from the proxy's active
 /// configuration, if there is one.
-fn dangling(live: &LiveConfig) -> Option<String> {
+pub fn dangling(live: &LiveConfig) -> Option<String> {
     let snapshot = live.snapshot();
     let exists = |name: &str| snapshot.clusters.contains_key(name);
     for routes in snapshot.routes.values() {
@@ -215,7 +215,7 @@ fn dangling(live: &LiveConfig) -> Option<String> {
     None
 }
 
-fn sample(
+pub fn sample(
     proxy: u64,
     instance: &Instance,
     name: &str,

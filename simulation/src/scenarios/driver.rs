@@ -63,11 +63,7 @@ pub async fn retry<T>(
 ) -> Result<T, trireme_client::Error> {
     for _ in 1..MAX_ATTEMPTS {
         match request().await {
-            Err(error)
-                if error.is_transient() || error.status().is_none_or(|it| it.code >= 500) =>
-            {
-                sleep(POLL_INTERVAL).await
-            }
+            Err(error) if error.is_retryable() => sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }

@@ -245,7 +245,7 @@ impl Injection {
                 // The worker starts no containers now, but one may have been starting already. The fault is checked
                 // last, to spare a container that has started since its end.
                 let containers = self.containers();
-                if crate::pod::has_pod_failure(&self.pod(), trireme_client::now()) {
+                if crate::pod::pod_failure_end(&self.pod(), trireme_client::now()).is_some() {
                     self.kill(containers).await?;
                 }
                 if !self.sleep(POLL_INTERVAL).await {

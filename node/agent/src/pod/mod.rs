@@ -33,7 +33,7 @@ pub use status::StatusWriter;
 use std::sync::Arc;
 use tokio::sync::{Mutex, Notify, Semaphore};
 use trireme_container::Runtime;
-pub use worker::has_pod_failure;
+pub use worker::pod_failure_end;
 
 /// The subsystems that pod workers drive, and the state that the workers share.
 pub(crate) struct PodManager {

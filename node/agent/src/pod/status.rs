@@ -229,9 +229,7 @@ impl Task {
             // The pod was deleted, or replaced by another pod with the same name.
             Err(error) if error.is_not_found() || error.is_conflict() => true,
             // After a timeout the outcome is unknown, and no watch event may follow that would cause another attempt.
-            Err(error)
-                if error.is_transient() || error.status().is_none_or(|it| it.code >= 500) =>
-            {
+            Err(error) if error.is_retryable() => {
                 tracing::debug!(pod = self.name, %error, "failed to update a pod's status; retrying");
                 false
             }

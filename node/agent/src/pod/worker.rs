@@ -68,12 +68,14 @@ pub(crate) struct Worker {
     shutdown: CancellationToken,
 }
 
-/// Returns true if a chaos experiment keeps the pod's containers from starting.
-pub fn has_pod_failure(pod: &Pod, now: Timestamp) -> bool {
+/// Returns the end of a pod's active `pod-failure` fault. No container of the pod may start before then.
+pub fn pod_failure_end(pod: &Pod, now: Timestamp) -> Option<Timestamp> {
     let faults = Fault::active(pod.metadata.annotations.as_ref(), now);
     faults
         .iter()
-        .any(|(_, it)| it.action == trireme_chaos::Action::PodFailure)
+        .filter(|(_, it)| it.action == trireme_chaos::Action::PodFailure)
+        .map(|(_, it)| it.until)
+        .max()
 }
 
 impl Worker {
@@ -211,7 +213,8 @@ impl Worker {
             if !self.confirmed {
                 plan.actions.retain(|action| !action.creates_resources());
             }
-            if has_pod_failure(&self.pod, now) {
+            if let Some(end) = pod_failure_end(&self.pod, now) {
+                plan.wake_at = Some(plan.wake_at.map_or(end, |it| it.min(end)));
                 plan.actions
                     .retain(|action| !matches!(action, Action::Start { .. }));
             }

@@ -111,6 +111,13 @@ impl World {
     /// Lets one node agent clean up a local-path volume that is being deleted. The cleanup removes the
     /// PersistentVolume. Returns false if no volume is waiting for cleanup.
     pub(super) fn remove_directories(&mut self) -> bool {
+        self.next_volume_to_remove()
+            .map(|id| self.erase(&id))
+            .is_some()
+    }
+
+    /// Returns a deleted local volume that only waits for its node to remove the directory.
+    pub fn next_volume_to_remove(&self) -> Option<super::Id> {
         let is_due = |object: &Value| {
             let finalizers = meta::finalizers(object);
             let node = meta::label(object, NODE_LABEL);
@@ -120,11 +127,7 @@ impl World {
         };
         let mut volumes = self.objects.iter();
         let due = volumes.find(|((kind, _), it)| kind == kinds::PERSISTENT_VOLUME && is_due(it));
-        let Some(id) = due.map(|(id, _)| id.clone()) else {
-            return false;
-        };
-        self.erase(&id);
-        true
+        due.map(|(id, _)| id.clone())
     }
 
     /// Simulates the metrics pipeline: reports the resource usage that the test has configured in `self.usage` for each

@@ -9,7 +9,7 @@ use trireme_model::volumes::status_name;
 use trireme_model::{kinds, meta};
 
 use super::api::is_terminated;
-use super::{World, at};
+use super::{Id, World, at};
 
 fn items<'a>(value: &'a Value, path: &str) -> impl Iterator<Item = &'a Value> {
     let list = value.pointer(path).and_then(Value::as_array);
@@ -37,7 +37,7 @@ impl World {
     }
 
     /// Returns true if the pod's node may mount all of the pod's volumes.
-    pub(super) fn can_mount_volumes(&self, pod: &Value) -> bool {
+    pub fn can_mount_volumes(&self, pod: &Value) -> bool {
         let disks = self.attachable_volumes_of(pod);
         let node = at(pod, "/spec/nodeName");
         let node = self.get(kinds::NODE, "", node.as_str().unwrap_or_default());
@@ -52,9 +52,16 @@ impl World {
     /// Lets one CSI driver attach a volume, or lets one node update its `volumesInUse`. Returns false if there was
     /// nothing to do.
     pub(super) fn step_attachments(&mut self) -> bool {
+        self.next_attachment_update()
+            .map(|(id, object)| self.store(id, object))
+            .is_some()
+    }
+
+    /// Returns the next status update of the external attacher, or of a node's `volumesInUse`.
+    pub fn next_attachment_update(&self) -> Option<(Id, Value)> {
         let mut stored_kinds = self.objects.keys().map(|(kind, _)| kind);
         if !stored_kinds.any(|kind| kind == kinds::VOLUME_ATTACHMENT) {
-            return false;
+            return None;
         }
         let unattached = self.objects.iter().find(|((kind, _), object)| {
             kind == kinds::VOLUME_ATTACHMENT && object["status"]["attached"] != true
@@ -62,8 +69,7 @@ impl World {
         if let Some((id, object)) = unattached {
             let (id, mut object) = (id.clone(), object.clone());
             object["status"] = json!({"attached": true});
-            self.store(id, object);
-            return true;
+            return Some((id, object));
         }
         for name in self.alive.clone() {
             let id = (kinds::NODE.clone(), ObjectKey::cluster(name.clone()));
@@ -83,10 +89,9 @@ impl World {
             if !items(node, "/status/volumesInUse").eq(used.iter()) {
                 let mut node = node.clone();
                 node["status"]["volumesInUse"] = json!(used);
-                self.store(id, node);
-                return true;
+                return Some((id, node));
             }
         }
-        false
+        None
     }
 }

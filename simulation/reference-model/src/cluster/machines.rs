@@ -264,11 +264,7 @@ impl World {
         let id = (kinds::POD.clone(), key.clone());
         let at = meta::timestamp(self.now);
         match step {
-            Step::Stop => {
-                if let Some(machines) = &mut self.machines {
-                    machines.terminate(uid, KILLED);
-                }
-            }
+            Step::Stop => self.record_stop(uid),
             Step::Start => self.start(key),
             Step::ConfirmDeletion => {
                 let confirmed = self.delete(kinds::POD, key, Some(0), "Background");
@@ -304,8 +300,25 @@ impl World {
     }
 
     fn start(&mut self, key: ObjectKey) {
-        let id = (kinds::POD.clone(), key.clone());
+        let id = (kinds::POD.clone(), key);
         let mut pod = self.objects[&id].clone();
+        self.record_start(&pod);
+        if self
+            .machines
+            .as_mut()
+            .is_some_and(|it| it.exits.remove(meta::uid(&pod)).is_some())
+        {
+            let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
+            let containers = container_status(&pod, restart_count(&pod) + 1, waiting);
+            pod["status"]["containerStatuses"] = containers;
+            set_condition(&mut pod, "Ready", false, &meta::timestamp(self.now));
+            self.store(id, pod);
+        }
+    }
+
+    /// Records that a pod runs on its node. Returns the pod's task, if it has one.
+    pub fn record_start(&mut self, pod: &Value) -> Option<Task> {
+        let key = ObjectKey::new(meta::namespace(pod), meta::name(pod));
         let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
         let names = volumes.filter_map(|volume| {
             let claim = volume["persistentVolumeClaim"]["claimName"].as_str();
@@ -322,15 +335,13 @@ impl World {
             Some((meta::uid(claim).to_owned(), claim_key))
         });
         let claims: BTreeMap<String, ObjectKey> = claims.collect();
-        let disks = self.attachable_volumes_of(&pod);
-        let label = |name: &str| meta::label(&pod, name).unwrap_or_default().to_owned();
+        let disks = self.attachable_volumes_of(pod);
+        let label = |name: &str| meta::label(pod, name).unwrap_or_default().to_owned();
         let work = (label("app"), label(INDEX));
-        let uid = meta::uid(&pod).to_owned();
+        let uid = meta::uid(pod).to_owned();
         let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
-        let Some(machines) = &mut self.machines else {
-            return;
-        };
-        let task = machines.tasks.get(&work.0);
+        let machines = self.machines.as_mut()?;
+        let task = machines.tasks.get(&work.0).copied();
         let running = RunningPod {
             pod: key,
             uid: uid.clone(),
@@ -340,14 +351,22 @@ impl World {
             completes_at: task.map(|task| self.now + SignedDuration::from_secs(task.seconds)),
             work,
         };
-        machines.running.insert(uid.clone(), running);
+        machines.running.insert(uid, running);
         machines.changes += 1;
-        if machines.exits.remove(&uid).is_some() {
-            let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
-            let containers = container_status(&pod, restart_count(&pod) + 1, waiting);
-            pod["status"]["containerStatuses"] = containers;
-            set_condition(&mut pod, "Ready", false, &meta::timestamp(self.now));
-            self.store(id, pod);
+        task
+    }
+
+    /// Records that a pod has finished its task, and returns the exit code.
+    pub fn record_completion(&mut self, uid: &str) -> Option<i32> {
+        let machines = self.machines.as_mut()?;
+        let work = machines.running.get(uid)?.work.clone();
+        Some(machines.record_attempt(&work))
+    }
+
+    /// Records that a pod no longer runs.
+    pub fn record_stop(&mut self, uid: &str) {
+        if let Some(machines) = &mut self.machines {
+            machines.terminate(uid, KILLED);
         }
     }
 }

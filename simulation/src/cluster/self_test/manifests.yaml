@@ -8,6 +8,22 @@ kind: PeerAuthentication
 metadata: {name: default, namespace: shop}
 spec: {mtls: {mode: STRICT}}
 ---
+# mesh_invariants.rs checks the proxies against these limits.
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: all, namespace: shop}
+spec:
+  host: "*.shop.svc.cluster.local"
+  trafficPolicy:
+    connectionPool:
+      tcp: {maxConnections: 4}
+      http: {http1MaxPendingRequests: 3, http2MaxRequests: 4, maxRetries: 2}
+    outlierDetection: {consecutive5xxErrors: 2, interval: 1s, baseEjectionTime: 2s, maxEjectionPercent: 50}
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: web, namespace: shop}}
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: cart, namespace: shop}}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web, namespace: shop}
@@ -17,6 +33,7 @@ spec:
   template:
     metadata: {labels: {app: web}}
     spec:
+      serviceAccountName: web
       containers:
         - name: web
           image: web
@@ -37,6 +54,7 @@ spec:
   template:
     metadata: {labels: {app: cart, sidecar.istio.io/inject: "false", istio.io/dataplane-mode: ambient}}
     spec:
+      serviceAccountName: cart
       containers:
         - name: cart
           image: cart

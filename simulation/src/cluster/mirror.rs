@@ -1,0 +1,118 @@
+//! A copy of the committed objects and the running pods, in the form that the controller invariants of [`crate::logic`] read.
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use trireme_controllers::ObjectKey;
+use trireme_model::{kinds, meta};
+use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
+use trireme_reference_model::cluster::{Machines, World as Model};
+use trireme_state::{Event, EventKind, Revision};
+
+use crate::disk::Disk;
+use crate::logic::drive::{Invariant, Workload};
+use crate::record::Record;
+use crate::scenarios::driver;
+
+/// Number of revisions per read, far more than a cluster commits between two reads.
+const PAGE_REVISIONS: usize = 1024;
+
+pub struct Mirror {
+    /// Only holds the state. Its own controllers never run.
+    pub model: Model,
+    /// Absent while the workload is set up, and after the first violation.
+    pub invariant: Option<Invariant>,
+    name: &'static str,
+    revision: Revision,
+}
+
+impl Mirror {
+    pub fn new(workload: &Workload) -> Mirror {
+        let mut model = Model::new(0);
+        model.machines = Some(Machines::new(
+            workload
+                .tasks
+                .iter()
+                .map(|(app, task)| ((*app).to_owned(), *task)),
+        ));
+        Mirror {
+            model,
+            invariant: None,
+            name: workload.name,
+            revision: 0,
+        }
+    }
+
+    /// Copies the new revisions from a server's disk, and checks the state after each.
+    pub fn follow(&mut self, disk: &Disk, record: &Record) -> Result<()> {
+        let mut page = None;
+        disk.with_state(&mut |view| {
+            page = Some(trireme_state::events(
+                view,
+                &[0],
+                &[u8::MAX],
+                self.revision,
+                PAGE_REVISIONS,
+            ))
+        });
+        for revision in page
+            .context("the disk did not provide a view of the state")??
+            .revisions
+        {
+            self.revision = revision.revision;
+            if revision
+                .events
+                .iter()
+                .filter_map(|it| self.apply(it))
+                .count()
+                > 0
+            {
+                self.check(record);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a key that no invariant reads.
+    fn apply(&mut self, event: &Event) -> Option<()> {
+        let stored = if event.kind == EventKind::Put {
+            &event.kv
+        } else {
+            event.previous.as_ref()?
+        };
+        let mut object: Value = serde_json::from_slice(&stored.value).ok()?;
+        let kind = driver::kind_of(&object)
+            .ok()
+            .filter(|it| it != kinds::EVENT && it != kinds::LEASE)?;
+        let id = (
+            kind,
+            ObjectKey::new(meta::namespace(&object), meta::name(&object)),
+        );
+        let old = self.model.objects.remove(&id).unwrap_or_default();
+        if event.kind == EventKind::Put {
+            if id.0 == *kinds::POD && old["spec"]["nodeName"] != object["spec"]["nodeName"] {
+                *self
+                    .model
+                    .binds
+                    .entry(meta::uid(&object).into())
+                    .or_default() += 1;
+            }
+            object["metadata"]["resourceVersion"] = self.revision.to_string().into();
+            self.model.objects.insert(id, object);
+        }
+        Some(())
+    }
+
+    pub fn check(&mut self, record: &Record) {
+        let Some(invariant) = &mut self.invariant else {
+            return;
+        };
+        let scheduling = bound_once(&self.model).and_then(|()| not_overcommitted(&self.model));
+        if let Err(error) = invariant(&self.model).and(scheduling.map_err(|it| it.to_string())) {
+            record.violation(format_args!(
+                "{} at revision {}: {error}",
+                self.name, self.revision
+            ));
+            self.invariant = None;
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! Runs a controller workload of [`crate::logic`] through the real API, while leaders fail and agents restart.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+use trireme_client::{Client, Error, PatchType};
+use trireme_model::kinds::{self, Kind};
+use trireme_model::{meta, volumes};
+use trireme_reference_model::cluster::World as Model;
+use trireme_scenario::PlannedFault;
+
+use super::mirror::Mirror;
+use super::{Outage, World, node};
+use crate::logic::action::{CORES, UserAction, key};
+use crate::logic::drive::Workload;
+use crate::scenarios::driver::{self, Driver};
+
+/// The machines that workloads refer to. A machine is idle until its Node exists.
+pub const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
+/// The duration of one step of a workload's pause.
+const STEP: Duration = Duration::from_millis(50);
+const STEPS_PER_SECOND: u64 = 20;
+const SETUP_S: i64 = 15;
+/// The time that a workload may need beyond its own limit, because a new leader starts its timers again.
+const EXTRA_S: i64 = 180;
+/// Distinguishes a repeated create from a conflict with an older object.
+const ACTION_ANNOTATION: &str = "simulation.trireme.io/action";
+
+struct User<'a> {
+    world: &'a World,
+    mirror: &'a RefCell<Mirror>,
+    client: &'a Client,
+    /// The actions that the API has rejected so far.
+    pending: Vec<UserAction>,
+}
+
+pub async fn run(
+    world: &World,
+    mirror: &RefCell<Mirror>,
+    workload: &Workload,
+    driver: &Driver,
+    faults: &[PlannedFault],
+) -> Result<()> {
+    let mut user = User {
+        world,
+        mirror,
+        client: &driver.client,
+        pending: Vec::new(),
+    };
+    for name in NODES.iter().take(workload.nodes as usize) {
+        user.add_node(name, workload.cores).await?;
+    }
+    for object in &workload.objects {
+        user.create(object.clone()).await?;
+    }
+    user.wait(SETUP_S, 0).await?;
+    mirror.borrow_mut().invariant = Some((workload.invariant)());
+    mirror.borrow_mut().check(&world.record);
+    let acting = async {
+        for (number, (action, pause)) in workload.actions.iter().enumerate() {
+            let mut action = action.clone();
+            if let UserAction::Create(object) = &mut action {
+                meta::set_annotation(object, ACTION_ANNOTATION, &number.to_string());
+            }
+            user.attempt(action).await?;
+            user.wait(pause.seconds, pause.steps).await?;
+        }
+        user.wait(workload.convergence_s, 0).await
+    };
+    futures_util::future::try_join(driver.run(world, faults), acting).await?;
+    user.expect(workload, |model| (workload.final_state)(model).map(drop))
+        .await?;
+    for action in &workload.cleanup {
+        user.attempt(action.clone()).await?;
+    }
+    user.expect(workload, |model| {
+        match workload
+            .cleaned_kinds
+            .iter()
+            .find(|it| !model.all(it).is_empty())
+        {
+            Some(kind) => Err(format!("a {} remains after the cleanup", kind.kind())),
+            None => Ok(()),
+        }
+    })
+    .await
+}
+
+/// Repeats a request until its outcome is known. Returns false if the current state does not allow it.
+async fn send<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<bool> {
+    loop {
+        let Err(error) = request().await else {
+            return Ok(true);
+        };
+        match error.status().map(|it| it.code) {
+            Some(404) => return Ok(true),
+            Some(403 | 409 | 429) => return Ok(false),
+            _ if error.is_retryable() => sleep(driver::POLL_INTERVAL).await,
+            _ => return Err(error.into()),
+        }
+    }
+}
+
+impl User<'_> {
+    fn read<T>(&self, read: impl FnOnce(&Model) -> T) -> T {
+        read(&self.mirror.borrow().model)
+    }
+
+    fn all(&self, kind: &Kind, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
+        self.read(|model| {
+            model
+                .all(kind)
+                .into_iter()
+                .filter(|it| filter(it))
+                .cloned()
+                .collect()
+        })
+    }
+
+    async fn expect(
+        &mut self,
+        workload: &Workload,
+        condition: impl Fn(&Model) -> Result<(), String>,
+    ) -> Result<()> {
+        for _ in 0..EXTRA_S {
+            if self.read(&condition).is_ok() {
+                break;
+            }
+            self.wait(1, 0).await?;
+        }
+        if let Err(error) = self.read(condition) {
+            self.world
+                .record
+                .violation(format_args!("{} converges: {error}", workload.name));
+        }
+        Ok(())
+    }
+
+    /// Waits while retrying rejected actions. The time in which a server is down or cut off does not count.
+    async fn wait(&mut self, seconds: i64, steps: u64) -> Result<()> {
+        let mut left = seconds.unsigned_abs() * STEPS_PER_SECOND + steps;
+        while left > 0 {
+            sleep(STEP).await;
+            if self
+                .world
+                .outages
+                .borrow()
+                .keys()
+                .any(|it| *it < usize::MAX - NODES.len())
+            {
+                continue;
+            }
+            left -= 1;
+            if left.is_multiple_of(STEPS_PER_SECOND) {
+                for action in std::mem::take(&mut self.pending) {
+                    self.attempt(action).await?;
+                }
+                self.serve_storage().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the writes of a CSI attacher and of the agents' volume managers.
+    async fn serve_storage(&self) -> Result<()> {
+        if let Some(((kind, _), object)) = self.read(Model::next_attachment_update) {
+            send(async || self.client.update_status(&kind, &object).await).await?;
+        }
+        if let Some((kind, key)) = self.read(Model::next_volume_to_remove) {
+            self.patch(&kind, &key.name, &json!({"metadata": {"finalizers": null}}))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn attempt(&mut self, action: UserAction) -> Result<()> {
+        if !self.perform(&action).await? {
+            self.pending.push(action);
+        }
+        Ok(())
+    }
+
+    async fn perform(&self, action: &UserAction) -> Result<bool> {
+        match action {
+            UserAction::Create(object) => self.create(object.clone()).await,
+            UserAction::Patch(kind, name, patch) => self.patch(kind, name, patch).await,
+            UserAction::Delete(kind, name) => self.delete(kind, name).await,
+            UserAction::RemoveNode(name) => self.delete(kinds::NODE, name).await,
+            UserAction::Drain(name) => self.drain(name).await,
+            UserAction::Partition(name) | UserAction::PowerOff(name) => {
+                let outage = Outage {
+                    hosts: vec![node::host(name)],
+                    is_partition: matches!(action, UserAction::Partition(_)),
+                };
+                self.world
+                    .outages
+                    .borrow_mut()
+                    .insert(outage_number(name)?, outage);
+                self.mirror.borrow_mut().model.alive.remove(*name);
+                Ok(true)
+            }
+            UserAction::Reconnect(name) => {
+                self.world
+                    .outages
+                    .borrow_mut()
+                    .remove(&outage_number(name)?);
+                self.add_node(name, CORES).await
+            }
+            UserAction::RecycleVolumes => {
+                for volume in self.all(kinds::PERSISTENT_VOLUME, |it| {
+                    it["status"]["phase"] == "Released"
+                }) {
+                    self.patch(
+                        kinds::PERSISTENT_VOLUME,
+                        meta::name(&volume),
+                        &json!({"spec": {"claimRef": null}}),
+                    )
+                    .await?;
+                }
+                Ok(true)
+            }
+            UserAction::SetCpuUsage(..) | UserAction::Approve(_) => {
+                bail!("a whole cluster does not simulate this action")
+            }
+        }
+    }
+
+    async fn add_node(&self, name: &str, cores: &str) -> Result<bool> {
+        self.mirror.borrow_mut().model.alive.insert(name.into());
+        let resources = json!({"cpu": cores, "memory": "16Gi", "pods": "110"});
+        self.create(json!({
+            "apiVersion": "v1", "kind": "Node",
+            "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}, "annotations": {volumes::DIRECTORY: "/volumes"}},
+            "status": {"capacity": resources, "allocatable": resources},
+        })).await
+    }
+
+    async fn create(&self, mut object: Value) -> Result<bool> {
+        let kind = driver::kind_of(&object)?;
+        if !kind.is_namespaced() {
+            meta::clear_namespace(&mut object);
+        }
+        // Admission accepts a priority only with its class.
+        if let Some(value) = object["spec"]["priority"].as_i64() {
+            let name = format!("priority-{value}");
+            let class = json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name}, "value": value});
+            send(async || self.client.create(kinds::PRIORITY_CLASS, "", &class).await).await?;
+            object["spec"]["priorityClassName"] = name.into();
+        }
+        let is_same = |it: &Value| {
+            meta::name(it) == meta::name(&object)
+                && meta::annotation(it, ACTION_ANNOTATION)
+                    == meta::annotation(&object, ACTION_ANNOTATION)
+        };
+        Ok(send(async || {
+            self.client
+                .create(&kind, meta::namespace(&object), &object)
+                .await
+        })
+        .await?
+            || !self.all(&kind, is_same).is_empty())
+    }
+
+    async fn patch(&self, kind: &Kind, name: &str, patch: &Value) -> Result<bool> {
+        let key = key(kind, name);
+        send(async || {
+            self.client
+                .patch(kind, &key.namespace, &key.name, "", PatchType::Merge, patch)
+                .await
+        })
+        .await
+    }
+
+    async fn delete(&self, kind: &Kind, name: &str) -> Result<bool> {
+        let (key, options) = (key(kind, name), Default::default());
+        send(async || {
+            self.client
+                .delete(kind, &key.namespace, &key.name, &options)
+                .await
+        })
+        .await
+    }
+
+    async fn drain(&self, node: &str) -> Result<bool> {
+        let mut is_empty = self
+            .patch(kinds::NODE, node, &json!({"spec": {"unschedulable": true}}))
+            .await?;
+        for pod in self.all(kinds::POD, |it| {
+            it["spec"]["nodeName"] == node && meta::deletion_timestamp(it).is_none()
+        }) {
+            let (namespace, name) = (meta::namespace(&pod), meta::name(&pod));
+            let eviction =
+                json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
+            is_empty &= send(async || {
+                self.client
+                    .create_subresource(kinds::POD, namespace, name, "eviction", &eviction)
+                    .await
+            })
+            .await?;
+        }
+        Ok(is_empty)
+    }
+}
+
+/// Numbers the outages of nodes from the top, so that they cannot clash with the scenario's faults.
+fn outage_number(node: &str) -> Result<usize> {
+    Ok(usize::MAX
+        - NODES
+            .iter()
+            .position(|it| *it == node)
+            .context("unknown node")?)
+}
