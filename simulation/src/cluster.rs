@@ -346,9 +346,7 @@ impl Platform for World {
                 is_partition,
             },
         );
-        if let Some(mirror) = &self.mirror {
-            mirror.borrow_mut().model.crashes += 1;
-        }
+
         Box::pin(async {
             sleep(fault.length.duration()).await;
             self.outages.borrow_mut().remove(&fault.number);

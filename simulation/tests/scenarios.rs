@@ -116,19 +116,31 @@ fn input_that_cannot_run_is_an_error_and_not_a_verdict() {
 }
 
 #[test]
-fn the_whole_cluster_finds_a_statefulset_pod_that_runs_twice() {
-    // Naming the faults skips the shrinking.
-    let all: Vec<_> = (1..=21).map(|it| it.to_string()).collect();
-    let (code, stdout, stderr) = run(
-        "",
-        &format!(
-            "cluster --seed 0 --only-faults {} --planted silent-pod-replaced",
-            all.join(",")
-        ),
-        Stdio::null(),
-    );
+fn the_whole_cluster_finds_planted_bugs() {
+    for (seed, bug, violation) in [
+        (0, "silent-pod-replaced", "a pod never runs twice"),
+        (4, "claim-uid-ignored", "holds the data of claim"),
+    ] {
+        // Naming the faults skips the shrinking.
+        let arguments = format!(
+            "cluster --suite controllers --seed {seed} --only-faults 1,2,3,4 --planted {bug}"
+        );
+        let (code, stdout, stderr) = run("", &arguments, Stdio::null());
+        assert!(code == 1 && stdout.contains(violation), "{stdout} {stderr}");
+    }
+}
+
+#[test]
+fn claims_get_volumes() {
+    let manifest = "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {selector: {matchLabels: {app: db}},
+        template: {metadata: {labels: {app: db}}, spec: {containers: [{name: db, image: db}]}},
+        volumeClaimTemplates: [{metadata: {name: data}, spec: {resources: {requests: {storage: 1Gi}}}}]}}";
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    std::io::Write::write_all(&mut writer, manifest.as_bytes()).unwrap();
+    drop(writer);
+    let (code, stdout, stderr) = run("", "simulate -f - --seed 0 --only-faults", reader);
     assert!(
-        code == 1 && stdout.contains("a pod never runs twice: shop/db-"),
+        code == 0 && stdout.contains("PASS  db"),
         "{stdout} {stderr}"
     );
 }

@@ -28,6 +28,8 @@ pub struct Mirror {
 impl Mirror {
     pub fn new(workload: &Workload) -> Mirror {
         let mut model = Model::new(0);
+        // The checks run between the writes of one decision, which the model does only after a crash.
+        model.crashes = 1;
         model.machines = Some(Machines::new(
             workload
                 .tasks

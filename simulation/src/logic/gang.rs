@@ -81,7 +81,11 @@ pub fn gang_scheduling(random: &mut ChaCha8Rng) -> Workload {
             // crashes midway may have bound only some of the pods, and the next leader binds the rest.
             let no_crash = world.crashes == 0 && world.crash_after != Some(0);
             let group_exists = world.get(kinds::POD_GROUP, "default", GROUP).is_some();
-            match no_crash && group_exists {
+            let lacks_room = world
+                .active_pods()
+                .iter()
+                .any(|it| it["metadata"]["name"] == "large");
+            match (no_crash || lacks_room) && group_exists {
                 true => all_or_none(bound_pod_count(world), MIN_COUNT).map_err(|it| it.to_string()),
                 false => Ok(()),
             }
