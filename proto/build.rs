@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "trireme/v1/heartbeats.proto",
         "trireme/v1/members.proto",
         "trireme/v1/mesh.proto",
+        "trireme/v2/objects.proto",
         "trireme/raft/raft.proto",
     ];
     let descriptors = protox::compile(files, ["."])?;
@@ -17,6 +18,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .compile_fds(descriptors)?;
+    // The server encodes Kubernetes' messages without generated types, so only reflection needs them.
+    let mut kubernetes = std::fs::read_dir("trireme/k8s")?
+        .map(|it| Ok(it?.path()))
+        .collect::<std::io::Result<Vec<_>>>()?;
+    kubernetes.sort();
+    std::fs::write(
+        out.join("kubernetes.bin"),
+        protox::Compiler::new(["."])?
+            .open_files(kubernetes)?
+            .encode_file_descriptor_set(),
+    )?;
     // Compile the CSI and kubelet plugin APIs separately from Trireme's own `.proto` files, so that gRPC reflection on
     // Trireme's API lists only Trireme's services.
     let plugins = [

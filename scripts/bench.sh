@@ -5,8 +5,13 @@ cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}"
 scripts/build.sh bench
+store() {
+  scripts/setup.sh test
+  scripts/peers.sh etcd
+  "$CARGO_TARGET_DIR/release/bench" store --etcd "${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/etcd/etcd" "$@"
+}
 case "${1:-all}" in
-  store) shift; scripts/setup.sh test; "$CARGO_TARGET_DIR/release/bench" store "$@" ;;
+  store) shift; store "$@" ;;
   proxy) shift; scripts/setup.sh test bench; scripts/peers.sh; "$CARGO_TARGET_DIR/release/bench" proxy "$@" ;;
   mesh)
     # Network namespaces and interception need root.
@@ -47,7 +52,7 @@ case "${1:-all}" in
   all)
     scripts/setup.sh run test bench
     scripts/peers.sh
-    "$CARGO_TARGET_DIR/release/bench" store
+    store
     "$CARGO_TARGET_DIR/release/bench" proxy
     "$0" mesh
     "$0" api
@@ -58,5 +63,5 @@ case "${1:-all}" in
     "$0" agents
     "$0" release
     ;;
-  *) scripts/setup.sh test; "$CARGO_TARGET_DIR/release/bench" store "$@" ;;
+  *) store "$@" ;;
 esac

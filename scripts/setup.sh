@@ -24,8 +24,8 @@ busybox-static|content of the test images
 git|serves a repository for the Dockerfile tests
 bzip2|compresses archives for the Dockerfile tests
 xz-utils|compresses archives for the Dockerfile tests
-etcd-server|baseline for the store benchmark
-etcd-client|client for the etcd baseline
+etcd-server|the store of kube-apiserver in tests
+etcd-client|client for the etcd API
 zstd|unpacks released binaries and conda packages
 python3-venv|installs the Kubernetes Python client
 openssl|creates keys and CSRs in tests
@@ -48,11 +48,7 @@ xfsprogs|formats a volume in the test VM
 gcc-aarch64-linux-gnu|cross-compiles for arm64
 libc6-dev-arm64-cross|C library for arm64
 libglib2.0-0|library of qemu-user, which runs the unit tests for arm64
-golang-go|compiles the Go example
-golang-google-grpc-dev|gRPC library for the Go example
-golang-github-golang-protobuf-1-5-dev|protobuf library for the Go example
-protoc-gen-go-1-5|generates Go message types
-protoc-gen-go-grpc|generates the Go gRPC client'
+postgresql|the database that Patroni manages'
 bench_packages='wrk|HTTP/1.1 load generator for the proxy benchmark
 nghttp2-client|HTTP/2 load generator for the proxy benchmark (h2load)
 haproxy|baseline for the proxy benchmark

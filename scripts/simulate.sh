@@ -15,6 +15,7 @@ fi
 simulation="$CARGO_TARGET_DIR/release/simulation"
 "$simulation" world --seeds "$first..$((first + servers))" --twice
 "$simulation" replicas --seeds "$first..$((first + replicas))" --twice
+"$simulation" etcd --seeds "$first..$((first + replicas / 2))" --twice
 "$simulation" logic --seeds "$first..$((first + logic))" --twice
 # Six seeds cover every workload.
 [ "${1:-short}" = short ] || "$simulation" logic --seeds "$first..$((first + 6))" --every-crash

@@ -1,6 +1,7 @@
 //! `trireme certificates`: lists certificates with their renewal and expiry dates.
 
 mod ca_rotation;
+mod etcd_client;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -29,13 +30,17 @@ pub struct Options {
 enum Action {
     /// Rotate the cluster CA; run this on a server
     Rotate(ca_rotation::Options),
+    /// Issue a client certificate for the etcd API. It gives no access to the Kubernetes API.
+    Etcd(etcd_client::Options),
 }
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 pub async fn run(options: Options) -> Result<()> {
-    if let Some(Action::Rotate(rotation)) = options.action {
-        return ca_rotation::run(rotation, &options.data).await;
+    match options.action {
+        Some(Action::Rotate(rotation)) => return ca_rotation::run(rotation, &options.data).await,
+        Some(Action::Etcd(client)) => return etcd_client::run(client, &options.data),
+        None => {}
     }
     let directories = match State::load(&options.data)? {
         Some(state) => state.machines.into_iter().map(|it| it.data).collect(),

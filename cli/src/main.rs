@@ -14,6 +14,7 @@ macro_rules! println {
     }};
 }
 
+mod apply;
 mod audit;
 mod backup;
 mod balance;
@@ -26,6 +27,7 @@ mod connect;
 mod dashboard;
 mod disaster_recovery;
 mod down;
+mod etcd;
 mod examples;
 mod explain;
 mod hello;
@@ -104,6 +106,8 @@ enum Command {
     Backup(backup::Options),
     /// Copy the objects of a kubeadm or k3s cluster into this cluster
     Import(import::Options),
+    /// Apply manifests atomically: all objects or none
+    Apply(apply::Options),
     /// Recover the cluster from one server after a permanent loss of quorum
     Recover(disaster_recovery::Options),
     /// Inspect the service mesh's proxies and traffic, and bootstrap other xDS clients
@@ -291,6 +295,7 @@ fn run(command: Command) -> Result<()> {
             Command::Certificates(options) => certificates::run(options).await,
             Command::Secrets(options) => secrets::run(options).await,
             Command::Backup(options) => backup::run(options).await,
+            Command::Apply(options) => apply::run(options).await,
             Command::Import(options) => import::run(options).await,
             Command::Recover(options) => disaster_recovery::run(&options),
             Command::Mesh(options) => mesh::run(options).await,

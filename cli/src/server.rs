@@ -140,6 +140,8 @@ pub struct Options {
     #[arg(long, env = "TRIREME_BACKUP_WITHOUT_KEY")]
     backup_without_key: bool,
     #[command(flatten)]
+    etcd: crate::etcd::EtcdFlags,
+    #[command(flatten)]
     audit: Audit,
     #[command(flatten)]
     s3: crate::s3::S3Flags,
@@ -261,6 +263,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         }),
         authentication: options.authentication_config,
         audit: options.audit.into_options(),
+        etcd: options.etcd.into_options(),
         version: crate::version::semver(),
     };
     let result = trireme_server::run(options, notify::ready(), shutdown.clone()).await;

@@ -56,6 +56,10 @@ impl Machines {
         let environment = [
             ("TRIREME_HISTORY_SECONDS", HISTORY_RETENTION_SECONDS),
             ("TRIREME_RAISE_SECONDS", UPGRADE_FINALIZE_SECONDS),
+            (
+                "TRIREME_ETCD_PORT",
+                &crate::workload::etcd::PORT.to_string(),
+            ),
         ];
         let mut cluster = Cluster::unstarted(scratch).with_environment(&environment);
         let (servers, nodes) = (servers.to_string(), nodes.to_string());

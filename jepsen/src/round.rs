@@ -185,11 +185,18 @@ pub fn with_fault(
     runtime: &Runtime,
     machines: &Machines,
     fault: &Fault,
-    workloads: Vec<Arc<dyn Workload>>,
+    mut workloads: Vec<Arc<dyn Workload>>,
     seed: u64,
     interrupted: &Interrupted,
 ) -> Result<Option<Round>> {
     let servers = machines.targets()?;
+    if machines.older.is_some()
+        && !servers
+            .iter()
+            .all(|it| runtime.block_on(workload::etcd::is_served(it)))
+    {
+        workloads.retain(|it| !it.name().starts_with("etcd-"));
+    }
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut was_injected = true;
     let mut checks = Vec::new();

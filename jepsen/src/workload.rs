@@ -4,6 +4,7 @@
 
 mod append;
 mod counter;
+pub(crate) mod etcd;
 mod lease;
 mod object;
 mod pods;
@@ -137,6 +138,10 @@ pub fn all() -> Vec<Arc<dyn Workload>> {
         Arc::new(pods::Pods),
         Arc::new(statefulset::StatefulSet),
         Arc::new(set::Set),
+        Arc::new(etcd::Etcd(etcd_workloads::Workload::Txn)),
+        Arc::new(etcd::Etcd(etcd_workloads::Workload::Watch)),
+        Arc::new(etcd::Etcd(etcd_workloads::Workload::Lease)),
+        Arc::new(etcd::Etcd(etcd_workloads::Workload::Lock)),
     ]
 }
 

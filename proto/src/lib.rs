@@ -11,6 +11,12 @@ pub mod v1 {
     tonic::include_proto!("trireme.v1");
 }
 
+/// The API with typed objects and transactions.
+pub mod v2 {
+    #![allow(clippy::all)]
+    tonic::include_proto!("trireme.v2");
+}
+
 /// The Raft protocol between servers.
 pub mod raft {
     #![allow(clippy::all)]
@@ -56,3 +62,7 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 /// With this gRPC metadata key, a watch of all Nodes may skip the writes that do not concern other nodes, such as
 /// periodic status updates. Older servers ignore it.
 pub const NODE_TOPOLOGY_HEADER: &str = "trireme-node-topology";
+
+/// The encoded descriptors of Kubernetes' messages, for gRPC reflection.
+pub const KUBERNETES_DESCRIPTOR_SET: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/kubernetes.bin"));

@@ -159,6 +159,8 @@ enum Action {
         #[arg(long, value_parser = planted_in_replicas)]
         planted: Option<String>,
     },
+    /// Simulate the transactions, watches, leases and locks of the etcd API under faults.
+    Etcd(Seeds),
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
     /// seeds.
     Logic {
@@ -203,6 +205,7 @@ enum Chaos {
 
 #[derive(Subcommand)]
 enum ChildKind {
+    Etcd,
     Servers {
         #[arg(long)]
         planted: Option<Planted>,
@@ -345,6 +348,7 @@ fn main() -> anyhow::Result<()> {
                     find_planted: planted,
                     reduction,
                 },
+                ChildKind::Etcd => Kind::Etcd,
                 ChildKind::Replicas { bug } => Kind::Replicas { bug },
                 ChildKind::Logic { bug, every_crash } => Kind::Logic { bug, every_crash },
                 ChildKind::Proxies { bug } => Kind::Proxies { bug },
@@ -372,6 +376,7 @@ fn main() -> anyhow::Result<()> {
                 _ => seeds.run(kind),
             }
         }
+        Action::Etcd(seeds) => seeds.run(Kind::Etcd),
         Action::Replicas { seeds, planted } => {
             seeds.run_planted(planted, replicas::planted_names(), |bug| Kind::Replicas {
                 bug,

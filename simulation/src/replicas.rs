@@ -14,6 +14,7 @@
 
 mod capacity;
 mod client;
+mod etcd;
 mod fault;
 mod liveness;
 mod membership;
@@ -55,24 +56,32 @@ pub fn planted_names() -> impl Iterator<Item = &'static str> {
 }
 
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
-pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
+pub fn run(seed: u64, bug: Option<&str>, serves_etcd: bool) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let planted = BUGS.into_iter().find(|(name, _)| Some(*name) == bug);
     anyhow::ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
-    let plan = Plan::choose(&mut random, planted.map(|(_, bug)| bug));
+    let mut plan = Plan::choose(&mut random, planted.map(|(_, bug)| bug));
+    if serves_etcd {
+        (plan.rtt, plan.timing.finalize_ms) = (plan.rtt.min(etcd::MAX_RTT), 1);
+    }
     plan.enable_fault_points();
     let mut sim = Sim::new(NetworkConfig {
         seed: random.random(),
         latency: JITTER,
     });
     sim.set_round_trip_time(plan.rtt);
-    let cluster = Rc::new(Cluster::new(plan));
+    let cluster = Rc::new(Cluster::new(plan, serves_etcd));
     let (plan, record) = (&cluster.plan, &cluster.record);
     record.note("world", format_args!("seed {seed}: {plan:?}"));
 
     let mut world = World::new(sim, cluster.clone(), random);
-    if world.run_phases().is_err() && record.lock().violations.len() == 1 {
+    let result = if serves_etcd {
+        world.run_etcd_phases()
+    } else {
+        world.run_phases()
+    };
+    if result.is_err() && record.lock().violations.len() == 1 {
         // The run ended early. A broken Raft invariant may be the cause of the violation that ended it.
         verdict::check_consensus(record);
     }

@@ -32,6 +32,8 @@ pub enum Kind {
     },
     /// Raft replicas without the API server.
     Replicas { bug: Option<String> },
+    /// The replicas with the etcd API.
+    Etcd,
     /// The state machine, scheduler and controllers, without servers.
     Logic {
         bug: Option<String>,
@@ -59,7 +61,8 @@ impl Kind {
                 find_planted: planted,
                 reduction,
             } => world::run(seed, *planted, reduction),
-            Kind::Replicas { bug } => replicas::run(seed, bug.as_deref()),
+            Kind::Replicas { bug } => replicas::run(seed, bug.as_deref(), false),
+            Kind::Etcd => replicas::run(seed, None, true),
             Kind::Logic { bug, every_crash } => logic::run(seed, bug.as_deref(), *every_crash),
             Kind::Proxies { bug } => proxies::run(seed, bug.as_deref()),
             Kind::Resilience { bug } => proxies::resilience::run(seed, bug.as_deref()),
@@ -79,6 +82,7 @@ impl Kind {
                 arguments
             }
             Kind::Replicas { bug: None } => fixed(&["replicas"]),
+            Kind::Etcd => fixed(&["etcd"]),
             Kind::Replicas { bug: Some(bug) } => fixed(&["replicas", "--bug", bug]),
             Kind::Logic { bug, every_crash } => {
                 let mut arguments: Vec<String> = fixed(&["logic"]);
@@ -117,6 +121,7 @@ impl Kind {
             Kind::Logic { .. } => "logic",
             Kind::Proxies { .. } => "proxy",
             Kind::Resilience { .. } => "resilience",
+            Kind::Etcd => "etcd",
         }
     }
 }

@@ -1,4 +1,4 @@
-// Manages a ConfigMap over gRPC. See docs/reference/grpc.md for how to run it.
+// Manages objects of k8s.io/api over gRPC. See docs/reference/grpc.md for how to run it.
 package main
 
 import (
@@ -11,11 +11,16 @@ import (
 	"os"
 	"strings"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/anypb"
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/util/intstr"
 
-	"trireme/v1"
+	trireme "trireme.dev/proto/trireme/v2"
 )
 
 // config is the JSON output of `kubectl config view`. Byte slices are Base64-encoded.
@@ -34,9 +39,6 @@ type config struct {
 	}
 }
 
-const colours = `{"apiVersion": "v1", "kind": "ConfigMap",
-	"metadata": {"name": "colours", "namespace": "default"}, "data": {"sky": "blue"}}`
-
 func must(err error) {
 	if err != nil {
 		log.Fatal(err)
@@ -54,61 +56,41 @@ func connect(path string) *grpc.ClientConn {
 	rootCAs := x509.NewCertPool()
 	rootCAs.AppendCertsFromPEM(cluster.Authority)
 	creds := credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{clientCert}, RootCAs: rootCAs})
-	connection, err := grpc.Dial(strings.TrimPrefix(cluster.Server, "https://"), grpc.WithTransportCredentials(creds))
+	connection, err := grpc.NewClient(strings.TrimPrefix(cluster.Server, "https://"), grpc.WithTransportCredentials(creds))
 	must(err)
 	return connection
 }
 
-// Returns one field of a JSON document, encoded as JSON.
-func field(document []byte, path ...string) string {
-	for _, name := range path {
-		var fields map[string]json.RawMessage
-		must(json.Unmarshal(document, &fields))
-		document = fields[name]
-	}
-	return string(document)
+// create returns the operation that creates an object of the named protobuf message.
+func create(message string, object interface{ Marshal() ([]byte, error) }) *trireme.Operation {
+	value, err := object.Marshal()
+	must(err)
+	typed := &trireme.Object_Typed{Typed: &anypb.Any{TypeUrl: "type.googleapis.com/" + message, Value: value}}
+	request := &trireme.WriteRequest{Object: &trireme.Object{Content: typed}}
+	return &trireme.Operation{Request: &trireme.Operation_Create{Create: request}}
 }
 
 func main() {
 	connection := connect(os.Args[1])
 	defer connection.Close()
-	resources := v1.NewResourcesClient(connection)
-	ctx := context.Background()
-	configMaps := &v1.Resource{Version: "v1", Resource: "configmaps"}
-	object := &v1.Object{Json: []byte(colours)}
+	objects, ctx := trireme.NewObjectsClient(connection), context.Background()
 
-	apply := &v1.ApplyRequest{Resource: configMaps, Namespace: "default", Name: "colours", Object: object, FieldManager: "example"}
-	for _, step := range []string{"tried", "applied"} {
-		apply.DryRun = step == "tried"
-		response, err := resources.Apply(ctx, apply)
-		must(err)
-		fmt.Printf("%s: %s\n", step, field(response.Json, "data"))
+	meta := metav1.ObjectMeta{Namespace: "default", Name: "shop"}
+	ports := []corev1.ServicePort{{Port: 80, TargetPort: intstr.FromString("http")}}
+	release := &trireme.TransactRequest{Operations: []*trireme.Operation{
+		create("k8s.io.api.core.v1.ConfigMap", &corev1.ConfigMap{ObjectMeta: meta}),
+		create("k8s.io.api.core.v1.Service", &corev1.Service{ObjectMeta: meta, Spec: corev1.ServiceSpec{Ports: ports}}),
+	}}
+	reply, err := objects.Transact(ctx, release)
+	must(err)
+	var service corev1.Service
+	must(service.Unmarshal(reply.Results[1].Object.GetTyped().Value))
+	fmt.Println("created:", service.Name, service.Spec.Type, service.Spec.Ports[0].TargetPort.String())
+
+	_, err = objects.Transact(ctx, release)
+	for _, detail := range status.Convert(err).Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok {
+			fmt.Println("rejected:", info.Reason, "in operation", info.Metadata["operation"])
+		}
 	}
-
-	var trailer metadata.MD
-	create := &v1.CreateRequest{Resource: configMaps, Namespace: "default", Object: object}
-	if _, err := resources.Create(ctx, create, grpc.Trailer(&trailer)); err == nil {
-		log.Fatal("it was made twice")
-	}
-	// Errors carry a Kubernetes Status object.
-	var status struct{ Reason, Message string }
-	must(json.Unmarshal([]byte(trailer.Get("trireme-status-bin")[0]), &status))
-	fmt.Printf("refused: %s: %s\n", status.Reason, status.Message)
-
-	selector := "metadata.name=colours"
-	watch, err := resources.Watch(ctx, &v1.WatchRequest{Resource: configMaps, Namespace: "default", FieldSelector: selector})
-	must(err)
-	event, err := watch.Recv()
-	must(err)
-	fmt.Printf("watched: %s %s\n", event.Type, field(event.Object.Json, "metadata", "name"))
-
-	response, err := resources.Table(ctx, &v1.TableRequest{Resource: configMaps, Namespace: "default", FieldSelector: selector})
-	must(err)
-	var table struct{ Rows []struct{ Cells []any } }
-	must(json.Unmarshal(response.Json, &table))
-	fmt.Printf("shown: %q\n", table.Rows[0].Cells[0])
-
-	reply, err := resources.Delete(ctx, &v1.DeleteRequest{Resource: configMaps, Namespace: "default", Name: "colours"})
-	must(err)
-	fmt.Printf("deleted: %t\n", reply.Deleted)
 }

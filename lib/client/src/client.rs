@@ -18,7 +18,7 @@ use crate::v1::resources_client::ResourcesClient;
 use crate::watch::{self, Watch, WatchOptions};
 
 /// Maximum gRPC message size, enough for a page of the largest objects.
-const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Page size of list requests, the same as in client-go.
 const LIST_PAGE_SIZE: u32 = 500;

@@ -27,6 +27,7 @@ mod event;
 mod heartbeat;
 mod informer;
 pub mod kubeconfig;
+pub mod manifests;
 mod members;
 mod mesh;
 #[doc(hidden)]
@@ -35,6 +36,7 @@ mod page;
 mod pool;
 mod tls;
 mod token;
+mod transaction;
 mod unverified;
 mod watch;
 
@@ -54,6 +56,6 @@ pub use members::persist_servers;
 pub use tls::{TlsError, certificate_sha256, client_config, live_config, pinned_config};
 pub use token::{JoinToken, TokenError};
 pub use trireme_atomic_file::KnownServers;
-pub use trireme_proto::v1;
+pub use trireme_proto::{v1, v2};
 pub use unverified::unverified_config;
 pub use watch::{Watch, WatchEvent, WatchOptions};

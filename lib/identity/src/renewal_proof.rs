@@ -104,6 +104,13 @@ fn address(name: &GeneralName<'_>) -> Option<String> {
 #[deprecated(since = "0.2.0", note = "renamed to `RenewalProof`")]
 pub type Proof = RenewalProof;
 
+impl Subject {
+    /// Returns the subject of a DER-encoded certificate.
+    pub fn of(der: &[u8]) -> Option<Subject> {
+        Some(subject(&x509_parser::parse_x509_certificate(der).ok()?.1))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

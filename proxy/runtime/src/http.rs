@@ -482,6 +482,7 @@ async fn serve_http2(
                 bytes: usize::try_from(manager.max_request_headers_bytes)
                     .unwrap_or(head::MAX_HEAD_BYTES),
                 headers: usize::try_from(manager.max_headers_count).unwrap_or(head::MAX_HEADERS),
+                checks_authority: true,
             },
         },
         idle_timeout: nonzero(manager.idle_timeout),

@@ -52,7 +52,7 @@ pub use config::ConfigError;
 pub use config::Limits;
 pub use endpoints::grpc::{GrpcServices, LocalClient, LocalVerb, LocalWrite};
 pub use filters::audit::{Audit, AuditLog};
-pub use request::identity::{Identity, MASTERS, NODES};
+pub use request::identity::{ETCD_USER_PREFIX, Identity, MASTERS, NODES};
 pub use request::offload::{BlockingPool, Executor};
 pub use request::respond::{Body, BodyError};
 pub use server::api::{Api, bootstrap_objects};

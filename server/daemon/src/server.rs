@@ -109,6 +109,8 @@ pub struct ServerOptions {
     pub authentication: Option<PathBuf>,
     /// Audit logging settings.
     pub audit: Option<AuditOptions>,
+    /// If set, the server also serves the etcd API.
+    pub etcd: Option<crate::EtcdOptions>,
     /// The binary's version and commit, for `trireme status`.
     pub version: String,
 }
@@ -168,6 +170,7 @@ pub async fn run(
     // The API port is reserved now, but refuses connections until this server can serve requests, so that clients move
     // on to another server.
     let api_socket = bind(port_of(&identity.api_address)?)?;
+    let etcd_socket = options.etcd.as_ref().map(|it| bind(it.port)).transpose()?;
     let peer_listener = bind(port_of(&identity.peer_address)?)?.listen(LISTEN_BACKLOG)?;
     let transport = PeerTransport::start(
         &credentials,
@@ -307,6 +310,23 @@ pub async fn run(
     );
 
     become_member(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
+    let etcd = options
+        .etcd
+        .as_ref()
+        .zip(etcd_socket)
+        .map(|(etcd, socket)| {
+            let listener = socket.listen(LISTEN_BACKLOG).with_context(|| {
+                format!("failed to listen on port {} (is it in use?)", etcd.port)
+            })?;
+            crate::etcd::start(
+                etcd,
+                listener.into_std()?,
+                &credentials,
+                replica.clone(),
+                stop.clone(),
+            )
+        })
+        .transpose()?;
     credentials.write_kubeconfig()?;
     let _health = AbortOnDropHandle::new(tokio::spawn(
         options
@@ -376,6 +396,9 @@ pub async fn run(
     let _ = informer_task.await;
     peer_server.stop().await;
     replica.shutdown().await;
+    for thread in etcd.into_iter().flatten() {
+        crate::threads::blocking(|| thread.join()).await;
+    }
     if let Some(audit_backend) = audit_backend {
         audit_backend.flush().await;
     }

@@ -72,7 +72,12 @@ impl Core {
     /// Decides whether the leader may propose an encoded command. The error is the response to send instead.
     pub async fn admit(&self, command: &Bytes) -> Result<(), ProposeResponse> {
         let reject = |reason| Err(ProposeResponse::DiskFull { reason });
-        let quota = self.quota_reason(command.len() as u64);
+        // The etcd key space has its own quota.
+        let quota = if Command::is_etcd(command) {
+            None
+        } else {
+            self.quota_reason(command.len() as u64)
+        };
         let Some(reason) = self.disk_full_reason() else {
             return match quota {
                 Some(reason) if self.history_cost(command).is_none() => reject(reason),
@@ -114,8 +119,12 @@ impl Core {
         if FaultPoint::RejectDeletes.fires() {
             return None;
         }
-        let Command::Txn(txn) = Command::decode(command.clone()).ok()? else {
-            return Some(0);
+        let txn = match Command::decode(command.clone()).ok()? {
+            Command::Txn(txn) | Command::Sequence(txn) => txn,
+            Command::Etcd(command) => {
+                return (!trireme_state::etcd::needs_space(command)).then_some(0);
+            }
+            _ => return Some(0),
         };
         let current_bytes = |key: &[u8]| {
             let key = live_key(key);

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use trireme_state::{ClusterVersion, Event, Meta, Revision, in_range};
 
+use crate::etcd::KeySpace;
 use crate::history_size::HistorySize;
 use crate::read_cache::ReadCache;
 use crate::watcher_index::{Watcher, WatcherIndex};
@@ -47,23 +48,36 @@ pub struct RevisionEvents {
     bytes: usize,
 }
 
+/// Estimates the memory of a buffered event.
+pub fn event_bytes(event: &Event) -> usize {
+    2 * event.kv.key.len()
+        + event.kv.value.len()
+        + event.previous.as_ref().map_or(0, |kv| kv.value.len())
+        + 128
+}
+
 impl RevisionEvents {
-    pub fn new(revision: Revision, events: Vec<Event>) -> RevisionEvents {
-        let bytes = events.iter().map(|event| {
-            let previous = event.previous.as_ref().map_or(0, |kv| kv.value.len());
-            2 * event.kv.key.len() + event.kv.value.len() + previous + 128
-        });
-        let bytes = bytes.sum();
-        RevisionEvents {
-            revision,
-            events: events.into_iter().map(Arc::new).collect(),
-            bytes,
-        }
+    /// Groups ordered events by their revisions.
+    pub fn group(events: Vec<Event>) -> impl Iterator<Item = RevisionEvents> {
+        let mut all = events.into_iter().peekable();
+        std::iter::from_fn(move || {
+            let revision = all.peek()?.kv.mod_revision;
+            let events: Vec<_> =
+                std::iter::from_fn(|| all.next_if(|it| it.kv.mod_revision == revision))
+                    .map(Arc::new)
+                    .collect();
+            Some(RevisionEvents {
+                revision,
+                bytes: events.iter().map(|it| event_bytes(it)).sum(),
+                events,
+            })
+        })
     }
 }
 
 /// Apply progress and recent events. Only the state machine writes them; any task may read them.
 pub struct Applied {
+    pub space: KeySpace,
     progress: tokio::sync::watch::Sender<Progress>,
     recent: Mutex<EventBuffer>,
     pub read_cache: ReadCache,
@@ -98,7 +112,7 @@ pub enum BufferPoll {
 }
 
 impl Applied {
-    pub fn new(index: u64, meta: Meta) -> Applied {
+    pub fn new(space: KeySpace, index: u64, meta: Meta) -> Applied {
         let recent = EventBuffer {
             since: meta.revision,
             newest: meta.revision,
@@ -107,6 +121,7 @@ impl Applied {
         Applied {
             progress: tokio::sync::watch::Sender::new(Progress::new(index, meta)),
             recent: Mutex::new(recent),
+            space,
             read_cache: ReadCache::default(),
             history: HistorySize::default(),
         }
@@ -129,7 +144,9 @@ impl Applied {
     /// Called after a write to the store. Publishes the new apply progress and the write's events in revision order,
     /// and wakes the watchers whose key range matches.
     pub fn publish(&self, index: u64, meta: Meta, revision_events: Vec<RevisionEvents>) {
-        self.history.record(meta, &revision_events);
+        if self.space == KeySpace::Cluster {
+            self.history.record(meta, &revision_events);
+        }
         {
             let mut recent = self.recent();
             for revision_events in revision_events {
@@ -166,9 +183,9 @@ impl Applied {
             recent.revisions.clear();
             recent.bytes = 0;
             recent.since = meta.revision;
-            recent.newest = meta.revision;
+            let missed = std::mem::replace(&mut recent.newest, meta.revision) + 1;
             for watcher in recent.watchers.all() {
-                watcher.first_match.store(0, Ordering::Release);
+                watcher.first_match.fetch_min(missed, Ordering::AcqRel);
                 watcher.wake.notify_one();
             }
         }

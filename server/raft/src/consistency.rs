@@ -23,6 +23,7 @@ use trireme_proto::raft::{CompareReply, CompareRequest, QuarantineRequest, Slice
 use trireme_state::{KeyValue, RangeError, RangeRequest};
 
 use crate::alarm::Alarm;
+use crate::etcd::KeySpace;
 use crate::fault_point::FaultPoint;
 use crate::link::Purpose;
 use crate::member::ReplicaStatus;
@@ -104,7 +105,7 @@ impl Core {
         let interval = Duration::from_millis(self.timing.compare_ms);
         let mut leadership = self.leadership.clone();
         let comparing = async {
-            let mut start = Bytes::new();
+            let (mut space, mut start) = (KeySpace::Cluster, Bytes::new());
             let mut idle_rounds: u32 = 0;
             let mut participants = Participants::default();
             loop {
@@ -116,10 +117,18 @@ impl Core {
                     return;
                 }
                 tokio::time::sleep(interval).await;
-                let from = (idle_rounds == 0).then(|| start.clone());
+                let from = (idle_rounds == 0).then(|| (space, start.clone()));
                 idle_rounds = idle_rounds.saturating_sub(1);
                 match self.compare_once(from, &mut participants).await {
+                    Some(end)
+                        if end == END_OF_KEYS
+                            && space == KeySpace::Cluster
+                            && self.etcd.state().revision > 1 =>
+                    {
+                        (space, start) = (KeySpace::Etcd, Bytes::new());
+                    }
                     Some(end) if end == END_OF_KEYS => {
+                        space = KeySpace::Cluster;
                         (start, idle_rounds) = (Bytes::new(), ROUNDS_BETWEEN_PASSES);
                     }
                     Some(end) => start = end,
@@ -134,7 +143,7 @@ impl Core {
     /// slice if the next round can move on to the following slice.
     async fn compare_once(
         &self,
-        start: Option<Bytes>,
+        start: Option<(KeySpace, Bytes)>,
         participants: &mut Participants,
     ) -> Option<Bytes> {
         let status = self.status();
@@ -210,22 +219,30 @@ impl Core {
     }
 
     /// Returns the slice of this replica's current state that begins at `start`, and the hash of that slice.
-    fn next_slice(&self, start: Bytes) -> Result<(Slice, u32), RangeError> {
-        let progress = self.applied.progress();
-        let reply = self.read_range(&RangeRequest {
-            start: start.clone(),
-            end: Bytes::from_static(END_OF_KEYS),
-            revision: Some(progress.revision),
-            limit: SLICE_KEYS,
-            limit_bytes: SLICE_BYTES,
-            skip_count: true,
-            ..RangeRequest::default()
-        })?;
+    fn next_slice(&self, (space, start): (KeySpace, Bytes)) -> Result<(Slice, u32), RangeError> {
+        let mut progress = self.applied.progress();
+        if space == KeySpace::Etcd {
+            // The index and this revision are published without a suspension point in between, on this thread.
+            progress.revision = self.etcd.state().revision as u64;
+        }
+        let reply = self.read_range(
+            space,
+            &RangeRequest {
+                start: start.clone(),
+                end: Bytes::from_static(END_OF_KEYS),
+                revision: Some(progress.revision),
+                limit: SLICE_KEYS,
+                limit_bytes: SLICE_BYTES,
+                skip_count: true,
+                ..RangeRequest::default()
+            },
+        )?;
         let end = match reply.kvs.last().filter(|_| reply.more) {
             Some(last) => [&last.key[..], &[0]].concat().into(),
             None => Bytes::from_static(END_OF_KEYS),
         };
         let slice = Slice {
+            etcd: space == KeySpace::Etcd,
             index: progress.index,
             revision: progress.revision,
             start,
@@ -241,14 +258,24 @@ impl Core {
         if !self.wait_applied(slice.index, deadline).await {
             return None;
         }
-        let reply = self.read_range(&RangeRequest {
-            start: slice.start,
-            end: slice.end,
-            revision: Some(slice.revision),
-            skip_count: true,
-            ..RangeRequest::default()
-        });
+        let space = if slice.etcd {
+            KeySpace::Etcd
+        } else {
+            KeySpace::Cluster
+        };
+        let reply = self.read_range(
+            space,
+            &RangeRequest {
+                start: slice.start,
+                end: slice.end,
+                revision: Some(slice.revision),
+                skip_count: true,
+                ..RangeRequest::default()
+            },
+        );
         match reply {
+            // For watches, the etcd key space reports one revision as available whose values may already be deleted.
+            _ if slice.etcd && self.etcd.state().compacted as u64 > slice.revision => None,
             Ok(reply) => Some(hash(&reply.kvs)),
             // This replica has applied the same entries as the leader, but has reached a lower revision. Report the
             // revision, which differs from the leader's hash and is equal on all replicas that agree with this one.

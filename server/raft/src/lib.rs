@@ -46,6 +46,7 @@ mod election;
 mod encryption_at_rest;
 mod entry;
 mod error;
+mod etcd;
 pub mod force_new_cluster;
 mod forward;
 #[cfg(test)]

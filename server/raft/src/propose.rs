@@ -17,6 +17,7 @@ use crate::error::{ProposeError, ReadError};
 use crate::link::{Purpose, not_sent};
 use crate::message::{ProposeMessage, ProposeResponse, ReadIndexResponse, parse, payload};
 use crate::quota;
+use crate::read_index::ReadIndexBatcher;
 use crate::replica::Core;
 
 /// Maximum size of a log entry. The limit allows for the largest Kubernetes object (1.5 MiB), and for a transaction of
@@ -141,7 +142,8 @@ impl Core {
         let response = match leadership.leader {
             None => return Ok(Attempt::Retry("no leader is known".into())),
             Some(leader) if leader == self.id => self.propose_as_leader(command.clone()).await,
-            Some(leader) => match self.forward(leader, command, deadline).await? {
+            // The box keeps the future small, which the leader moves for every write.
+            Some(leader) => match Box::pin(self.forward(leader, command, deadline)).await? {
                 Attempt::Done(response) => response,
                 Attempt::Retry(reason) => return Ok(Attempt::Retry(reason)),
             },
@@ -175,7 +177,12 @@ impl Core {
             command: command.clone(),
         });
         let link = self.links.get(leader, &member, Purpose::Log);
-        let request = tokio::time::timeout_at(deadline, self.forward_queue.forward(link, message));
+        let queue = if Command::is_etcd(command) {
+            &self.etcd_forward_queue
+        } else {
+            &self.forward_queue
+        };
+        let request = tokio::time::timeout_at(deadline, queue.forward(link, message));
         let response = tokio::select! {
             () = self.stop.cancelled() => {
                 return Err(ProposeError::Unknown("shutting down".into()));
@@ -290,6 +297,13 @@ impl Core {
     }
 
     pub async fn read_barrier(self: &Arc<Self>) -> Result<Revision, ReadError> {
+        self.read_barrier_in(&self.read_index_batcher).await
+    }
+
+    pub async fn read_barrier_in(
+        self: &Arc<Self>,
+        batcher: &Arc<ReadIndexBatcher>,
+    ) -> Result<Revision, ReadError> {
         let deadline = Instant::now() + self.timing.read();
         let core = self.clone();
         let confirm = move || {
@@ -298,7 +312,7 @@ impl Core {
             // therefore gets its own deadline, instead of inheriting the deadline of the first read.
             async move { core.confirm(Instant::now() + core.timing.read()).await }
         };
-        let waiting = self.read_index_batcher.wait(&self.tasks, confirm);
+        let waiting = batcher.wait(&self.tasks, confirm);
         let index = match tokio::time::timeout_at(deadline, waiting).await {
             Ok(confirmed) => confirmed?,
             Err(_) => {

@@ -51,6 +51,9 @@ impl Core {
         };
         self.quota.unmeasured_bytes.store(0, Ordering::Relaxed);
         self.measurements.lock().store_bytes = bytes;
+        // The etcd key space must not use up the cluster's quota. Its deleted data stays in the files for a while, so allow
+        // it twice its largest size.
+        let bytes = bytes.saturating_sub(2 * self.etcd.state().peak_bytes);
         let limit = match self.quota.is_exceeded() {
             true => self.quota_clear_bytes(),
             false => self.timing.quota_bytes,

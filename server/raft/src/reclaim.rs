@@ -124,7 +124,8 @@ impl Core {
                     tracing::warn!(%error, "failed to change the size of the store's compactions");
                 }
             }
-            let history = self.applied.history.totals();
+            let mut history = self.applied.history.totals();
+            history.swept_bytes += self.etcd.state().freed_bytes;
             let swept = history.swept_bytes - last.swept_bytes;
             let (compact_state, trim_log) = if is_short || was_short {
                 let is_due = swept >= self.min_reclaimable_bytes()

@@ -32,6 +32,7 @@ use crate::encryption_at_rest::{Encryption, decrypt_all, decrypt_reply};
 use crate::engine::{Column, Engine};
 use crate::entry::Types;
 use crate::error::{MembershipError, OpenError, ProposeError, ReadError};
+use crate::etcd::{Feed, KeySpace};
 use crate::forward::ForwardQueue;
 use crate::health::HealthMonitor;
 use crate::integrity::check_integrity;
@@ -110,6 +111,9 @@ pub(crate) struct Core {
     pub applied: Arc<Applied>,
     pub proposals: ProposalQueue,
     pub forward_queue: ForwardQueue,
+    /// Keeps the large replies of the etcd API out of the batches of the cluster's own writes.
+    pub etcd_forward_queue: ForwardQueue,
+    pub etcd: Arc<Feed>,
     pub links: Arc<Links>,
     pub snapshots: SnapshotReceiver,
     pub space: Arc<DiskMonitor>,
@@ -207,7 +211,7 @@ impl Replica {
                 log.clone(),
                 timing.release.max_cluster_version(),
             )?;
-            let applied = machine.applied();
+            let (applied, etcd) = (machine.applied(), machine.etcd.clone());
             let links = Arc::new(Links::new(dial, timing.clone()));
             let retention = machine.retention();
             let snapshots = SnapshotSource {
@@ -230,6 +234,7 @@ impl Replica {
             let (sender, leadership) = watch::channel(Leadership::default());
             let (proposal_queue, proposals) = ProposalQueue::new();
             let (forward_queue, forward_worker) = ForwardQueue::new();
+            let (etcd_forward_queue, etcd_forward_worker) = ForwardQueue::new();
             let core = Arc::new(Core {
                 id,
                 raft,
@@ -237,6 +242,8 @@ impl Replica {
                 log: log.clone(),
                 applied,
                 proposals: proposal_queue,
+                etcd,
+                etcd_forward_queue,
                 forward_queue,
                 links,
                 snapshots: SnapshotReceiver::new(free_space.clone()),
@@ -272,8 +279,10 @@ impl Replica {
                 core.stop.clone(),
             );
             core.tasks.spawn(proposal_task);
-            core.tasks
-                .spawn(forward_worker.run(core.timing.propose(), core.stop.clone()));
+            for worker in [forward_worker, etcd_forward_worker] {
+                core.tasks
+                    .spawn(worker.run(core.timing.propose(), core.stop.clone()));
+            }
             core.tasks.spawn(core.clone().limit_log_size(log));
             core.tasks.spawn(core.clone().monitor_quota());
             core.tasks.spawn(core.clone().limit_history());
@@ -324,6 +333,9 @@ impl Replica {
             let command = match command {
                 Command::Txn(txn) if encryption.applies_to(&txn) => {
                     Command::Txn(encryption.encrypt(txn).await?)
+                }
+                Command::Sequence(txn) if encryption.applies_to(&txn) => {
+                    Command::Sequence(encryption.encrypt(txn).await?)
                 }
                 other => other,
             };
@@ -383,7 +395,7 @@ impl Replica {
 
     /// Reads a [range](Self::range) with the values as stored, without decrypting them.
     pub fn range_raw(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
-        self.core.read_range(request)
+        self.core.read_range(KeySpace::Cluster, request)
     }
 
     /// Returns the latest revision that this replica has applied.
@@ -622,14 +634,12 @@ impl Drop for Replica {
 
 impl Core {
     /// Reads a key range from the local store, with the values as stored.
-    pub fn read_range(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
-        let mut reply = Err(RangeError::Storage(
-            "failed to read the Raft state machine: the storage engine returned no view of it"
-                .into(),
-        ));
-        self.engine
-            .with_state(&mut |view| reply = trireme_state::range(view, request));
-        reply
+    pub fn read_range(
+        &self,
+        space: KeySpace,
+        request: &RangeRequest,
+    ) -> Result<RangeReply, RangeError> {
+        space.read(&*self.engine, |view| trireme_state::range(view, request))
     }
 
     pub fn member(&self, id: u64) -> Option<Member> {

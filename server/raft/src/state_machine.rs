@@ -14,6 +14,7 @@ use crate::applied::{Applied, RevisionEvents};
 use crate::codec::{decode, encode};
 use crate::engine::{Checkpoint, Column, Done, Engine, Write};
 use crate::entry::{Entry, LogId, Proposal, SnapshotMeta, StoredMembership, Types};
+use crate::etcd::{Feed, KeySpace};
 use crate::log::LogStore;
 use crate::snapshot::retention::Retention;
 
@@ -38,6 +39,7 @@ pub struct StateMachine {
     engine: Arc<dyn Engine>,
     log: LogStore,
     applied: Arc<Applied>,
+    pub etcd: Arc<Feed>,
     retention: Arc<Retention>,
     state: AppliedState,
     /// A copy of the key-value store's metadata (revision, compaction progress and cluster version) as of the last
@@ -87,8 +89,9 @@ impl StateMachine {
         let state = applied_state(engine.get(Column::Meta, APPLIED)?)?;
         let index = state.0.map_or(0, |id| id.index);
         let meta = meta(&*engine)?;
-        let applied = Arc::new(Applied::new(index, meta));
+        let applied = Arc::new(Applied::new(KeySpace::Cluster, index, meta));
         Ok(StateMachine {
+            etcd: Arc::new(Feed::open(&*engine)?),
             engine,
             retention: Arc::new(Retention::new(log.limit_bytes())),
             log,
@@ -161,6 +164,9 @@ impl StateMachine {
 
         self.state = state;
         self.meta = outcome.meta;
+        if let Some(changes) = outcome.etcd {
+            self.etcd.push(changes);
+        }
         let index = self.state.0.map_or(0, |id| id.index);
         self.applied.publish(index, outcome.meta, outcome.revisions);
         for ((_, responder), reply) in entries.into_iter().zip(outcome.replies) {
@@ -189,15 +195,14 @@ impl StateMachine {
             };
             let command = self.decode_supported(entry.log_id.index, proposal)?;
             let step = transition.apply(&command).map_err(to_io_error)?;
-            if !step.events.is_empty() {
-                revisions.push(RevisionEvents::new(transition.meta().revision, step.events));
-            }
+            revisions.extend(RevisionEvents::group(step.events));
             replies.push(Some(step.reply));
         }
         let meta = transition.meta();
         Ok(Outcome {
             replies,
             revisions,
+            etcd: transition.take_etcd_changes(),
             mutations: transition.finish(),
             meta,
         })
@@ -228,6 +233,7 @@ impl StateMachine {
 struct Outcome {
     replies: Vec<Option<Reply>>,
     revisions: Vec<RevisionEvents>,
+    etcd: Option<trireme_state::etcd::Changes>,
     mutations: Vec<Mutation>,
     meta: Meta,
 }
@@ -327,6 +333,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.state = state;
         let index = self.state.0.map_or(0, |id| id.index);
         self.meta = self::meta(&*self.engine)?;
+        self.etcd.reset(&*self.engine)?;
         self.applied.replace(index, self.meta);
         Ok(())
     }

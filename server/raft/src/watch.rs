@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use trireme_state::{Event, EventPage, RangeError, Revision, in_range};
+use trireme_state::{Event, RangeError, Revision, in_range};
 
 use crate::applied::{Applied, BufferPoll};
 use crate::encryption_at_rest::{Encryption, decrypt_event};
@@ -162,6 +162,32 @@ impl Watch {
         self.reported
     }
 
+    /// Returns one page of the events up to revision `until` without waiting, and whether more may be ready. Afterwards,
+    /// [`Watch::revision`] is the last revision whose events have all been returned.
+    pub fn take_until(&mut self, until: Revision) -> Result<(Vec<WatchBatch>, bool), WatchError> {
+        if self.reported >= until {
+            return Ok((Vec::new(), false));
+        }
+        let has_more = !matches!(self.fill()?, Fetched::Nothing);
+        let mut batches = Vec::from(std::mem::take(&mut self.queue));
+        if self.after > until {
+            // Read the later events again next time, so that a watch holds no memory between calls.
+            batches.retain(|it| it.revision <= until);
+            self.after = until;
+            self.watcher
+                .first_match
+                .store(0, std::sync::atomic::Ordering::Release);
+        }
+        self.reported = self.after;
+        Ok((batches, has_more))
+    }
+
+    /// Returns a future that completes when the watch may have new events, or has been dropped.
+    pub fn changed(&self) -> impl Future<Output = ()> + use<> {
+        let watcher = self.watcher.clone();
+        async move { watcher.wake.notified().await }
+    }
+
     /// Fetches the next matching events and appends them to `self.queue`.
     fn fill(&mut self) -> Result<Fetched, WatchError> {
         match self
@@ -198,7 +224,9 @@ impl Watch {
             }
             BufferPoll::Behind { after } => {
                 let (start, end) = (&self.watcher.start, &self.watcher.end);
-                let page = read_from_store(&*self.engine, start, end, after, PAGE_REVISIONS)?;
+                let page = self.applied.space.read(&*self.engine, |view| {
+                    trireme_state::events(view, start, end, after, PAGE_REVISIONS)
+                })?;
                 self.after = self.after.max(page.through);
                 let encryption = self.encryption.as_deref();
                 let events = |events: Vec<Event>| -> Vec<Arc<Event>> {
@@ -234,7 +262,9 @@ pub(crate) fn events_at(
             .filter(|it| in_range(&it.kv.key, start, end));
         return Ok(events.map(|event| decrypted(encryption, event)).collect());
     }
-    let page = read_from_store(engine, start, end, revision.saturating_sub(1), 1)?;
+    let page = applied.space.read(engine, |view| {
+        trireme_state::events(view, start, end, revision.saturating_sub(1), 1)
+    })?;
     let events = page
         .revisions
         .into_iter()
@@ -243,26 +273,6 @@ pub(crate) fn events_at(
     Ok(events
         .map(|event| decrypted(encryption, &Arc::new(event)))
         .collect())
-}
-
-fn read_from_store(
-    engine: &dyn Engine,
-    start: &[u8],
-    end: &[u8],
-    after: Revision,
-    limit: usize,
-) -> Result<EventPage, WatchError> {
-    let mut found = None;
-    engine.with_state(&mut |view| {
-        found = Some(trireme_state::events(view, start, end, after, limit))
-    });
-    match found {
-        Some(page) => Ok(page?),
-        None => Err(WatchError::Storage(
-            "failed to read the Raft state machine: the storage engine returned no view of it"
-                .into(),
-        )),
-    }
 }
 
 fn decrypted(encryption: Option<&dyn Encryption>, event: &Arc<Event>) -> Arc<Event> {
@@ -275,5 +285,6 @@ fn decrypted(encryption: Option<&dyn Encryption>, event: &Arc<Event>) -> Arc<Eve
 impl Drop for Watch {
     fn drop(&mut self) {
         self.applied.unregister(self.id, &self.watcher);
+        self.watcher.wake.notify_one();
     }
 }

@@ -233,9 +233,11 @@ async fn a_store_of_a_newer_release_is_rejected_without_its_metadata() {
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();
-    wait_until(fleet.at(1), "cluster version 3 is finalized", |status| {
-        status.cluster_version == 3
-    })
+    wait_until(
+        fleet.at(1),
+        "the next cluster version is finalized",
+        |status| status.cluster_version == trireme_state::MAX_CLUSTER_VERSION + 1,
+    )
     .await;
     fleet.kill(1).await;
     let store = fleet.path(1);

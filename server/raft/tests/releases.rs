@@ -16,6 +16,7 @@ use trireme_raft::{
     Storage, TcpDial, Timing, serve_listener,
 };
 use trireme_state::Command;
+use trireme_state::MAX_CLUSTER_VERSION;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_store_of_every_release_opens_intact() {
@@ -184,7 +185,7 @@ async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     }
     cluster.stop(NAMES[2]).await;
     cluster.start(NAMES[2], &this).await.unwrap();
-    cluster.wait_for_version(2).await;
+    cluster.wait_for_version(MAX_CLUSTER_VERSION).await;
     let objects = objects(cluster.any());
     assert!(expected(FIRST).is_subset(&objects));
 
@@ -200,14 +201,14 @@ async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     for name in &NAMES[1..] {
         let newer = &cluster.running[&cluster.recorded.ids[NAMES[0]]].replica;
         let level = ProposeError::ClusterVersion {
-            needed: 3,
-            agreed: 2,
+            needed: MAX_CLUSTER_VERSION + 1,
+            agreed: MAX_CLUSTER_VERSION,
         };
         assert_eq!(newer.propose(Command::Future).await, Err(level));
         cluster.stop(name).await;
         cluster.start(name, &next).await.unwrap();
     }
-    cluster.wait_for_version(3).await;
+    cluster.wait_for_version(MAX_CLUSTER_VERSION + 1).await;
     for server in cluster.running.values() {
         server.replica.propose(Command::Future).await.unwrap();
     }
@@ -220,8 +221,8 @@ async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();
-    wait_until(fleet.at(1), "cluster version 2 is finalized", |status| {
-        status.cluster_version == 2
+    wait_until(fleet.at(1), "the cluster version is finalized", |status| {
+        status.cluster_version == MAX_CLUSTER_VERSION
     })
     .await;
     fleet.timing.release = Release::First;
@@ -231,7 +232,7 @@ async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     let MembershipError::Rejected(reason) = rejected.unwrap_err() else {
         panic!("the server should have been rejected");
     };
-    let expected = "the cluster version is 2, but the release on s2";
+    let expected = "the cluster version is 3, but the release on s2";
     assert!(
         reason.contains(expected) && reason.contains("at most cluster version 1"),
         "{reason}"
@@ -243,8 +244,8 @@ async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     fleet.start(2).await;
     let added = tokio::time::timeout(TIMEOUT, fleet.at(1).add_learner(2, second)).await;
     added.unwrap().unwrap();
-    wait_until(fleet.at(2), "cluster version 2 is finalized", |status| {
-        status.cluster_version == 2
+    wait_until(fleet.at(2), "the cluster version is finalized", |status| {
+        status.cluster_version == MAX_CLUSTER_VERSION
     })
     .await;
 }

@@ -4,14 +4,12 @@ use bytes::Bytes;
 
 use crate::cluster_version::ClusterVersion;
 use crate::command::{
-    Command, Compare, Event, EventKind, KeyValue, Operation, OperationResult, Reply, Revision, Txn,
-    TxnReply,
+    Command, Compare, Event, KeyValue, Operation, OperationResult, Reply, Revision, Txn, TxnReply,
 };
 use crate::compaction::{COMPACT_REVISIONS, SWEEP_REVISIONS, sweep};
-use crate::layout::{
-    Change, META_KEY, Meta, Record, changes_key, encode_changes, history_key, live_key,
-};
+use crate::layout::{Change, META_KEY, Meta, Record, changes_key, encode_changes, live_key};
 use crate::view::{Mutation, Overlay, StateError, View};
+use crate::{etcd, mvcc};
 
 /// Maximum number of comparisons in a transaction, and maximum number of operations in each of its branches. The limit
 /// comfortably exceeds the number of pods that the scheduler binds at once, and is small enough that one command cannot
@@ -25,7 +23,7 @@ pub const MAX_KEY_BYTES: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub reply: Reply,
-    /// The watch events, in operation order. All have the same revision.
+    /// The watch events, in operation order.
     pub events: Vec<Event>,
 }
 
@@ -53,6 +51,8 @@ pub fn apply(view: &dyn View, command: &Command) -> Result<Applied, StateError> 
 pub struct Transition<'v> {
     store: Overlay<'v>,
     meta: Meta,
+    /// Present once a command has used the etcd key space.
+    etcd: Option<etcd::Changes>,
 }
 
 impl<'v> Transition<'v> {
@@ -65,6 +65,7 @@ impl<'v> Transition<'v> {
     pub fn at(view: &'v dyn View, meta: Meta) -> Self {
         Transition {
             store: Overlay::new(view),
+            etcd: None,
             meta,
         }
     }
@@ -76,13 +77,23 @@ impl<'v> Transition<'v> {
     pub fn apply(&mut self, command: &Command) -> Result<Step, StateError> {
         let before = self.meta;
         let step = match command {
-            Command::Txn(txn) => {
-                let step = self.txn(txn)?;
+            Command::Txn(txn) | Command::Sequence(txn) => {
+                let step = self.txn(txn, matches!(command, Command::Sequence(_)))?;
                 sweep(&mut self.store, &mut self.meta, SWEEP_REVISIONS)?;
                 step
             }
             Command::Compact { revision } => self.compact(*revision)?,
             Command::FinalizeVersion { version } => self.finalize_version(*version),
+            Command::Etcd(command) => {
+                let changes = match &mut self.etcd {
+                    Some(changes) => changes,
+                    none => none.insert(etcd::Changes::new(&self.store)?),
+                };
+                Step {
+                    reply: Reply::Etcd(changes.apply(&mut self.store, command)?),
+                    events: Vec::new(),
+                }
+            }
             Command::Future => self.finalize_version(0),
         };
         if self.meta != before {
@@ -93,8 +104,16 @@ impl<'v> Transition<'v> {
     }
 
     /// Returns the mutations of all applied commands. They must be written atomically.
-    pub fn finish(self) -> Vec<Mutation> {
+    pub fn finish(mut self) -> Vec<Mutation> {
+        self.take_etcd_changes();
         self.store.into_mutations()
+    }
+
+    /// Returns the effects of the applied commands on the etcd key space.
+    pub fn take_etcd_changes(&mut self) -> Option<etcd::Changes> {
+        self.etcd
+            .take()
+            .inspect(|it| etcd::write_state(&it.state, &mut self.store))
     }
 
     fn compact(&mut self, revision: Revision) -> Result<Step, StateError> {
@@ -129,7 +148,7 @@ impl<'v> Transition<'v> {
         }
     }
 
-    fn txn(&mut self, txn: &Txn) -> Result<Step, StateError> {
+    fn txn(&mut self, txn: &Txn, is_sequence: bool) -> Result<Step, StateError> {
         if let Err(reason) = validate(txn) {
             return Ok(rejected(reason));
         }
@@ -145,45 +164,58 @@ impl<'v> Transition<'v> {
         } else {
             &txn.failure
         };
-        let revision = self.meta.revision + 1;
+
         let mut results = Vec::with_capacity(operations.len());
         let mut changes = Vec::new();
         let mut events = Vec::new();
         for operation in operations {
-            let result = match operation {
-                Operation::Get { key } => OperationResult::Get {
-                    found: self.live(key)?,
-                },
-                Operation::Put { key, value } => {
-                    let (change, event) = self.put(key, value, revision)?;
-                    let previous = event.previous.clone();
-                    changes.push(change);
-                    events.push(event);
+            let (Operation::Get { key } | Operation::Put { key, .. } | Operation::Delete { key }) =
+                operation;
+            let previous = self.live(key)?;
+            let mut write = |value| {
+                let (change, event) = mvcc::write(
+                    &mut self.store,
+                    key.clone(),
+                    value,
+                    previous.clone(),
+                    self.meta.revision + 1,
+                );
+                changes.push(change);
+                events.push(event);
+            };
+            results.push(match operation {
+                Operation::Get { .. } => OperationResult::Get { found: previous },
+                Operation::Put { value, .. } => {
+                    write(Some(value.clone()));
                     OperationResult::Put { previous }
                 }
-                Operation::Delete { key } => match self.delete(key, revision)? {
-                    None => OperationResult::Delete { previous: None },
-                    Some((change, event)) => {
-                        let previous = event.previous.clone();
-                        changes.push(change);
-                        events.push(event);
-                        OperationResult::Delete { previous }
+                Operation::Delete { .. } => {
+                    if previous.is_some() {
+                        write(None);
                     }
-                },
-            };
-            results.push(result);
+                    OperationResult::Delete { previous }
+                }
+            });
+            if is_sequence {
+                self.finish_revision(&mut changes);
+            }
         }
-        if !changes.is_empty() {
-            self.store
-                .put(changes_key(revision), encode_changes(&changes));
-            self.meta.revision = revision;
-        }
+        self.finish_revision(&mut changes);
         let reply = Reply::Txn(TxnReply {
             revision: self.meta.revision,
             succeeded,
             results,
         });
         Ok(Step { reply, events })
+    }
+
+    fn finish_revision(&mut self, changes: &mut Vec<Change>) {
+        if !changes.is_empty() {
+            self.meta.revision += 1;
+            self.store
+                .put(changes_key(self.meta.revision), encode_changes(changes));
+            changes.clear();
+        }
     }
 
     fn compare_holds(&self, compare: &Compare) -> Result<bool, StateError> {
@@ -208,70 +240,6 @@ impl<'v> Transition<'v> {
         Ok(self
             .record(key)?
             .map(|record| record.into_key_value(key.clone())))
-    }
-
-    fn put(
-        &mut self,
-        key: &Bytes,
-        value: &Bytes,
-        revision: Revision,
-    ) -> Result<(Change, Event), StateError> {
-        let previous = self.move_to_history(key)?;
-        let record = Record {
-            create_revision: previous
-                .as_ref()
-                .map_or(revision, |old| old.create_revision),
-            mod_revision: revision,
-            version: previous.as_ref().map_or(0, |old| old.version) + 1,
-            value: value.clone(),
-        };
-        self.store.put(live_key(key), record.encode());
-        let change = Change {
-            kind: EventKind::Put,
-            key: key.clone(),
-            replaced: previous.as_ref().map_or(0, |old| old.mod_revision),
-        };
-        let event = Event {
-            kind: EventKind::Put,
-            kv: record.into_key_value(key.clone()),
-            previous,
-        };
-        Ok((change, event))
-    }
-
-    fn delete(
-        &mut self,
-        key: &Bytes,
-        revision: Revision,
-    ) -> Result<Option<(Change, Event)>, StateError> {
-        let Some(previous) = self.move_to_history(key)? else {
-            return Ok(None);
-        };
-        let deletion = Record::deletion(revision);
-        self.store.delete(live_key(key));
-        self.store
-            .put(history_key(key, revision), deletion.encode());
-        let change = Change {
-            kind: EventKind::Delete,
-            key: key.clone(),
-            replaced: previous.mod_revision,
-        };
-        let event = Event {
-            kind: EventKind::Delete,
-            kv: deletion.into_key_value(key.clone()),
-            previous: Some(previous),
-        };
-        Ok(Some((change, event)))
-    }
-
-    /// Moves the current version of a key into its history, and returns it.
-    fn move_to_history(&mut self, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
-        let Some(record) = self.record(key)? else {
-            return Ok(None);
-        };
-        self.store
-            .put(history_key(key, record.mod_revision), record.encode());
-        Ok(Some(record.into_key_value(key.clone())))
     }
 }
 

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | 1 | the commands of commit 12b4c14: [`Command::Txn`], [`Command::Compact`] |
 //! | 2 | [`Command::FinalizeVersion`] and the version field in [`Meta`]; encrypted Secrets, which are opaque bytes to this crate |
+//! | 3 | [`Command::Etcd`] and its key space; [`Command::Sequence`] |
 //!
 //! A new command, field or apply behaviour belongs to [`MAX_CLUSTER_VERSION`] if that version is still unreleased, and
 //! to the next version otherwise. Add a row to the table above and a match arm in [`Command::required_version`]. If the
@@ -24,7 +25,7 @@ pub type ClusterVersion = u32;
 /// The cluster version that every release supports.
 pub const FIRST_CLUSTER_VERSION: ClusterVersion = 1;
 /// The highest cluster version that this release supports.
-pub const MAX_CLUSTER_VERSION: ClusterVersion = 2;
+pub const MAX_CLUSTER_VERSION: ClusterVersion = 3;
 
 impl Command {
     /// Returns the cluster version that must be finalized before this command may be proposed. `FinalizeVersion` itself
@@ -34,6 +35,8 @@ impl Command {
         match self {
             Command::Txn(_) | Command::Compact { .. } => FIRST_CLUSTER_VERSION,
             Command::FinalizeVersion { version: level } => *level,
+            Command::Etcd(_) => crate::etcd::CLUSTER_VERSION,
+            Command::Sequence(_) => 3,
             Command::Future => MAX_CLUSTER_VERSION + 1,
         }
     }

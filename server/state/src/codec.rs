@@ -12,6 +12,8 @@ use crate::command::{Command, Compare, Operation, Txn};
 const TXN: u8 = 1;
 const COMPACT: u8 = 2;
 const FINALIZE_VERSION: u8 = 3;
+const ETCD: u8 = 4;
+const SEQUENCE: u8 = 5;
 const FUTURE: u8 = 255;
 
 const MOD_REVISION: u8 = 1;
@@ -35,6 +37,11 @@ pub enum CodecError {
 }
 
 impl Command {
+    /// Returns true if an encoded command is a [`Command::Etcd`].
+    pub fn is_etcd(encoded: &[u8]) -> bool {
+        encoded.first() == Some(&ETCD)
+    }
+
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.encoded_bytes());
         match self {
@@ -46,9 +53,17 @@ impl Command {
                 out.put_u8(FINALIZE_VERSION);
                 out.put_u32(*level);
             }
+            Command::Etcd(command) => {
+                out.put_u8(ETCD);
+                put_bytes(&mut out, command);
+            }
             Command::Future => out.put_u8(FUTURE),
-            Command::Txn(txn) => {
-                out.put_u8(TXN);
+            Command::Txn(txn) | Command::Sequence(txn) => {
+                out.put_u8(if matches!(self, Command::Txn(_)) {
+                    TXN
+                } else {
+                    SEQUENCE
+                });
                 out.put_u32(txn.compare.len() as u32);
                 for compare in &txn.compare {
                     match compare {
@@ -91,9 +106,10 @@ impl Command {
     /// Returns the size in bytes of the output of [`encode`](Self::encode).
     pub fn encoded_bytes(&self) -> usize {
         let txn = match self {
-            Command::Txn(txn) => txn,
+            Command::Txn(txn) | Command::Sequence(txn) => txn,
             Command::Compact { .. } => return 9,
             Command::FinalizeVersion { .. } => return 5,
+            Command::Etcd(command) => return 5 + command.len(),
             Command::Future => return 1,
         };
         let compare = txn.compare.iter().map(|compare| match compare {
@@ -117,12 +133,10 @@ impl Command {
             FINALIZE_VERSION => Command::FinalizeVersion {
                 version: take_u32(from)?,
             },
+            ETCD => Command::Etcd(take_bytes(from)?),
             FUTURE => Command::Future,
-            TXN => Command::Txn(Txn {
-                compare: take_list(from, take_compare)?,
-                success: take_list(from, take_operation)?,
-                failure: take_list(from, take_operation)?,
-            }),
+            TXN => Command::Txn(take_txn(from)?),
+            SEQUENCE => Command::Sequence(take_txn(from)?),
             kind => return Err(CodecError::Unknown(kind)),
         };
         match bytes.len() {
@@ -174,6 +188,14 @@ fn take_list<T>(
     Ok(list)
 }
 
+fn take_txn(from: &mut Bytes) -> Result<Txn, CodecError> {
+    Ok(Txn {
+        compare: take_list(from, take_compare)?,
+        success: take_list(from, take_operation)?,
+        failure: take_list(from, take_operation)?,
+    })
+}
+
 fn take_compare(from: &mut Bytes) -> Result<Compare, CodecError> {
     Ok(match take_u8(from)? {
         MOD_REVISION => Compare::ModRevision {
@@ -215,6 +237,7 @@ mod tests {
                 &[2, 0, 0, 0, 0, 0, 0, 0, 7][..],
             ),
             (Command::FinalizeVersion { version: 2 }, &[3, 0, 0, 0, 2]),
+            (Command::Etcd("x".into()), &[4, 0, 0, 0, 1, b'x']),
             (Command::Future, &[255]),
         ] {
             assert_eq!(command.encode(), encoded);

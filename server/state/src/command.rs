@@ -21,6 +21,11 @@ pub enum Command {
     /// that need this version may be proposed from then on. The reply is an empty transaction reply, in which
     /// `succeeded` is true if the cluster version increased.
     FinalizeVersion { version: ClusterVersion },
+    /// A transaction in which each write gets its own revision. A Kubernetes watch resumes after the revision of its last
+    /// event, so it would miss other objects of that revision.
+    Sequence(Txn),
+    /// An encoded command for the [etcd key space](crate::etcd).
+    Etcd(Bytes),
     /// A no-op that stands in for a command of a future release. Used to test cluster versions.
     #[doc(hidden)]
     Future,
@@ -53,6 +58,7 @@ pub enum Operation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Txn(TxnReply),
+    Etcd(crate::etcd::Reply),
     Compacted {
         revision: Revision,
     },

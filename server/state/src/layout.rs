@@ -6,6 +6,7 @@
 //! | `l`, then the key | [`Record`] | the current (live) version of each key, for point reads and single-scan prefix lists |
 //! | `h`, then the escaped key and a revision | [`Record`] | a superseded version of a key (its history); version 0 is a tombstone |
 //! | `r`, then a revision | [`Change`]s | the changes at that revision, used by watches and by compaction |
+//! | `e`, then another store key | | the [etcd key space](crate::etcd) |
 //!
 //! A put moves the replaced version from its `l` record to an `h` record, so creating an object writes its value only
 //! once.

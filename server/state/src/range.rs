@@ -8,7 +8,7 @@ use crate::layout::{
 };
 use crate::view::{StateError, View};
 
-type KeyValues<'a> = Box<dyn Iterator<Item = Result<KeyValue, StateError>> + 'a>;
+pub(crate) type KeyValues<'a> = Box<dyn Iterator<Item = Result<KeyValue, StateError>> + 'a>;
 
 impl From<StateError> for RangeError {
     fn from(error: StateError) -> Self {
@@ -82,7 +82,7 @@ pub fn range(view: &dyn View, request: &RangeRequest) -> Result<RangeReply, Rang
 }
 
 /// Returns the current version of a key.
-fn get(view: &dyn View, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
+pub(crate) fn get(view: &dyn View, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
     let live = live_key(key);
     let record = view.get(&live)?.map(|value| Record::decode(&live, &value));
     Ok(record
@@ -116,7 +116,7 @@ pub(crate) fn get_at(
     }
 }
 
-fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValues<'a> {
+pub(crate) fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValues<'a> {
     let pairs = view.scan(&live_key(&request.start), &live_key(&request.end));
     Box::new(pairs.map(|pair| {
         let (store_key, value) = pair?;
@@ -127,7 +127,7 @@ fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValues<'a> {
 /// Returns the keys in the requested range as they were at a past revision. The result merges two sources. The first is
 /// the current versions of keys that have not changed since that revision. The second is the superseded versions of the
 /// other keys.
-fn at_revision<'a>(
+pub(crate) fn at_revision<'a>(
     view: &'a dyn View,
     request: &RangeRequest,
     revision: Revision,

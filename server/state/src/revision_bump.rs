@@ -22,7 +22,8 @@ pub fn bump_revision(view: &dyn View) -> Result<(Vec<Mutation>, bool), StateErro
     let mut store = Overlay::new(view);
     meta.compacted = meta.revision;
     sweep(&mut store, &mut meta, COMPACT_REVISIONS)?;
-    let done = meta.swept == meta.revision;
+    let done =
+        meta.swept == meta.revision && crate::etcd::bump_revision(&mut store, REVISION_BUMP)?;
     if done {
         meta.revision += REVISION_BUMP;
         meta.compacted = meta.revision;

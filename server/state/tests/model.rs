@@ -49,6 +49,8 @@ fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         12 => (prop::collection::vec(compare(), 0..2), operations(), operations())
             .prop_map(|(compare, success, failure)| Command::Txn(Txn { compare, success, failure })),
+        2 => (prop::collection::vec(compare(), 0..2), operations(), operations())
+            .prop_map(|(compare, success, failure)| Command::Sequence(Txn { compare, success, failure })),
         1 => (0..80u64).prop_map(|revision| Command::Compact { revision }),
     ]
 }

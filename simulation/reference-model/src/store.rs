@@ -50,18 +50,22 @@ impl NaiveStore {
                 }
             }
             // The model does not track the cluster version.
-            Command::FinalizeVersion { .. } | Command::Future => {}
-            Command::Txn(txn) => {
+            Command::FinalizeVersion { .. } | Command::Etcd(_) | Command::Future => {}
+            Command::Txn(txn) | Command::Sequence(txn) => {
                 let holds = txn.compare.iter().all(|compare| match compare {
                     Compare::ModRevision { key, equals } => {
                         self.newest().get(key).map_or(0, |entry| entry.2) == *equals
                     }
                     Compare::Exists { key } => self.newest().contains_key(key),
                 });
-                let next = self.revision() + 1;
+
                 let mut state = self.newest().clone();
                 let mut changed = false;
                 for operation in if holds { &txn.success } else { &txn.failure } {
+                    if matches!(command, Command::Sequence(_)) && std::mem::take(&mut changed) {
+                        self.revisions.push(state.clone());
+                    }
+                    let next = self.revision() + 1;
                     match operation {
                         Operation::Get { .. } => {}
                         Operation::Put { key, value } => {

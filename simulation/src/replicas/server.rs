@@ -54,6 +54,7 @@ pub struct Report {
 /// The state that the simulation's driver shares with all server processes.
 pub struct Cluster {
     pub plan: Plan,
+    serves_etcd: bool,
     pub machines: Machines,
     pub record: Record,
     directories: RefCell<BTreeMap<u64, Directory>>,
@@ -67,8 +68,9 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(plan: Plan) -> Cluster {
+    pub fn new(plan: Plan, serves_etcd: bool) -> Cluster {
         Cluster {
+            serves_etcd,
             plan,
             machines: Machines::default(),
             record: Record::default(),
@@ -167,6 +169,9 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     }
     let serving = async {
         rejoin(cluster, machine, &replica).await;
+        if cluster.serves_etcd {
+            tokio::task::spawn_local(super::etcd::serve(replica.clone()));
+        }
         client::run(cluster, &replica).await
     };
     let failure = tokio::select! {

@@ -1,11 +1,10 @@
 //! Reads manifests from files or from a live cluster, and the scenario file.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use trireme_client::manifests::{read, read_all};
 use trireme_model::kinds::Kinds;
 use trireme_model::meta;
 use trireme_scenario::{Manifests, SIMULATED_KINDS, Scenario, Source};
@@ -14,8 +13,6 @@ use super::Job;
 use super::driver::LOAD_LABEL;
 use super::rest::Rest;
 
-/// A chart with many CRDs renders to about 10 MiB.
-const MAX_MANIFEST_BYTES: u64 = 64 << 20;
 const MAX_SCENARIO_BYTES: u64 = 1 << 20;
 /// These kinds are read from a live cluster only to note that they are not simulated.
 const NOTED_KINDS: [&str; 4] = [
@@ -33,60 +30,11 @@ const MESH_WIDE_KINDS: [&str; 5] = [
     "Sidecar",
 ];
 
-fn read(path: &Path, limit: u64) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let read = match path == Path::new("-") {
-        true => std::io::stdin().take(limit + 1).read_to_end(&mut bytes),
-        false => File::open(path).and_then(|file| file.take(limit + 1).read_to_end(&mut bytes)),
-    };
-    let length = read.with_context(|| format!("failed to read {}", path.display()))?;
-    ensure!(
-        length as u64 <= limit,
-        "{} exceeds the limit of {} MiB",
-        path.display(),
-        limit >> 20
-    );
-    Ok(bytes)
-}
-
-/// Adds the manifests in a directory and its subdirectories. Links to directories are not followed.
-fn find_files(directory: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    let mut entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
-    entries.sort_by_key(std::fs::DirEntry::file_name);
-    for entry in entries
-        .iter()
-        .filter(|it| !it.file_name().to_string_lossy().starts_with('.'))
-    {
-        let path = entry.path();
-        if entry.file_type()?.is_dir() {
-            find_files(&path, files)?;
-        } else if path.extension().is_some_and(|it| {
-            ["yaml", "yml", "json"]
-                .iter()
-                .any(|known| it.eq_ignore_ascii_case(known))
-        }) {
-            files.push(path);
-        }
-    }
-    Ok(())
-}
-
 pub fn manifests(paths: &[PathBuf], namespace: Option<&str>) -> Result<Manifests> {
-    let (mut files, mut sources) = (Vec::new(), Vec::new());
-    for path in paths {
-        match path.is_dir() {
-            true => find_files(path, &mut files)
-                .with_context(|| format!("failed to read {}", path.display()))?,
-            false => files.push(path.clone()),
-        }
-    }
-    for file in files {
-        let name = if file == Path::new("-") {
-            "standard input".into()
-        } else {
-            file.to_string_lossy()
-        };
-        sources.extend(Source::parse(&name, &read(&file, MAX_MANIFEST_BYTES)?)?);
+    let mut sources = Vec::new();
+    for file in read_all(paths)? {
+        let (name, bytes) = file?;
+        sources.extend(Source::parse(&name, &bytes)?);
     }
     Ok(Manifests::new(sources, namespace)?)
 }

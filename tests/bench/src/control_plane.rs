@@ -32,6 +32,7 @@ const IDLE_THRESHOLD: f64 = 0.02;
 pub struct Ports {
     pub api: u16,
     pub peer: u16,
+    pub etcd: Option<u16>,
 }
 
 pub struct ControlPlane {
@@ -74,6 +75,7 @@ impl ControlPlane {
                 .args(["--address", &address.to_string()])
                 .args(["--api-port", &ports.api.to_string()])
                 .args(["--peer-port", &ports.peer.to_string()])
+                .args(ports.etcd.map(|it| format!("--etcd-port={it}")))
                 .arg("--data")
                 .arg(data(number));
             if number == 0 {

@@ -48,11 +48,8 @@ enum Benchmark {
     Scale(scale::Options),
     /// Benchmark scheduling in a large cluster, including the time to persist each pod's binding to its node.
     Scheduler(scheduler::Options),
-    /// Compare replicated, fsynced writes on three members with a three-member etcd cluster.
+    /// Compare the etcd API of three servers with a three-member etcd cluster.
     Store(store::Options),
-    /// Run one store member (started by `store`).
-    #[command(hide = true)]
-    StoreMember(store::member::Options),
 }
 
 fn main() -> anyhow::Result<()> {
@@ -68,12 +65,9 @@ fn main() -> anyhow::Result<()> {
         | Benchmark::Node(_)
         | Benchmark::Proxy(_)
         | Benchmark::ProxyBare(_)
-        | Benchmark::Scale(_) => 1,
-        Benchmark::Api(_)
-        | Benchmark::Release(_)
-        | Benchmark::Scheduler(_)
-        | Benchmark::Store(_) => 2,
-        Benchmark::StoreMember(options) => options.threads,
+        | Benchmark::Scale(_)
+        | Benchmark::Store(_) => 1,
+        Benchmark::Api(_) | Benchmark::Release(_) | Benchmark::Scheduler(_) => 2,
     };
     let mut builder = match threads {
         1 => tokio::runtime::Builder::new_current_thread(),
@@ -90,8 +84,9 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Release(options) => runtime.block_on(release::run(options)),
         Benchmark::Scale(options) => runtime.block_on(scale::run(options)),
         Benchmark::Scheduler(options) => runtime.block_on(scheduler::run(options)),
-        Benchmark::Store(options) => runtime.block_on(store::run(options)),
-        Benchmark::StoreMember(options) => runtime.block_on(store::member::run(options)),
+        Benchmark::Store(options) => {
+            tokio::task::LocalSet::new().block_on(&runtime, store::run(options))
+        }
     }
 }
 

@@ -61,6 +61,7 @@ pub struct Options {
 
 /// API and Raft peer ports of the first server. Both port numbers increase by one for each additional server.
 const FIRST_PORTS: Ports = Ports {
+    etcd: None,
     api: 6443,
     peer: 7443,
 };
@@ -141,6 +142,7 @@ fn scratch() -> std::io::Result<tempfile::TempDir> {
 async fn start_servers(options: &Options, directory: &Path) -> anyhow::Result<ControlPlane> {
     let ports: Vec<Ports> = (0..options.servers)
         .map(|number| Ports {
+            etcd: None,
             api: FIRST_PORTS.api + number,
             peer: FIRST_PORTS.peer + number,
         })

@@ -173,6 +173,7 @@ pub fn free_ports() -> anyhow::Result<Vec<Ports>> {
     let port = |listener: &TcpListener| anyhow::Ok(listener.local_addr()?.port());
     let pair = |pair: &[TcpListener]| {
         Ok(Ports {
+            etcd: None,
             api: port(&pair[0])?,
             peer: port(&pair[1])?,
         })

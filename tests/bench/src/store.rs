@@ -1,26 +1,20 @@
-//! Replicated write benchmark. Runs the same load over the same protocol against three Trireme members and three etcd
+//! Benchmark of the etcd API. Runs the same load over the same protocol against three Trireme members and three etcd
 //! members, all separate processes with data on the same disk.
 
+mod client;
 mod cluster;
 mod load;
-pub mod member;
 mod table;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster::{Cluster, System};
-use load::Load;
-
-/// Generated from `proto/etcd.proto`.
-pub mod wire {
-    #![allow(clippy::all)]
-    tonic::include_proto!("etcdserverpb");
-}
+use cluster::Cluster;
+use load::{Load, Operation};
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Comma-separated client counts. Each client has one put in flight.
+    /// Comma-separated client counts. Each client has one request in flight, or one watch.
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     clients: Vec<usize>,
     #[arg(long, default_value_t = 256)]
@@ -40,9 +34,13 @@ pub struct Options {
     directory: PathBuf,
     #[arg(long, default_value = "etcd")]
     etcd: PathBuf,
-    /// Worker threads per Trireme member. Defaults to half of the cores, like `trireme server`.
-    #[arg(long, default_value_t = member::default_threads())]
-    threads: usize,
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "put,read,watch"
+    )]
+    operations: Vec<Operation>,
     /// Measure only Trireme, without etcd.
     #[arg(long)]
     alone: bool,
@@ -55,37 +53,36 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     let data = tempfile::Builder::new()
         .prefix("bench-store-")
         .tempdir_in(&options.directory)?;
-    let ours = Cluster::start(
-        System::Trireme {
-            threads: options.threads,
-        },
-        data.path(),
-    )
-    .await?;
-    let mut systems = vec![ours];
+    let mut systems = vec![Cluster::trireme(data.path()).await?];
     if !options.alone {
-        let etcd = System::Etcd {
-            program: options.etcd.clone(),
-        };
-        systems.insert(0, Cluster::start(etcd, data.path()).await?);
+        systems.insert(0, systems[0].etcd_beside(&options.etcd, data.path())?);
     }
     let mut results = Vec::new();
-    for &clients in &options.clients {
+    for (&operation, &clients) in options
+        .operations
+        .iter()
+        .flat_map(|it| std::iter::repeat(it).zip(&options.clients))
+    {
         let mut rounds = vec![Vec::new(); systems.len()];
         for round in 0..options.rounds {
             for (cluster, measured) in systems.iter().zip(&mut rounds) {
                 let load = Load {
+                    operation,
                     clients,
                     value_bytes: options.value_bytes,
                     time: Duration::from_secs(options.seconds),
-                    prefix: format!("/bench/{clients}/{round}"),
+                    prefix: format!("/bench/{operation:?}/{clients}/{round}"),
                 };
                 measured.push(load.run(cluster, options.spread).await?);
             }
         }
-        results.push(table::Row { clients, rounds });
+        results.push(table::Row {
+            operation: format!("{operation:?}").to_lowercase(),
+            clients,
+            rounds,
+        });
     }
-    let names: Vec<&str> = systems.iter().map(Cluster::name).collect();
+    let names: Vec<&str> = systems.iter().map(|it| it.name).collect();
     if options.json {
         println!(
             "{}",
@@ -94,8 +91,6 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     } else {
         println!("{}", table::text(&names, &results, &options));
     }
-    for cluster in systems {
-        cluster.stop();
-    }
+
     Ok(())
 }

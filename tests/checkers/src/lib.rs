@@ -15,6 +15,7 @@
 //!   decreases.
 //! - [`append`], [`counter`]: list appends and counter increments are neither lost nor invented.
 //! - [`fencing`]: a lease has one holder at a time, whose token fences off earlier holders.
+//! - [`etcd`]: the transactions, watches, leases and locks of the etcd API.
 //! - [`pod_lifetime`]: a pod never runs twice at once, or starts after its deletion.
 //! - [`statefulset`]: at most one pod runs under each name, and pods are replaced one at a time.
 //! - [`job`]: Jobs count each pod once and stay within their limits, and a CronJob creates one Job per scheduled time.
@@ -46,6 +47,7 @@ pub mod daemonset;
 pub mod dra;
 pub mod durability;
 pub mod ejection;
+pub mod etcd;
 pub mod fencing;
 pub mod gang;
 pub mod history;

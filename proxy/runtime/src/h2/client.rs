@@ -67,6 +67,7 @@ pub fn connect(io: Stream, http2: &Http2Options) -> (Sender, Driver) {
         limits: Limits {
             bytes: MAX_HEAD_BYTES,
             headers: MAX_HEADERS,
+            checks_authority: true,
         },
     };
     let transport = Transport::new(io, BytesMut::new());

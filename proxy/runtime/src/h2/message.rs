@@ -21,6 +21,8 @@ pub struct Limits {
     pub bytes: usize,
     /// Maximum number of headers.
     pub headers: usize,
+    /// If false, an invalid `:authority` is ignored. Only a server that never uses the authority may do that.
+    pub checks_authority: bool,
 }
 
 /// Returns true for connection-specific headers, which HTTP/2 forbids (§8.2.2).
@@ -155,6 +157,7 @@ impl Block {
             }
             Field::Method(value) => put(&mut self.method, value, &mut duplicate),
             Field::Scheme(value) => put(&mut self.scheme, value, &mut duplicate),
+            Field::Malformed(super::hpack::Name::Authority) if !self.limits.checks_authority => {}
             Field::Authority(value) => put(&mut self.authority, value, &mut duplicate),
             Field::Path(value) => put(&mut self.path, value, &mut duplicate),
             Field::Protocol(value) => put(&mut self.protocol, value, &mut duplicate),
@@ -339,6 +342,7 @@ mod tests {
             let mut block = Block::new(Limits {
                 bytes: 10_000,
                 headers: 3,
+                checks_authority: true,
             });
             for name in [vec![COOKIE; crumbs], vec![http::header::ACCEPT; others]].concat() {
                 block.add(Field::Header(name, HeaderValue::from_static("a=b")), 41);

@@ -72,6 +72,7 @@ async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
             limits: h2::Limits {
                 bytes: head::MAX_HEAD_BYTES,
                 headers: head::MAX_HEADERS,
+                checks_authority: true,
             },
         },
         idle_timeout: None,

@@ -59,6 +59,7 @@ fn options() -> Options {
         limits: Limits {
             bytes: 60 * 1024,
             headers: 100,
+            checks_authority: true,
         },
     }
 }

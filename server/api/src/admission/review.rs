@@ -84,6 +84,11 @@ impl<'a> Write<'a> {
     pub fn dry_run(&self) -> bool {
         self.options.dry_run()
     }
+
+    /// Returns true for a dry run of a single request. That of a transaction stages its writes for the later operations.
+    pub fn skips_commit(&self) -> bool {
+        self.dry_run() && !crate::storage::store::staging::is_active()
+    }
 }
 
 /// Warnings and audit annotations produced by admission plugins.

@@ -49,6 +49,8 @@ pub(crate) enum CertificateError {
     Parse(String),
     #[error("the client certificate's subject has no common name")]
     NoCommonName,
+    #[error("the client certificate is only for the etcd API")]
+    EtcdClient,
 }
 
 /// Returns the identity in a verified client certificate: the common name is the user and the organizations are the
@@ -62,6 +64,9 @@ pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError>
         .find_map(|attribute| attribute.as_str().ok())
         .filter(|name| !name.is_empty())
         .ok_or(CertificateError::NoCommonName)?;
+    if user.starts_with(crate::request::identity::ETCD_USER_PREFIX) {
+        return Err(CertificateError::EtcdClient);
+    }
     let groups = subject
         .iter_organization()
         .filter_map(|attribute| attribute.as_str().ok());

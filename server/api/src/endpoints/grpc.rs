@@ -1,5 +1,6 @@
 //! gRPC transport: maps protobuf messages to the same typed requests as the REST API.
 
+mod error_details;
 mod health;
 mod members;
 mod resources;
@@ -9,8 +10,10 @@ use std::sync::Arc;
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status as GrpcStatus};
+use tonic_types::StatusExt;
 use trireme_model::status::Status;
 use trireme_proto::v1::resources_server::ResourcesServer;
+use trireme_proto::v2::objects_server::ObjectsServer;
 
 use super::Handler;
 use crate::registry::Registry;
@@ -31,22 +34,25 @@ pub(crate) fn services(handler: &Arc<Handler>, others: GrpcServices) -> GrpcServ
     let resources = ResourcesServer::new(resources::Service::new(handler.clone()))
         .max_decoding_message_size(limit)
         .max_encoding_message_size(usize::MAX);
+    let objects = ObjectsServer::new(resources::Service::new(handler.clone()))
+        .max_decoding_message_size(trireme_raft::MAX_COMMAND_BYTES)
+        .max_encoding_message_size(usize::MAX);
     let Registry { store, closing, .. } = &*handler.registry;
-    let services = others.with(resources).with(health::server(store.clone()));
+    let services = others
+        .with(resources)
+        .with(objects)
+        .with(health::server(store.clone()));
     let services = services.with(members::server(store.replica().clone(), closing.clone()));
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(trireme_proto::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(trireme_proto::KUBERNETES_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    match (reflection().build_v1(), reflection().build_v1alpha()) {
-        (Ok(current), Ok(older)) => services.with(current).with(older),
-        (Err(error), _) | (_, Err(error)) => {
-            // This error can only occur if the built-in protobuf descriptors are invalid.
-            tracing::error!(%error, "failed to enable gRPC reflection");
-            services
-        }
-    }
+    services
+        .with_lazy(move || reflection().build_v1())
+        .with_lazy(move || reflection().build_v1alpha())
 }
 
 /// Extra bytes allowed in a gRPC message, on top of the maximum object size, for the message's other fields.
@@ -64,6 +70,7 @@ pub(crate) fn status(status: &Status) -> GrpcStatus {
         409 if status.reason == "AlreadyExists" => Code::AlreadyExists,
         409 => Code::Aborted,
         410 => Code::OutOfRange,
+        412 => Code::FailedPrecondition,
         413 | 429 => Code::ResourceExhausted,
         503 => Code::Unavailable,
         504 => Code::DeadlineExceeded,
@@ -73,7 +80,17 @@ pub(crate) fn status(status: &Status) -> GrpcStatus {
     let json = status.to_value().to_string();
     metadata.insert_bin(STATUS_KEY, MetadataValue::from_bytes(json.as_bytes()));
     add_warnings(&mut metadata, &status.warnings);
-    GrpcStatus::with_metadata(code, status.message.clone(), metadata)
+    match json.len() + status.warnings.iter().map(String::len).sum::<usize>() / 2
+        <= error_details::MAX_STATUS_BYTES
+    {
+        true => GrpcStatus::with_error_details_and_metadata(
+            code,
+            &status.message,
+            error_details::details(status),
+            metadata,
+        ),
+        false => GrpcStatus::with_metadata(code, status.message.clone(), metadata),
+    }
 }
 
 /// Adds API warnings to the metadata of a gRPC response. The number and length of the warnings are limited as in REST

@@ -33,6 +33,32 @@ pub(crate) async fn connect(
     params: &Params,
     request: Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
+    let client = request.extensions().get::<OnUpgrade>().cloned();
+    let (reply, agent, warnings) = forward(caller, target, params, request).await?;
+    if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let mut response = node_client::proxy_upgrade(client, reply)?;
+        respond::warn(&mut response, &warnings);
+        return Ok(response);
+    }
+
+    let (parts, body) = reply.into_parts();
+    let mut response = Response::new(node_client::stream_body(body, agent));
+    *response.status_mut() = parts.status;
+    if let Some(content_type) = parts.headers.get(header::CONTENT_TYPE) {
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, content_type.clone());
+    }
+    Ok(response)
+}
+
+/// Authorizes and admits a request, and returns the node's response, the connection to the node, and the warnings.
+pub(crate) async fn forward(
+    caller: &Caller<'_>,
+    target: &Target,
+    params: &Params,
+    request: Request<Bytes>,
+) -> Result<(Response<hyper::body::Incoming>, NodeClient, Vec<String>), Status> {
     let subresource = target.subresource_name();
     match (subresource, request.method()) {
         ("log", &Method::GET) => caller.authorize("get", target, None).await?,
@@ -83,24 +109,10 @@ pub(crate) async fn connect(
         }
     }
     let reply = agent.send(upstream).await?;
-    if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let client = parts.extensions.get::<OnUpgrade>().cloned();
-        let mut response = node_client::proxy_upgrade(client, reply)?;
-        respond::warn(&mut response, &warnings);
-        return Ok(response);
-    }
-    if !reply.status().is_success() {
+    if reply.status() != StatusCode::SWITCHING_PROTOCOLS && !reply.status().is_success() {
         return Err(node_client::error_status(reply).await);
     }
-    let (parts, body) = reply.into_parts();
-    let mut response = Response::new(node_client::stream_body(body, agent));
-    *response.status_mut() = parts.status;
-    if let Some(content_type) = parts.headers.get(header::CONTENT_TYPE) {
-        response
-            .headers_mut()
-            .insert(header::CONTENT_TYPE, content_type.clone());
-    }
-    Ok(response)
+    Ok((reply, agent, warnings))
 }
 
 /// Builds the options object of an exec, attach or port-forward request from its query parameters. Admission receives

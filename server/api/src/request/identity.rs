@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 /// Members of this group bypass authorization, as in Kubernetes. The group lets administrators regain access when RBAC
 /// is misconfigured.
 pub const MASTERS: &str = "system:masters";
+/// Prefix of the common name in the certificate of an etcd client. The Kubernetes API rejects these certificates.
+pub const ETCD_USER_PREFIX: &str = "trireme:etcd:";
 pub const AUTHENTICATED: &str = "system:authenticated";
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
 pub const ANONYMOUS: &str = "system:anonymous";

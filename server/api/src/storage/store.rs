@@ -1,6 +1,7 @@
 //! The object store: reads from the local replica, and conditional writes through Raft.
 
 mod partial_decode;
+pub(crate) mod staging;
 mod watch_cache;
 
 use std::sync::Arc;
@@ -290,12 +291,18 @@ impl Store {
 
     /// Reads one object from the local replica.
     pub fn read(&self, key: &str) -> Result<Option<Stored>, Status> {
+        if let Some(staged) = staging::read(key) {
+            return Ok(staged);
+        }
         let found = self.replica.get(key.as_bytes()).map_err(range_error)?;
         Ok(found.as_ref().map(Stored::new))
     }
 
     /// Reads one object through the read cache. For objects that are read far more often than they change.
     pub fn read_cached(&self, key: &str) -> Result<Option<Stored>, Status> {
+        if let Some(staged) = staging::read(key) {
+            return Ok(staged);
+        }
         let reply = self
             .replica
             .cached_range(key.as_bytes())
@@ -321,10 +328,11 @@ impl Store {
     /// Reads all objects under `prefix` from the local replica, and returns them with the revision of the read. The
     /// prefix must end with a slash.
     pub fn read_prefix(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision), Status> {
-        let reply = self
+        let mut reply = self
             .replica
             .cached_range(prefix.as_bytes())
             .map_err(range_error)?;
+        staging::overlay(prefix, &mut reply.kvs);
         Ok((reply.kvs, reply.revision))
     }
 
@@ -355,11 +363,18 @@ impl Store {
 
     /// Proposes a transaction through Raft. All writes of this crate use this method.
     pub async fn commit(&self, txn: Txn) -> Result<TxnReply, Status> {
-        match self.replica.propose(Command::Txn(txn)).await {
+        match staging::is_active() {
+            true => staging::record(self, txn),
+            false => self.propose(Command::Txn(txn)).await,
+        }
+    }
+
+    async fn propose(&self, command: Command) -> Result<TxnReply, Status> {
+        match self.replica.propose(command).await {
             Ok(Reply::Txn(reply)) => Ok(reply),
             Ok(Reply::Rejected { reason }) => Err(Status::internal(reason)),
-            Ok(Reply::Compacted { .. }) => Err(Status::internal(
-                "the store returned a compaction reply instead of a transaction reply",
+            Ok(Reply::Compacted { .. } | Reply::Etcd(_)) => Err(Status::internal(
+                "the store returned an unexpected reply to a transaction",
             )),
             Err(error) => Err(propose_error(error)),
         }

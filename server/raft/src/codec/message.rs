@@ -4,6 +4,7 @@ use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendError, TransferLeaderError,
     TransferLeaderRequest, VoteRequest, VoteResponse,
 };
+use trireme_state::etcd::Reply as EtcdReply;
 use trireme_state::{KeyValue, OperationResult, Reply, TxnReply};
 
 use super::{Codec, DecodeError, fields, variants};
@@ -86,6 +87,13 @@ variants!(Reply {
     0: Txn(reply),
     1: Compacted { revision },
     2: Rejected { reason },
+    3: Etcd(reply),
+});
+fields!(EtcdReply {
+    revision,
+    cost,
+    code,
+    body
 });
 fields!(TxnReply {
     revision,

@@ -1,137 +1,129 @@
-//! A three-member Trireme or etcd cluster, as child processes.
+//! Starts three members of Trireme or etcd. Both use mTLS for clients and TLS between members.
 
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
-use tonic::transport::Channel;
+use anyhow::{Result, bail};
 
-use super::wire::maintenance_client::MaintenanceClient;
-use super::wire::{ResponseHeader, StatusRequest};
-use crate::process;
+use super::client::Client;
+use crate::control_plane::{ControlPlane, Ports};
+use crate::process::Process;
 
-/// Timeout for the cluster to elect a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-
-pub enum System {
-    Etcd { program: PathBuf },
-    Trireme { threads: usize },
-}
-
-impl System {
-    fn name(&self) -> &'static str {
-        match self {
-            System::Etcd { .. } => "etcd",
-            System::Trireme { .. } => "trireme",
-        }
-    }
-}
+/// Large enough for any run.
+const QUOTA_MIB: u64 = 8192;
 
 pub struct Cluster {
-    name: &'static str,
-    members: Vec<Member>,
+    pub name: &'static str,
+    pub addresses: Vec<SocketAddr>,
+    members: Vec<Process>,
+    tls: rustls::ClientConfig,
 }
 
-struct Member {
-    process: Child,
-    client_address: String,
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.process.kill().ok();
-        self.process.wait().ok();
-    }
+/// Returns three free addresses for each member. The first is for clients.
+fn free_addresses() -> Result<Vec<[SocketAddr; 3]>> {
+    let listeners: Vec<_> = (0..9)
+        .map(|_| TcpListener::bind("127.0.0.1:0"))
+        .collect::<Result<_, _>>()?;
+    Ok(listeners
+        .iter()
+        .map(TcpListener::local_addr)
+        .collect::<Result<Vec<_>, _>>()?
+        .as_chunks()
+        .0
+        .into())
 }
 
 impl Cluster {
-    pub async fn start(system: System, data: &Path) -> anyhow::Result<Cluster> {
-        let peers = free_addresses()?;
-        let clients = free_addresses()?;
-        let mut members = Vec::new();
-        for n in 0..3 {
-            let mut command = match &system {
-                System::Etcd { program } => {
-                    let cluster: Vec<String> = (0..3)
-                        .map(|n| format!("m{n}=http://{}", peers[n]))
-                        .collect();
-                    let mut command = Command::new(program);
-                    command
-                        .args([
-                            "--name",
-                            &format!("m{n}"),
-                            "--logger",
-                            "zap",
-                            "--log-level",
-                            "error",
-                        ])
-                        .args(["--initial-cluster", &cluster.join(",")])
-                        .args(["--initial-cluster-state", "new"])
-                        .args(["--data-dir", &format!("{}/etcd-{n}", data.display())]);
-                    for (flag, address) in [
-                        ("--listen-peer-urls", peers[n]),
-                        ("--initial-advertise-peer-urls", peers[n]),
-                        ("--listen-client-urls", clients[n]),
-                        ("--advertise-client-urls", clients[n]),
-                    ] {
-                        command.args([flag, &format!("http://{address}")]);
-                    }
-                    command
-                }
-                System::Trireme { threads } => {
-                    let peers: Vec<String> = peers.iter().map(ToString::to_string).collect();
-                    let mut command = Command::new(std::env::current_exe()?);
-                    command
-                        .args(["store-member", "--id", &(n + 1).to_string()])
-                        .args(["--threads", &threads.to_string()])
-                        .args(["--peers", &peers.join(",")])
-                        .args(["--client-address", &clients[n].to_string()])
-                        .args(["--directory", &format!("{}/trireme-{n}", data.display())]);
-                    command
-                }
-            };
-            // Redirect the logs to a file next to the data, because etcd is verbose at any log level.
-            let log = std::fs::File::create(data.join(format!("{}-{n}.log", system.name())))?;
-            command
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(log);
-            let process = command
-                .spawn()
-                .with_context(|| format!("failed to start {command:?}"))?;
-            members.push(Member {
-                process,
-                client_address: format!("http://{}", clients[n]),
-            });
-        }
-        let cluster = Cluster {
-            name: system.name(),
-            members,
-        };
-        cluster.leader().await?;
-        Ok(cluster)
-    }
-
-    pub fn name(&self) -> &'static str {
-        self.name
-    }
-
-    pub fn addresses(&self) -> Vec<String> {
-        self.members
+    pub async fn trireme(data: &Path) -> Result<Cluster> {
+        let all = free_addresses()?;
+        let ports: Vec<_> = all
             .iter()
-            .map(|member| member.client_address.clone())
-            .collect()
+            .map(|[client, peer, api]| Ports {
+                api: api.port(),
+                peer: peer.port(),
+                etcd: Some(client.port()),
+            })
+            .collect();
+        let plane = ControlPlane::start_with(
+            &crate::mesh::sibling_binary("trireme")?,
+            data,
+            Ipv4Addr::LOCALHOST,
+            &ports,
+            &[&format!("--etcd-quota-mib={QUOTA_MIB}")],
+        )
+        .await?;
+        Ok(Cluster {
+            name: "trireme",
+            addresses: all.iter().map(|it| it[0]).collect(),
+            members: plane.servers,
+            tls: plane.tls,
+        })
     }
 
-    /// Returns the client address of the leader.
-    pub async fn leader(&self) -> anyhow::Result<String> {
+    /// Starts etcd with the certificates of this Trireme cluster.
+    pub fn etcd_beside(&self, program: &Path, data: &Path) -> Result<Cluster> {
+        let all = free_addresses()?;
+        let peers: Vec<_> = all
+            .iter()
+            .enumerate()
+            .map(|(number, it)| format!("m{number}=https://{}", it[1]))
+            .collect();
+        let mut members = Vec::new();
+        for (number, [client, peer, http]) in all.iter().enumerate() {
+            // With HTTP on a port of its own, etcd serves gRPC on its faster path.
+            let flags = format!(
+                "--name m{number} --log-level error --initial-cluster {} --quota-backend-bytes {} --peer-auto-tls
+                --listen-peer-urls https://{peer} --initial-advertise-peer-urls https://{peer}
+                --listen-client-urls https://{client} --advertise-client-urls https://{client}
+                --listen-client-http-urls https://{http} --client-cert-auth --trusted-ca-file server-0/tls/ca.pem
+                --cert-file server-0/tls/server.pem --key-file server-0/tls/server-key.pem", peers.join(","), QUOTA_MIB << 20);
+            let mut command = Command::new(program);
+            command
+                .args(flags.split_whitespace())
+                .current_dir(data)
+                .stderr(std::fs::File::create(
+                    data.join(format!("etcd-{number}.log")),
+                )?);
+            members.push(Process::start(command, "etcd")?);
+        }
+        Ok(Cluster {
+            name: "etcd",
+            members,
+            addresses: all.iter().map(|it| it[0]).collect(),
+            tls: self.tls.clone(),
+        })
+    }
+
+    pub async fn connect(&self, address: SocketAddr) -> Result<Client> {
+        let mut tls = self.tls.clone();
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        let stream = tokio::net::TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let stream = tokio_rustls::TlsConnector::from(std::sync::Arc::new(tls))
+            .connect(
+                address.ip().into(),
+                tokio::io::BufReader::with_capacity(64 << 10, stream),
+            )
+            .await?;
+        Ok(Client::new(Box::new(stream)))
+    }
+
+    pub async fn leader(&self) -> Result<SocketAddr> {
         let started_at = Instant::now();
         while started_at.elapsed() < START_TIMEOUT {
-            for member in &self.members {
-                if is_leader(&member.client_address).await.unwrap_or(false) {
-                    return Ok(member.client_address.clone());
+            for address in &self.addresses {
+                let status = etcd_workloads::Client::with_tls(*address, &self.tls)
+                    .status(Default::default())
+                    .await
+                    .unwrap_or_default();
+                if status
+                    .header
+                    .is_some_and(|it| it.member_id == status.leader)
+                {
+                    return Ok(*address);
                 }
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -143,40 +135,14 @@ impl Cluster {
         )
     }
 
-    /// Returns the total CPU time of all members.
-    pub fn cpu(&self) -> anyhow::Result<Duration> {
-        let pids = self.members.iter().map(|member| member.process.id());
-        let nanos: u64 = pids.map(process::cpu_nanos).sum::<std::io::Result<_>>()?;
-        Ok(Duration::from_nanos(nanos))
-    }
-
-    /// Returns the total RSS of all members, in bytes.
-    pub fn memory(&self) -> anyhow::Result<u64> {
+    pub fn cpu(&self) -> Result<Duration> {
         self.members
             .iter()
-            .map(|member| process::resident_bytes(member.process.id()))
+            .map(|it| it.cpu_nanos().map(Duration::from_nanos))
             .sum()
     }
 
-    pub fn stop(self) {}
-}
-
-async fn is_leader(address: &str) -> anyhow::Result<bool> {
-    let channel = Channel::from_shared(address.to_owned())?.connect().await?;
-    let status = MaintenanceClient::new(channel)
-        .status(StatusRequest {})
-        .await?
-        .into_inner();
-    let ResponseHeader { member_id, .. } = status.header.unwrap_or_default();
-    Ok(member_id != 0 && status.leader == member_id)
-}
-
-fn free_addresses() -> anyhow::Result<Vec<std::net::SocketAddr>> {
-    let listeners: Vec<TcpListener> = (0..3)
-        .map(|_| TcpListener::bind("127.0.0.1:0"))
-        .collect::<Result<_, _>>()?;
-    Ok(listeners
-        .iter()
-        .map(TcpListener::local_addr)
-        .collect::<Result<_, _>>()?)
+    pub fn memory(&self) -> Result<u64> {
+        self.members.iter().map(Process::resident_bytes).sum()
+    }
 }

@@ -1,125 +1,193 @@
-//! Closed-loop put load and its measurements.
+//! Closed-loop load: each client has one request in flight.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use tonic::transport::{Channel, Endpoint};
+use anyhow::{Context, Result, ensure};
+use etcd_workloads::{get, pb, put};
+use tokio::task::JoinSet;
 
+use super::client::Client;
 use super::cluster::Cluster;
-use super::wire::PutRequest;
-use super::wire::kv_client::KvClient;
 
-/// Number of clients that share a connection, as they would within one process.
+/// Several clients share an HTTP/2 connection, as the goroutines of a real etcd client do.
 const CLIENTS_PER_CONNECTION: usize = 16;
-/// Unmeasured warm-up time, during which connections open and batching reaches a steady state.
 const WARM_UP: Duration = Duration::from_secs(1);
+/// The number of clients that write while the others watch.
+const WRITERS: usize = 16;
 
+#[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
+pub enum Operation {
+    /// Put a new key.
+    Put,
+    /// Read one key linearizably.
+    Read,
+    /// Receive the events of 16 writers. The latency counts from the start of the put.
+    Watch,
+}
+
+#[derive(Clone)]
 pub struct Load {
+    pub operation: Operation,
     pub clients: usize,
     pub value_bytes: usize,
     pub time: Duration,
-    /// Key prefix. Every put writes a new key.
     pub prefix: String,
 }
 
 #[derive(Clone, Debug)]
 pub struct Measurement {
-    pub puts_per_second: f64,
+    pub per_second: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
-    /// CPU time of all members per put.
-    pub cpu_us_per_put: f64,
+    /// The CPU time of all members per operation.
+    pub cpu_us: f64,
+    /// The resident memory of all members.
     pub memory_mib: f64,
 }
 
 impl Load {
-    pub async fn run(&self, cluster: &Cluster, spread: bool) -> anyhow::Result<Measurement> {
+    pub async fn run(&self, cluster: &Cluster, spread: bool) -> Result<Measurement> {
+        let leader = cluster.leader().await?;
         let addresses = if spread {
-            cluster.addresses()
+            &cluster.addresses[..]
         } else {
-            vec![cluster.leader().await?]
+            &[leader]
         };
-        let mut connections = Vec::new();
-        for n in 0..self
+        let count = self
             .clients
             .div_ceil(CLIENTS_PER_CONNECTION)
-            .max(addresses.len())
-        {
-            let address = addresses[n % addresses.len()].clone();
-            connections.push(
-                Endpoint::from_shared(address)?
-                    .tcp_nodelay(true)
-                    .connect()
-                    .await?,
-            );
-        }
-        let value = Bytes::from(vec![b'v'; self.value_bytes]);
+            .max(addresses.len());
+        let connections = futures_util::future::try_join_all(
+            addresses
+                .iter()
+                .cycle()
+                .take(count)
+                .map(|it| cluster.connect(*it)),
+        )
+        .await?;
         let start = Instant::now() + WARM_UP;
-        let end = start + self.time;
-        let mut clients = Vec::new();
-        for n in 0..self.clients {
-            let connection = connections[n % connections.len()].clone();
-            let prefix = format!("{}/{n}", self.prefix);
-            clients.push(tokio::spawn(client(
-                connection,
-                prefix,
-                value.clone(),
-                start,
-                end,
-            )));
+        let (window, mut clients, mut writers) =
+            (start..start + self.time, JoinSet::new(), JoinSet::new());
+        for (number, client) in connections
+            .into_iter()
+            .cycle()
+            .take(self.clients)
+            .enumerate()
+        {
+            match self.operation {
+                Operation::Watch => clients.spawn_local(self.clone().watch(client, window.clone())),
+                _ => clients.spawn_local(self.clone().request(client, number, window.clone())),
+            };
         }
-        tokio::time::sleep_until(start.into()).await;
+        if self.operation == Operation::Watch {
+            let client = cluster.connect(leader).await?;
+            for number in 0..WRITERS {
+                writers.spawn_local(self.clone().request(client.clone(), number, window.clone()));
+            }
+        }
+        tokio::time::sleep_until(window.start.into()).await;
         let cpu_before = cluster.cpu()?;
-        tokio::time::sleep_until(end.into()).await;
+        tokio::time::sleep_until(window.end.into()).await;
         let cpu = cluster.cpu()? - cpu_before;
-        let mut latencies = Vec::new();
-        for client in clients {
-            latencies.extend(client.await??);
-        }
+        writers
+            .join_all()
+            .await
+            .into_iter()
+            .try_for_each(|it| it.map(drop))?;
+        let mut latencies = clients
+            .join_all()
+            .await
+            .into_iter()
+            .collect::<Result<Vec<_>>>()?
+            .concat();
         latencies.sort_unstable();
-        anyhow::ensure!(
+        ensure!(
             !latencies.is_empty(),
-            "{}: no write completed",
-            cluster.name()
+            "{}: no operation completed",
+            cluster.name
         );
         let latency_at = |quantile: f64| {
-            let index = ((latencies.len() - 1) as f64 * quantile) as usize;
-            latencies[index].as_secs_f64() * 1e3
+            latencies[((latencies.len() - 1) as f64 * quantile) as usize].as_secs_f64() * 1e3
         };
         Ok(Measurement {
-            puts_per_second: latencies.len() as f64 / self.time.as_secs_f64(),
+            per_second: latencies.len() as f64 / self.time.as_secs_f64(),
             p50_ms: latency_at(0.5),
             p99_ms: latency_at(0.99),
-            cpu_us_per_put: cpu.as_secs_f64() * 1e6 / latencies.len() as f64,
+            cpu_us: cpu.as_secs_f64() * 1e6 / latencies.len() as f64,
             memory_mib: cluster.memory()? as f64 / (1 << 20) as f64,
         })
     }
-}
 
-async fn client(
-    connection: Channel,
-    prefix: String,
-    value: Bytes,
-    start: Instant,
-    end: Instant,
-) -> anyhow::Result<Vec<Duration>> {
-    let mut client = KvClient::new(connection);
-    let mut latencies = Vec::new();
-    for n in 0u64.. {
-        let started_at = Instant::now();
-        if started_at >= end {
-            break;
+    /// Returns the latencies of the requests that started in the window.
+    async fn request(
+        self,
+        client: Client,
+        number: usize,
+        window: Range<Instant>,
+    ) -> Result<Vec<Duration>> {
+        let (mut latencies, key) = (Vec::new(), |index: u64| {
+            format!("{}/{number}/{index:08}", self.prefix)
+        });
+        for (index, started_at) in (0..)
+            .zip(std::iter::repeat_with(Instant::now))
+            .take_while(|it| it.1 < window.end)
+        {
+            if self.operation == Operation::Read && index > 0 {
+                let response: pb::RangeResponse =
+                    client.call("/etcdserverpb.KV/Range", get(key(0))).await?;
+                ensure!(response.count == 1, "a key is missing");
+            } else {
+                // The value starts with the time of the put, for the watchers.
+                let mut value = ((window.end - started_at).as_nanos() as u64)
+                    .to_be_bytes()
+                    .to_vec();
+                value.resize(self.value_bytes.max(value.len()), b'v');
+                client
+                    .call::<pb::PutResponse>("/etcdserverpb.KV/Put", put(key(index), value))
+                    .await?;
+            }
+            latencies.extend(window.contains(&started_at).then(|| started_at.elapsed()));
         }
-        let key = Bytes::from(format!("{prefix}/{n:08}"));
-        client
-            .put(PutRequest {
-                key,
-                value: value.clone(),
-            })
-            .await?;
-        if started_at >= start {
-            latencies.push(started_at.elapsed());
-        }
+        Ok(latencies)
     }
-    Ok(latencies)
+
+    /// Returns the latencies of the events that arrived in the window.
+    async fn watch(self, client: Client, window: Range<Instant>) -> Result<Vec<Duration>> {
+        let [key, range_end] = ["/", "0"].map(|it| format!("{}{it}", self.prefix).into());
+        let action = Some(pb::watch_request::Action::CreateRequest(
+            pb::WatchCreateRequest {
+                key,
+                range_end,
+                ..Default::default()
+            },
+        ));
+        let mut responses = client
+            .stream("/etcdserverpb.Watch/Watch", pb::WatchRequest { action })
+            .await?;
+        let mut latencies = Vec::new();
+        let receiving = async {
+            loop {
+                let response: pb::WatchResponse = responses.next().await?;
+                ensure!(!response.canceled, "a watch was cancelled");
+                let now = Instant::now();
+                for kv in response
+                    .events
+                    .iter()
+                    .flat_map(|it| &it.kv)
+                    .filter(|_| window.contains(&now))
+                {
+                    latencies.push(
+                        now - (window.end
+                            - Duration::from_nanos(u64::from_be_bytes(
+                                *kv.value.first_chunk().context("a value is too short")?,
+                            ))),
+                    );
+                }
+            }
+        };
+        tokio::time::timeout_at(window.end.into(), receiving)
+            .await
+            .unwrap_or(Ok(latencies))
+    }
 }

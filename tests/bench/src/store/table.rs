@@ -8,6 +8,7 @@ use super::Options;
 use super::load::Measurement;
 
 pub struct Row {
+    pub operation: String,
     pub clients: usize,
     /// The measurements of each system (etcd and Trireme), with one measurement per round. Measurements with the same
     /// round index were taken back to back.
@@ -24,10 +25,10 @@ struct Column {
 
 const COLUMNS: [Column; 5] = [
     Column {
-        title: "puts/s",
-        name: "puts_per_second",
+        title: "ops/s",
+        name: "per_second",
         digits: 0,
-        value: |measured| measured.puts_per_second,
+        value: |measured| measured.per_second,
     },
     Column {
         title: "p50 ms",
@@ -42,10 +43,10 @@ const COLUMNS: [Column; 5] = [
         value: |measured| measured.p99_ms,
     },
     Column {
-        title: "CPU us/put",
-        name: "cpu_us_per_put",
+        title: "CPU us/op",
+        name: "cpu_us",
         digits: 0,
-        value: |measured| measured.cpu_us_per_put,
+        value: |measured| measured.cpu_us,
     },
     Column {
         title: "RSS MiB",
@@ -87,23 +88,23 @@ pub fn text(names: &[&str], rows: &[Row], options: &Options) -> String {
         "the leader"
     };
     lines.push(format!(
-        "puts of {} bytes, three members with fsync, clients on {to}; medians of {} x {} s",
+        "values of {} bytes, three members with fsync, clients on {to}; medians of {} x {} s",
         options.value_bytes, options.rounds, options.seconds
     ));
-    let mut header = format!("{:>7}  {:<8}", "clients", "system");
+    let mut header = format!("{:>13}  {:<8}", "clients", "system");
     for column in &COLUMNS {
         let _ = write!(header, " {:>10}", column.title);
     }
     lines.push(header);
     for row in rows {
         for (name, rounds) in names.iter().zip(&row.rounds) {
-            let mut line = format!("{:>7}  {name:<8}", row.clients);
+            let mut line = format!("{:<6}{:>7}  {name:<8}", row.operation, row.clients);
             for column in &COLUMNS {
                 let _ = write!(line, " {:>10.*}", column.digits, column.median(rounds));
             }
             lines.push(line);
         }
-        let mut line = format!("{:>7}  {:<8}", "", "ratio");
+        let mut line = format!("{:>13}  {:<8}", "", "ratio");
         for ratio in COLUMNS.iter().filter_map(|column| column.ratio(row)) {
             let _ = write!(line, " {ratio:>9.2}x");
         }
@@ -117,6 +118,7 @@ pub fn text(names: &[&str], rows: &[Row], options: &Options) -> String {
 pub fn json(names: &[&str], rows: &[Row]) -> Value {
     let row = |row: &Row| {
         let mut object = Map::new();
+        object.insert("operation".into(), row.operation.clone().into());
         object.insert("clients".into(), row.clients.into());
         for (name, rounds) in names.iter().zip(&row.rounds) {
             let medians = COLUMNS

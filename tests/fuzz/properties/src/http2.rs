@@ -17,6 +17,7 @@ const OPTIONS: Options = Options {
     limits: Limits {
         bytes: 512,
         headers: 6,
+        checks_authority: true,
     },
 };
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
+mod etcd;
 mod http1;
 mod http2;
 mod import;
@@ -27,6 +28,8 @@ pub const PROPERTIES: &[(&str, Property)] = &[
     ("client_hello", proxy::client_hello),
     ("detect", proxy::detect),
     ("dns", node::dns),
+    ("etcd_commands", etcd::commands),
+    ("etcd_gateway", etcd::gateway),
     ("etcd_snapshot", import::snapshot),
     ("etcd_value", import::value),
     ("expressions", cluster::expressions),

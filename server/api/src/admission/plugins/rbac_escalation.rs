@@ -11,6 +11,7 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::authorize::rbac::{Rule, path_matches, rules_in};
 use crate::request::attributes::Attributes;
 use crate::request::identity::Identity;
+use crate::storage::store::staging;
 
 pub(super) struct Escalation;
 
@@ -99,20 +100,31 @@ fn check(
         ) {
             return Ok(());
         }
-        match authorizer
-            .policy()
-            .role_rules(namespace, text("kind"), text("name"))
-        {
-            Some(rules) => rules.to_vec(),
-            None => {
-                let role = if resource == "clusterroles" {
-                    kinds::CLUSTER_ROLE
-                } else {
-                    kinds::ROLE
-                };
-                return Err(Status::not_found(role, text("name")));
-            }
-        }
+        let role = if resource == "clusterroles" {
+            kinds::CLUSTER_ROLE
+        } else {
+            kinds::ROLE
+        };
+        // The authorizer does not know a role that the same transaction writes.
+        let rules = match staging::read(
+            &role.key(
+                namespace
+                    .filter(|_| role.is_namespaced())
+                    .unwrap_or_default(),
+                text("name"),
+            ),
+        ) {
+            Some(staged) => staged
+                .map(|it| it.value())
+                .transpose()?
+                .as_ref()
+                .map(rules_in),
+            None => authorizer
+                .policy()
+                .role_rules(namespace, text("kind"), text("name"))
+                .map(|it| it.to_vec()),
+        };
+        rules.ok_or_else(|| Status::not_found(role, text("name")))?
     };
     let owned = authorizer.policy().rules_of(identity, namespace);
     let missing: Vec<String> = granted

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -64,6 +64,33 @@ impl GrpcServices {
                 let Ok(response) = service.call(request).await;
                 response
             })
+        };
+        Arc::make_mut(&mut self.0).insert(S::NAME, Arc::new(handler));
+        self
+    }
+
+    /// Adds a service that takes memory and is rarely used. It is built at its first call.
+    pub(super) fn with_lazy<S, E: ToString>(
+        mut self,
+        build: impl FnOnce() -> Result<S, E> + Send + 'static,
+    ) -> GrpcServices
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+            + NamedService
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+        S::Future: Send,
+    {
+        let built = LazyLock::new(|| {
+            build()
+                .map(|it| GrpcServices::default().with(it))
+                .map_err(|it| it.to_string())
+        });
+        let handler = move |request| match &*built {
+            Ok(only) => only.0[S::NAME](request),
+            Err(error) => Box::pin(ready(Status::internal(error).into_http())),
         };
         Arc::make_mut(&mut self.0).insert(S::NAME, Arc::new(handler));
         self

@@ -7,7 +7,7 @@ use rand::Rng;
 use trireme_model::status::Status;
 
 use crate::admission::{AdmissionContext, Decisions, Halt, Write};
-use crate::storage::store::{Freshness, Store};
+use crate::storage::store::{Freshness, Store, staging};
 
 /// Maximum number of conflicts before a write fails. Each conflict means that a concurrent write succeeded. Because
 /// attempts are separated by a randomized backoff, 16 attempts are enough for a few hundred concurrent writers on one
@@ -29,7 +29,11 @@ impl Attempts {
     /// Waits until the dynamic admission configuration is loaded, and returns the initial retry state for a write.
     pub async fn begin(context: &AdmissionContext) -> Result<Attempts, Status> {
         context.dynamic.initial_sync().await?;
-        Ok(Attempts::default())
+        // A transaction starts with one read barrier for all its operations.
+        Ok(Attempts {
+            fresh: staging::is_active(),
+            ..Attempts::default()
+        })
     }
 
     /// Waits until this server has applied all previously committed writes.

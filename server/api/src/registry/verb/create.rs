@@ -119,7 +119,7 @@ pub(crate) async fn create_checked(
             created: true,
             ..Outcome::of(document)
         };
-        if options.dry_run {
+        if write.skips_commit() {
             attempts.refresh(store).await?;
             if store.read(&target.key())?.is_some() && !generated {
                 return Err(Status::already_exists(&target.kind, &target.name));
@@ -137,7 +137,7 @@ pub(crate) async fn create_checked(
         let txn = transaction(&target.key(), 0, Some(raw.clone()), extra_txn);
         let reply = store.commit(txn).await?;
         if reply.succeeded {
-            wait_until_effective(caller.registry, &write, reply.revision).await;
+            wait_until_effective(caller.registry, &write.kind, reply.revision).await;
 
             let stored = Stored {
                 raw,

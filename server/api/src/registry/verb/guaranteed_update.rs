@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use trireme_model::kinds::{
-    API_SERVICE, CUSTOM_RESOURCE_DEFINITION, MUTATING_WEBHOOK_CONFIGURATION, ROLE,
+    API_SERVICE, CUSTOM_RESOURCE_DEFINITION, Kind, MUTATING_WEBHOOK_CONFIGURATION, ROLE,
 };
 use trireme_model::status::Status;
 use trireme_model::{Value, complexity, meta};
@@ -14,7 +14,7 @@ use crate::admission::{Decisions, Feedback, Halt, Write};
 use crate::conversion;
 use crate::registry::Registry;
 use crate::request::offload;
-use crate::storage::store::Stored;
+use crate::storage::store::{Stored, staging};
 
 /// The change to commit, computed from the object's current state.
 pub(crate) enum Proposal {
@@ -115,17 +115,18 @@ pub(crate) async fn guaranteed_update(
         };
         let (new, last, extra_txn) = match proposal {
             Proposal::Unchanged => {
+                staging::expect(key.as_bytes(), stored.mod_revision);
                 let changed = match last_converted {
                     Some((_, current)) => UpdateResult::Decoded(current),
                     None => UpdateResult::Stored(stored),
                 };
                 return Ok((changed, feedback));
             }
-            Proposal::Put { object, .. } if write.dry_run() => {
+            Proposal::Put { object, .. } if write.skips_commit() => {
                 let object = conversion::round_trip(&registry.egress, kind, object).await?;
                 return Ok((UpdateResult::Decoded(object), feedback));
             }
-            Proposal::Delete { last, .. } if write.dry_run() => {
+            Proposal::Delete { last, .. } if write.skips_commit() => {
                 return Ok((UpdateResult::Deleted(last), feedback));
             }
             Proposal::Put {
@@ -152,7 +153,7 @@ pub(crate) async fn guaranteed_update(
         let txn = transaction(&key, stored.mod_revision, new.clone(), extra_txn);
         let reply = store.commit(txn).await?;
         if reply.succeeded {
-            wait_until_effective(registry, write, reply.revision).await;
+            wait_until_effective(registry, kind, reply.revision).await;
             let stored = Stored {
                 raw: new.unwrap_or_default(),
                 mod_revision: reply.revision,
@@ -204,18 +205,17 @@ pub(crate) fn transaction(
 
 /// Waits until a write to RBAC, a CRD, an APIService or admission configuration takes effect on this server, so that
 /// the client's next request observes it.
-pub(crate) async fn wait_until_effective(
-    registry: &Registry,
-    write: &Write<'_>,
-    revision: Revision,
-) {
-    if write.kind.group() == ROLE.group() {
+pub(crate) async fn wait_until_effective(registry: &Registry, kind: &Kind, revision: Revision) {
+    if staging::is_active() {
+        return;
+    }
+    if kind.group() == ROLE.group() {
         registry.authorizer.wait_for_revision(revision).await;
-    } else if write.kind == *CUSTOM_RESOURCE_DEFINITION {
+    } else if kind == CUSTOM_RESOURCE_DEFINITION {
         registry.crds.wait_for_revision(revision).await;
-    } else if write.kind == *API_SERVICE {
+    } else if kind == API_SERVICE {
         registry.aggregation.wait_for_revision(revision).await;
-    } else if write.kind.group() == MUTATING_WEBHOOK_CONFIGURATION.group() {
-        write.context.dynamic.wait_for_revision(revision).await;
+    } else if kind.group() == MUTATING_WEBHOOK_CONFIGURATION.group() {
+        registry.admission.dynamic.wait_for_revision(revision).await;
     }
 }

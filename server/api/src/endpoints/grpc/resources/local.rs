@@ -82,6 +82,7 @@ impl LocalClient {
             peer: Some(Peer(Ipv4Addr::LOCALHOST.into())),
             impersonator: None,
             audit_entry: None,
+            path: super::PATH.into(),
             warnings: Vec::new(),
         };
         let resource = Some(v1::Resource {

@@ -1,0 +1,34 @@
+//! The server's flags for the etcd API.
+
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+use trireme_server::EtcdOptions;
+
+#[derive(Args, Debug)]
+pub struct EtcdFlags {
+    /// Serve the etcd v3 API on this port, usually 2379. Its keys are separate from the cluster's objects.
+    #[arg(long, value_name = "PORT", env = "TRIREME_ETCD_PORT", value_parser = value_parser!(u16).range(1..))]
+    etcd_port: Option<u16>,
+    /// Size of the etcd keys and their history at which the NOSPACE alarm is raised. Use the same value on all servers.
+    #[arg(long, value_name = "MIB", env = "TRIREME_ETCD_QUOTA_MIB", default_value_t = 2048, value_parser = value_parser!(u32).range(1..))]
+    etcd_quota_mib: u32,
+    /// Compact the history of etcd keys that is older than this. By default, only clients compact.
+    #[arg(long, value_name = "SECONDS", env = "TRIREME_ETCD_HISTORY_RETENTION_SECONDS", value_parser = value_parser!(u32).range(1..))]
+    etcd_history_retention_seconds: Option<u32>,
+    /// Interval between the progress notifications of an idle etcd watch.
+    #[arg(long, value_name = "SECONDS", env = "TRIREME_ETCD_WATCH_PROGRESS_SECONDS", default_value_t = 600, value_parser = value_parser!(u32).range(1..))]
+    etcd_watch_progress_seconds: u32,
+}
+
+impl EtcdFlags {
+    pub fn into_options(self) -> Option<EtcdOptions> {
+        let seconds = |it: u32| Duration::from_secs(it.into());
+        Some(EtcdOptions {
+            port: self.etcd_port?,
+            quota_bytes: u64::from(self.etcd_quota_mib) << 20,
+            progress_interval: seconds(self.etcd_watch_progress_seconds),
+            retention: self.etcd_history_retention_seconds.map(seconds),
+        })
+    }
+}

@@ -1,0 +1,95 @@
+//! The messages of the etcd v3 API, and the Raft commands and stored records of its key space.
+
+#![forbid(unsafe_code)]
+
+pub mod json;
+
+include!(concat!(env!("OUT_DIR"), "/etcd.rs"));
+
+pub use command::Request;
+pub use request_op::Operation;
+pub use response_op::Outcome;
+
+impl From<Operation> for RequestOp {
+    fn from(operation: Operation) -> Self {
+        RequestOp {
+            operation: Some(operation),
+        }
+    }
+}
+
+impl Compare {
+    /// Returns the comparison that a field of `key` has the given value.
+    pub fn equals(key: prost::bytes::Bytes, operand: compare::Operand) -> Compare {
+        use compare::{Operand, Target};
+        let target = match operand {
+            Operand::Version(_) => Target::Version,
+            Operand::CreateRevision(_) => Target::Create,
+            Operand::ModRevision(_) => Target::Mod,
+            Operand::Value(_) => Target::Value,
+            Operand::Lease(_) => Target::Lease,
+        };
+        Compare {
+            key,
+            target: target.into(),
+            operand: Some(operand),
+            ..Compare::default()
+        }
+    }
+}
+
+impl TxnRequest {
+    /// Returns the operations of both branches.
+    pub fn operations(&self) -> impl Iterator<Item = &Operation> {
+        self.success
+            .iter()
+            .chain(&self.failure)
+            .filter_map(|it| it.operation.as_ref())
+    }
+
+    /// Returns true if an operation at any depth, other than a nested transaction itself, matches.
+    pub fn any(&self, matches: fn(&Operation) -> bool) -> bool {
+        self.operations().any(|it| match it {
+            Operation::RequestTxn(txn) => txn.any(matches),
+            other => matches(other),
+        })
+    }
+}
+
+impl Request {
+    pub fn is_read_only(&self) -> bool {
+        use Request::*;
+        match self {
+            Txn(txn) => !txn.any(|it| !matches!(it, Operation::RequestRange(_))),
+            Alarm(alarm) => alarm.action() == AlarmAction::Get,
+            _ => matches!(
+                self,
+                Range(_)
+                    | LeaseGet(_)
+                    | LeaseList(_)
+                    | AuthStatus(_)
+                    | UserGet(_)
+                    | UserList(_)
+                    | RoleGet(_)
+                    | RoleList(_)
+            ),
+        }
+    }
+
+    /// Returns true if the request adds data, so that a full store must reject it.
+    pub fn needs_space(&self) -> bool {
+        use Request::*;
+        match self {
+            Txn(txn) => txn.any(|it| matches!(it, Operation::RequestPut(_))),
+            _ => matches!(
+                self,
+                Put(_)
+                    | LeaseGrant(_)
+                    | UserAdd(_)
+                    | UserGrantRole(_)
+                    | RoleAdd(_)
+                    | RoleGrantPermission(_)
+            ),
+        }
+    }
+}

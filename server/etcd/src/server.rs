@@ -1,0 +1,277 @@
+//! Runs requests on the replica.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join4};
+use prost::Message;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use trireme_etcd_proto::{self as pb, Request};
+use trireme_raft::{Leadership, ProposeError, ReadError, Replica};
+use trireme_state::etcd::{self, Code, Error, Space, Store};
+use trireme_state::{Command, Reply};
+
+use crate::lease::Deadlines;
+use crate::limits::{Limits, MAX_REQUEST_BYTES, REQUEST_TIMEOUT};
+use crate::{Result, grpc};
+
+/// A read that exceeds this cost, which is about 1,000 keys, starts again on a thread of its own.
+const MAX_INLINE_COST: u64 = 4 << 20;
+/// Without watches, only the deadlines of leases need the changes, so a follower's thread need not wake for every write.
+const UNWATCHED_DISPATCH_INTERVAL: Duration = Duration::from_millis(20);
+
+pub struct Config {
+    pub cluster_id: u64,
+    /// The URL under which the member list shows this server.
+    pub client_url: String,
+    pub quota_bytes: u64,
+    /// The interval between the progress notifications of an idle watch.
+    pub progress_interval: Duration,
+    /// If set, history older than this is compacted.
+    pub retention: Option<Duration>,
+}
+
+pub struct Server {
+    pub(crate) config: Config,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) limits: Limits,
+    pub(crate) deadlines: Mutex<Deadlines>,
+    pub(crate) leader_moved_at: Mutex<Option<Instant>>,
+    pub(crate) watch_created: Notify,
+    pub(crate) tasks: TaskTracker,
+    pub(crate) stop: CancellationToken,
+}
+
+/// A server, and the user on whose behalf it acts. Without a user, it acts for itself.
+#[derive(Clone)]
+pub(crate) struct Session {
+    pub server: Arc<Server>,
+    pub user: Option<String>,
+}
+
+/// A response message without its header, and the revision for that header.
+pub(crate) struct Answer {
+    pub revision: i64,
+    pub body: Bytes,
+}
+
+impl Answer {
+    pub fn new(revision: i64, message: impl Message) -> Answer {
+        Answer {
+            revision,
+            body: message.encode_to_vec().into(),
+        }
+    }
+
+    pub fn decode<M: Message + Default>(&self) -> Result<M> {
+        grpc::decode(self.body.clone())
+    }
+}
+
+impl Server {
+    pub fn new(replica: Arc<Replica>, config: Config, stop: CancellationToken) -> Arc<Server> {
+        Arc::new(Server {
+            config,
+            leadership: replica.leadership(),
+            replica,
+            limits: Limits::new(),
+            deadlines: Mutex::default(),
+            leader_moved_at: Mutex::default(),
+            watch_created: Notify::new(),
+            tasks: TaskTracker::new(),
+            stop,
+        })
+    }
+
+    /// Feeds the watches, expires leases and deletes compacted history until the server stops.
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let own = Session {
+                server: self.clone(),
+                user: None,
+            };
+            let dispatching = async {
+                loop {
+                    self.replica.etcd_changed().await;
+                    self.dispatch();
+                    if !self.limits.has_watches() {
+                        tokio::time::timeout(
+                            UNWATCHED_DISPATCH_INTERVAL,
+                            self.watch_created.notified(),
+                        )
+                        .await
+                        .ok();
+                    }
+                }
+            };
+            self.stop
+                .run_until_cancelled(join4(
+                    dispatching,
+                    own.expire_leases(),
+                    own.maintain(),
+                    own.compact_periodically(),
+                ))
+                .await;
+            self.tasks.close();
+            self.tasks.wait().await;
+        })
+    }
+
+    pub(crate) fn revision(&self) -> i64 {
+        self.replica.etcd_state().revision
+    }
+
+    pub(crate) fn has_leader(&self) -> bool {
+        self.leadership.borrow().leader.is_some() && !self.replica.has_lost_quorum()
+    }
+
+    /// Adds the header to a response, and frames it as a gRPC message.
+    pub(crate) fn frame(&self, Answer { revision, body }: Answer) -> Result<Bytes> {
+        let header = pb::ResponseHeader {
+            cluster_id: self.config.cluster_id,
+            member_id: self.replica.id(),
+            revision,
+            raft_term: self.leadership.borrow().term,
+        };
+        self.limits.hold(grpc::frame(
+            &pb::HeaderResponse {
+                header: Some(header),
+            },
+            &body,
+        ))
+    }
+
+    pub(crate) async fn check_finalized(&self) -> Result<()> {
+        let is_finalized = || self.replica.cluster_version() >= etcd::CLUSTER_VERSION;
+        if !is_finalized() {
+            self.barrier().await?;
+        }
+        is_finalized().then_some(()).ok_or(Error::NOT_FINALIZED)
+    }
+
+    /// Waits until local reads are linearizable.
+    pub(crate) async fn barrier(&self) -> Result<()> {
+        self.replica
+            .etcd_read_barrier()
+            .await
+            .map(drop)
+            .map_err(|error| match error {
+                ReadError::NoLeader(_) => Error::NO_LEADER,
+                ReadError::Stopped(_) => Error::STOPPED,
+                ReadError::Behind { .. } | ReadError::DiskFull { .. } => Error::TIMEOUT,
+            })
+    }
+
+    /// Reads one consistent state of the local replica.
+    pub(crate) fn read<T>(&self, read: impl FnMut(&mut Store) -> Result<T>) -> Result<T> {
+        self.read_within(u64::MAX, read)
+    }
+
+    fn read_within<T>(
+        &self,
+        cost: u64,
+        mut read: impl FnMut(&mut Store) -> Result<T>,
+    ) -> Result<T> {
+        let mut result = Err(Error::STOPPED);
+        self.replica.with_state(&mut |view| {
+            let space = Space::with_limit(view, cost);
+            result = etcd::state(view)
+                .map_err(Error::from)
+                .and_then(|state| read(&mut Store::new(&space, state)));
+            if space.is_exhausted() {
+                result = Err(Error::TOO_EXPENSIVE);
+            }
+        });
+        result
+    }
+
+    async fn propose(&self, command: Bytes) -> Result<Answer> {
+        let reply = match self.replica.propose(Command::Etcd(command)).await {
+            Ok(Reply::Etcd(reply)) => reply,
+            Err(ProposeError::NoLeader(_)) => return Err(Error::NO_LEADER),
+            Err(ProposeError::DiskFull(_)) => return Err(Error::NO_SPACE),
+            Err(ProposeError::ClusterVersion { .. }) => return Err(Error::NOT_FINALIZED),
+            Err(ProposeError::Stopped(_)) => return Err(Error::STOPPED),
+            _ => return Err(Error::TIMEOUT),
+        };
+        self.limits.charge(reply.cost);
+        match reply.code {
+            0 => Ok(Answer {
+                revision: reply.revision as i64,
+                body: reply.body,
+            }),
+            code => Err(Error::new(Code(code), String::from_utf8_lossy(&reply.body))),
+        }
+    }
+}
+
+fn is_serializable(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => range.serializable,
+        Request::Txn(txn) => {
+            txn.any(|_| true)
+                && !txn.any(
+                    |it| !matches!(it, pb::Operation::RequestRange(range) if range.serializable),
+                )
+        }
+        _ => false,
+    }
+}
+
+impl Session {
+    pub async fn execute(&self, request: Request) -> Result<Answer> {
+        let (server, operations) = (self.server.clone(), etcd::validate(&request)?);
+        let command = |request| pb::Command {
+            user: self.user.clone(),
+            member: server.replica.id(),
+            quota_bytes: server.config.quota_bytes,
+            request: Some(request),
+        };
+        if request.is_read_only() {
+            if !is_serializable(&request) {
+                server.barrier().await?;
+            }
+            let command = command(request);
+            let read = move |store: &mut Store| {
+                Ok(Answer {
+                    body: store.execute(&command)?.into(),
+                    revision: store.state.revision,
+                })
+            };
+            return match server.read_within(MAX_INLINE_COST, &read) {
+                Err(error) if error == Error::TOO_EXPENSIVE => {
+                    self.server
+                        .limits
+                        .run_blocking(move || server.read(read))
+                        .await
+                }
+                result => result,
+            };
+        }
+        if request.encoded_len() > MAX_REQUEST_BYTES {
+            return Err(Error::REQUEST_TOO_LARGE);
+        }
+        let permit = server.limits.admit(&request, operations).await?;
+        let command = command(request).encode_to_vec().into();
+        // A client that cancels its call must not get the permit back while the command is still in the log.
+        let proposal = self.server.tasks.spawn(async move {
+            let _permit = permit;
+            server.propose(command).await
+        });
+        tokio::time::timeout(REQUEST_TIMEOUT, proposal)
+            .await
+            .or(Err(Error::TIMEOUT))?
+            .or(Err(Error::STOPPED))?
+    }
+
+    pub fn require_root(&self) -> Result<()> {
+        self.user
+            .iter()
+            .try_for_each(|user| self.server.read(|store| store.require_root(user)))
+    }
+}

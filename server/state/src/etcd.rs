@@ -1,0 +1,248 @@
+//! The state machine of the etcd v3 API: a second MVCC key space with leases, users, roles, alarms and a quota.
+//!
+//! All its store keys start with `e`. After that byte follow the records of [`crate::layout`], and these:
+//!
+//! | store key | value |
+//! |---|---|
+//! | `s` | [`pb::State`] |
+//! | `t`, then a lease ID | [`pb::Lease`] |
+//! | `a`, then a lease ID and a key | nothing; the key is attached to the lease |
+//! | `u` or `o`, then a name | [`pb::User`] or [`pb::Role`] |
+//! | `p`, then a member ID | the member's client URL |
+//!
+//! In the MVCC records, a key starts with `k`, so that `l` sorts after all keys, and a value starts with its lease ID.
+//!
+//! A command that is rejected changes nothing, except that it may raise the NOSPACE alarm.
+
+mod auth;
+mod compaction;
+mod error;
+mod kv;
+mod lease;
+mod permission;
+mod range;
+mod space;
+mod store;
+mod validation;
+
+use bytes::Bytes;
+use pb::Request;
+use prost::Message;
+pub use trireme_etcd_proto as pb;
+
+pub(crate) use compaction::bump_revision;
+pub use error::{Code, Error};
+pub use space::{Space, bounds, key_value};
+pub use store::Store;
+pub use validation::validate;
+
+use crate::layout::{META_KEY, Meta};
+use crate::{ClusterVersion, Event, Overlay, StateError, View};
+
+/// The cluster version that introduces this key space.
+pub const CLUSTER_VERSION: ClusterVersion = 3;
+/// The work that one command may cause, in bytes read plus 4 KiB per record. Commands are applied on the Raft thread, so
+/// this must take well under an election timeout. Changing it requires a new cluster version.
+pub const MAX_COST: u64 = 96 << 20;
+/// The reply to a write travels between servers.
+const MAX_REPLY_BYTES: usize = 16 << 20;
+const STATE_KEY: &[u8] = b"s";
+
+/// The reply to a command.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reply {
+    pub revision: u64,
+    /// The work that the command caused, in the unit of [`MAX_COST`].
+    pub cost: u64,
+    /// A gRPC status code.
+    pub code: u64,
+    /// The response message without its header, or the text of the error.
+    pub body: Bytes,
+}
+
+/// The effects of a batch of commands.
+#[derive(Debug)]
+pub struct Changes {
+    pub state: pb::State,
+    pub events: Vec<Event>,
+    /// The leases that were granted or renewed, and with a TTL of 0 those that were removed.
+    pub leases: Vec<pb::Lease>,
+}
+
+/// Reads the state record from a view of the whole store.
+pub fn state(view: &dyn View) -> Result<pb::State, StateError> {
+    let stored = store::read(&Space::new(view), STATE_KEY)?;
+    Ok(stored.unwrap_or(pb::State {
+        revision: 1,
+        auth_revision: 1,
+        ..Default::default()
+    }))
+}
+
+/// Returns the metadata for [`crate::events`]. A watch may start at the compacted revision itself, and must then get that
+/// revision's events, including deletions (etcd issues 18089 and 19179).
+pub fn meta(state: &pb::State) -> Meta {
+    Meta {
+        revision: state.revision as u64,
+        compacted: (state.compacted as u64).saturating_sub(1),
+        ..Meta::default()
+    }
+}
+
+/// Returns true if an encoded command adds data.
+pub fn needs_space(command: Bytes) -> bool {
+    pb::Command::decode(command).is_ok_and(|it| it.request.is_some_and(|it| it.needs_space()))
+}
+
+impl Changes {
+    pub(crate) fn new(view: &dyn View) -> Result<Changes, StateError> {
+        Ok(Changes {
+            state: state(view)?,
+            events: Vec::new(),
+            leases: Vec::new(),
+        })
+    }
+
+    pub(crate) fn apply(
+        &mut self,
+        root: &mut Overlay<'_>,
+        encoded: &Bytes,
+    ) -> Result<Reply, StateError> {
+        let command = pb::Command::decode(encoded.clone()).unwrap_or_default();
+        let space = Space::with_limit(root, MAX_COST);
+        let mut store = Store::new(&space, self.state.clone());
+        let result = store
+            .execute(&command)
+            .and_then(|body| match body.len() > MAX_REPLY_BYTES {
+                true => Err(Error::RESPONSE_TOO_LARGE),
+                false => Ok(body),
+            });
+        let cost = space.cost();
+        let (code, body) = match result {
+            Ok(body) => {
+                let Store {
+                    pairs,
+                    state,
+                    events,
+                    leases,
+                    ..
+                } = store;
+                self.state = state;
+                self.events.extend(events);
+                self.leases.extend(leases);
+                space::write(pairs.into_mutations(), root);
+                (0, body.into())
+            }
+            Err(error) => {
+                let error = if space.is_exhausted() {
+                    Error::TOO_EXPENSIVE
+                } else {
+                    error
+                };
+                if error.code == Code::INTERNAL {
+                    return Err(StateError::Storage(error.message.into()));
+                }
+                if error == Error::NO_SPACE && self.state.alarms.is_empty() {
+                    self.state.alarms.push(pb::Alarm {
+                        member_id: command.member,
+                        alarm: pb::alarm::Type::Nospace.into(),
+                    });
+                }
+                (error.code.0, error.message.into_owned().into())
+            }
+        };
+        Ok(Reply {
+            revision: self.state.revision as u64,
+            cost,
+            code,
+            body,
+        })
+    }
+}
+
+pub(crate) fn write_state(state: &pb::State, root: &mut Overlay<'_>) {
+    root.put(space::store_key(STATE_KEY), state.encode_to_vec().into());
+    root.put(space::store_key(META_KEY), meta(state).encode());
+}
+
+impl Store<'_> {
+    /// Authorizes and runs a command. Returns the response message without its header.
+    pub fn execute(&mut self, command: &pb::Command) -> Result<Vec<u8>, Error> {
+        let request = command.request.as_ref().ok_or(Error::MALFORMED)?;
+        if let Some(user) = &command.user {
+            self.authorize(user, request)?;
+        }
+        let has = |alarm| self.state.alarms.iter().any(|it| it.alarm() == alarm);
+        let is_full = has(pb::alarm::Type::Nospace);
+        if has(pb::alarm::Type::Corrupt) && !matches!(request, Request::Alarm(_)) {
+            return Err(Error::CORRUPT);
+        }
+        let empty = |()| Vec::new();
+        let body = match request {
+            Request::Range(request) => self.range(request)?.encode_to_vec(),
+            Request::Put(request) => self.put(request)?.encode_to_vec(),
+            Request::DeleteRange(request) => self.delete_range(request)?.encode_to_vec(),
+            Request::Txn(request) => self.txn(request)?.encode_to_vec(),
+            Request::Compact(request) => self.compact(request.revision).map(empty)?,
+            Request::Sweep(_) => self.sweep().map(empty)?,
+            Request::LeaseGrant(request) => self.grant(request)?.encode_to_vec(),
+            Request::LeaseRenew(request) => self.renew(request.id)?.encode_to_vec(),
+            Request::LeaseRevoke(request) => self.revoke(request.id).map(empty)?,
+            Request::LeaseExpire(request) => self.expire(&request.leases).map(empty)?,
+            Request::LeaseGet(request) => self.describe_lease(request)?.encode_to_vec(),
+            Request::LeaseList(_) => pb::LeaseLeasesResponse {
+                header: None,
+                leases: self
+                    .all_leases()?
+                    .iter()
+                    .map(|it| pb::LeaseId { id: it.id })
+                    .collect(),
+            }
+            .encode_to_vec(),
+            Request::Alarm(request) => self.alarm(request)?.encode_to_vec(),
+            Request::Advertise(url) => self
+                .save(store::CLIENT_URL, &command.member.to_be_bytes(), url)
+                .map(empty)?,
+            other => self.execute_auth(other)?,
+        };
+        self.finish_revision();
+        if (is_full || self.state.bytes > command.quota_bytes) && request.needs_space() {
+            return Err(Error::NO_SPACE);
+        }
+        Ok(body)
+    }
+
+    fn alarm(&mut self, request: &pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
+        /// Every request reads the list of alarms.
+        const MAX_ALARMS: usize = 32;
+        let (alarm, all) = (
+            pb::Alarm {
+                member_id: request.member_id,
+                alarm: request.alarm,
+            },
+            &mut self.state.alarms,
+        );
+        let is_any = request.alarm() == pb::alarm::Type::None;
+        let alarms = match request.action() {
+            pb::AlarmAction::Get => all
+                .iter()
+                .filter(|it| is_any || it.alarm == alarm.alarm)
+                .copied()
+                .collect(),
+            pb::AlarmAction::Deactivate => all.extract_if(.., |it| *it == alarm).collect(),
+            pb::AlarmAction::Activate if is_any => Vec::new(),
+            pb::AlarmAction::Activate if all.len() >= MAX_ALARMS => {
+                return Err(Error::TOO_MANY_REQUESTS);
+            }
+            pb::AlarmAction::Activate => {
+                all.retain(|it| *it != alarm);
+                all.push(alarm);
+                vec![alarm]
+            }
+        };
+        Ok(pb::AlarmResponse {
+            header: None,
+            alarms,
+        })
+    }
+}

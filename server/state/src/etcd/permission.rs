@@ -1,0 +1,136 @@
+//! Authorization. It runs in the state machine, so a write is checked against the roles at its position in the log.
+
+use bytes::Bytes;
+
+use super::auth::ROOT;
+use super::pb::{self, Access, Operation, Request};
+use super::validation::ensure;
+use super::{Error, Store, bounds};
+
+/// The key ranges that a user may read and write, sorted and merged.
+struct Grants<'a> {
+    store: &'a Store<'a>,
+    read: Vec<(Bytes, Bytes)>,
+    write: Vec<(Bytes, Bytes)>,
+}
+
+/// Returns a range as a half-open interval.
+pub(super) fn interval(key: &[u8], end: &[u8]) -> (Bytes, Bytes) {
+    match bounds(key, end) {
+        (start, end) if end.is_empty() => (start.clone(), [&start[..], &[0]].concat().into()),
+        other => other,
+    }
+}
+
+fn merge(permissions: &[pb::Permission], excluded: Access) -> Vec<(Bytes, Bytes)> {
+    let mut all: Vec<_> = permissions
+        .iter()
+        .filter(|it| it.perm_type() != excluded)
+        .map(|it| interval(&it.key, &it.range_end))
+        .collect();
+    all.sort();
+    all.dedup_by(|next, last| {
+        let touches = next.0 <= last.1;
+        if touches && next.1 > last.1 {
+            last.1 = next.1.clone();
+        }
+        touches
+    });
+    all
+}
+
+fn covers(granted: &[(Bytes, Bytes)], key: &[u8], end: &[u8]) -> Result<(), Error> {
+    let (start, end) = interval(key, end);
+    let last = granted[..granted.partition_point(|it| it.0 <= start)].last();
+    ensure(
+        last.is_some_and(|it| start < it.1 && end <= it.1),
+        Error::PERMISSION_DENIED,
+    )
+}
+
+impl Store<'_> {
+    /// Returns the roles of a user, or `None` if the user may do everything.
+    fn restricted_roles(&self, user: &str) -> Result<Option<Vec<String>>, Error> {
+        if !self.state.auth_enabled {
+            return Ok(None);
+        }
+        let roles = self.user(user)?.ok_or(Error::PERMISSION_DENIED)?.roles;
+        Ok(roles.iter().all(|it| it != ROOT).then_some(roles))
+    }
+
+    pub fn require_root(&self, user: &str) -> Result<(), Error> {
+        ensure(
+            self.restricted_roles(user)?.is_none(),
+            Error::PERMISSION_DENIED,
+        )
+    }
+
+    pub fn authorize(&self, user: &str, request: &Request) -> Result<(), Error> {
+        let Some(roles) = self.restricted_roles(user)? else {
+            return Ok(());
+        };
+        let mut all = Vec::new();
+        for role in &roles {
+            all.extend(self.role(role)?.unwrap_or_default().permissions);
+        }
+        let grants = Grants {
+            store: self,
+            read: merge(&all, Access::Write),
+            write: merge(&all, Access::Read),
+        };
+        match request {
+            Request::Range(range) => covers(&grants.read, &range.key, &range.range_end),
+            Request::Put(put) => grants.put(put),
+            Request::DeleteRange(delete) => grants.delete(delete),
+            Request::Txn(txn) => grants.txn(txn),
+            Request::LeaseRevoke(lease) | Request::LeaseRenew(lease) => {
+                grants.lease(&grants.write, lease.id)
+            }
+            Request::LeaseGet(lease) if lease.keys => grants.lease(&grants.read, lease.id),
+            Request::LeaseGrant(_) | Request::LeaseGet(_) | Request::LeaseList(_) => Ok(()),
+            Request::Alarm(_) if request.is_read_only() => Ok(()),
+            Request::UserGet(get) if get.name == user => Ok(()),
+            Request::RoleGet(get) if roles.contains(&get.role) => Ok(()),
+            _ => Err(Error::PERMISSION_DENIED),
+        }
+    }
+}
+
+impl Grants<'_> {
+    fn lease(&self, granted: &[(Bytes, Bytes)], id: i64) -> Result<(), Error> {
+        if id == 0 {
+            return Ok(());
+        }
+        self.store
+            .attached_keys(id)
+            .try_for_each(|key| covers(granted, &key?, &[]))
+    }
+
+    fn change(&self, key: &[u8], end: &[u8], returns_previous: bool) -> Result<(), Error> {
+        if returns_previous {
+            covers(&self.read, key, end)?;
+        }
+        covers(&self.write, key, end)
+    }
+
+    fn put(&self, put: &pb::PutRequest) -> Result<(), Error> {
+        self.change(&put.key, &[], put.prev_kv)?;
+        self.lease(&self.write, put.lease)
+    }
+
+    fn delete(&self, delete: &pb::DeleteRangeRequest) -> Result<(), Error> {
+        self.change(&delete.key, &delete.range_end, delete.prev_kv)
+    }
+
+    fn txn(&self, txn: &pb::TxnRequest) -> Result<(), Error> {
+        txn.compare
+            .iter()
+            .try_for_each(|it| covers(&self.read, &it.key, &it.range_end))?;
+        txn.operations().try_for_each(|it| match it {
+            Operation::RequestRange(range) => covers(&self.read, &range.key, &range.range_end),
+            Operation::RequestPut(put) => self.put(put),
+            Operation::RequestDeleteRange(delete) => self.delete(delete),
+            Operation::RequestTxn(nested) => self.txn(nested),
+        })
+    }
+}

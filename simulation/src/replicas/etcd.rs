@@ -1,0 +1,130 @@
+//! `simulation etcd`: the etcd API and its workloads, under the random faults of the replica simulation.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd_workloads::{Client, Worker, Workload};
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use trireme_check::etcd::{self, Observation};
+use trireme_etcd::{Config, Server};
+use trireme_raft::Replica;
+
+use super::server::Cluster;
+use super::world::{Checked, World};
+use crate::determinism;
+use crate::machine::name;
+use crate::sim::{TcpListener, TcpStream};
+
+const PORT: u16 = 2379;
+const WORKERS: usize = 3;
+const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// The servers' clocks run up to 20% fast.
+const TRUSTED_PERCENT: u64 = 83;
+const PROGRESS_MS: u64 = 60_000;
+/// A lock takes about ten round trips, which must fit in the TTL of its lease.
+pub const MAX_RTT: Duration = Duration::from_millis(40);
+
+#[derive(Default)]
+struct History {
+    observations: Vec<Observation>,
+    progress: [u64; Workload::ALL.len()],
+    running: usize,
+    is_stopping: bool,
+}
+
+type Shared = Rc<std::cell::RefCell<History>>;
+
+pub async fn serve(replica: Arc<Replica>) -> std::io::Result<()> {
+    let config = Config {
+        cluster_id: 1,
+        client_url: String::new(),
+        quota_bytes: u64::MAX,
+        progress_interval: Duration::from_secs(1),
+        retention: None,
+    };
+    let (server, listener) = (
+        Server::new(replica, config, CancellationToken::new()),
+        TcpListener::bind(PORT)?,
+    );
+    spawn_local(server.clone().run());
+    loop {
+        spawn_local(server.clone().serve_http2(
+            Box::new(listener.accept().await?.0),
+            Some("simulation".into()),
+        ));
+    }
+}
+
+async fn work(cluster: Rc<Cluster>, workload: Workload, history: Shared) {
+    let mut worker = Worker::new(
+        format!("{workload:?}"),
+        rand::random(),
+        Arc::new(|| determinism::elapsed_ns() / 1_000_000),
+    );
+    worker.trusted_percent = TRUSTED_PERCENT;
+    history.borrow_mut().running += 1;
+    while !history.borrow().is_stopping {
+        sleep(rand::random_range(Duration::ZERO..MAX_PAUSE)).await;
+        let server = rand::random_range(1..=cluster.plan.servers);
+        let is_complete = worker
+            .step(
+                workload,
+                &Client::new(move || TcpStream::connect((name(server), PORT))),
+            )
+            .await
+            .is_some();
+        cluster.record.note(
+            "etcd",
+            format_args!("{workload:?} on {}: {is_complete}", name(server)),
+        );
+        let mut history = history.borrow_mut();
+        history.progress[workload as usize] += worker
+            .observations
+            .iter()
+            .filter(|it| it.is_progress())
+            .count() as u64;
+        history.observations.append(&mut worker.observations);
+    }
+    history.borrow_mut().running -= 1;
+}
+
+impl World {
+    pub(super) fn run_etcd_phases(&mut self) -> Checked {
+        self.start()?;
+        let history = Shared::default();
+        let workers: Vec<_> = Workload::ALL
+            .repeat(WORKERS)
+            .into_iter()
+            .map(|it| work(self.cluster.clone(), it, history.clone()))
+            .collect();
+        self.sim.client("etcd-clients", async {
+            futures_util::future::try_join_all(workers.into_iter().map(spawn_local)).await?;
+            Ok(())
+        });
+        let wait_for_all = |world: &mut World| {
+            let before = history.borrow().progress;
+            world.wait(PROGRESS_MS, "an etcd workload made no progress", |_| {
+                history
+                    .borrow()
+                    .progress
+                    .iter()
+                    .zip(&before)
+                    .all(|(now, before)| now > before)
+            })
+        };
+        wait_for_all(self)?;
+        self.inject_random_faults()?;
+        self.heal();
+        self.wait_until_healthy()?;
+        wait_for_all(self)?;
+        history.borrow_mut().is_stopping = true;
+        self.wait(PROGRESS_MS, "the etcd clients did not stop", |_| {
+            history.borrow().running == 0
+        })?;
+        etcd::check(history.take().observations).map_err(|error| self.violation(error))?;
+        self.check_history()
+    }
+}
