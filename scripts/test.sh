@@ -58,6 +58,7 @@ step 'tidy' cargo run --locked --release --quiet --package xtask -- tidy
 step 'licences' cargo run --locked --release --quiet --package xtask -- licences
 step 'build' scripts/build.sh tests
 step 'download test clients' wait_for peers
+step 'Python package' scripts/python.sh
 step 'unit and property tests' scripts/programs.sh 3 regression_seeds --exclude e2e --exclude envoy-parity --tests --
 start_background simulation scripts/simulate.sh "$mode"
 step 'Envoy parity' cargo test --locked --release --workspace --test envoy_parity --no-fail-fast -- --nocapture

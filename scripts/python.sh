@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Builds the Python package outside the checkout, installs it next to the other test clients, and runs the linter and the
+# type checker. e2e_grpc runs the package's tests.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+venv="${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/trireme-python"
+work=$(mktemp -d)
+trap 'rm -r "$work"' EXIT
+export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_QUIET=1 RUFF_NO_CACHE=true MYPY_CACHE_DIR="$work/cache" PATH="$venv/bin:$PATH"
+[ -x "$venv/bin/pip" ] || python3 -m venv "$venv"
+hash -r
+pip install build grpcio-reflection mypy pytest pytest-timeout ruff types-grpcio types-protobuf types-PyYAML types-setuptools
+python proto/generate_k8s.py --check
+cp -rL clients/python "$work/package"
+cp proto/generate_k8s.py "$work/package"
+cd "$work/package"
+ruff check
+ruff format --check
+# The wheel is built from the source archive, which tests both.
+python -m build > ../build.log 2>&1 || { cat ../build.log; exit 1; }
+pip uninstall --yes trireme 2> /dev/null
+pip install dist/*.whl
+mypy setup.py generate_k8s.py
+python -m zipfile -e dist/*.whl .
+mypy trireme
