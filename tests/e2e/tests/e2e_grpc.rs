@@ -19,7 +19,6 @@ watched: ADDED "colours"
 shown: "colours"
 deleted: true
 "#;
-const GENERATED: &str = "--go_opt=Mtrireme/v1/resources.proto=trireme/v1";
 
 /// Starts a cluster and writes the kubeconfig that the examples read.
 fn start_cluster() -> Result<(Cluster, PathBuf)> {
@@ -72,17 +71,111 @@ fn rust_and_python_examples_work() -> Result<()> {
 #[ignore = "needs Go and compiles gRPC for it; scripts/test.sh long runs it"]
 fn go_example_works() -> Result<()> {
     let (cluster, config) = start_cluster()?;
-    let go_path = cluster.scratch().join("go");
-    let source = go_path.join("src");
-    std::fs::create_dir_all(&source)?;
-    let mut protoc = Command::new("protoc");
-    for plugin in ["go", "go-grpc"] {
-        let out = format!("--{plugin}_out={}", source.display());
-        protoc.args([out, GENERATED.replace("--go_", &format!("--{plugin}_"))]);
+    let script = "mkdir -p $0/src; PATH=$1/go/bin:$1/go/lib/go-1.24/bin:$PATH
+        $1/grpc/bin/python -m grpc_tools.protoc -Iproto --go_out=$0/src --go-grpc_out=$0/src proto/trireme/v[12]/*.proto
+        export GO111MODULE=off GOPATH=$0:$1/go/share/gocode GOROOT=$1/go/lib/go-1.24
+        go vet docs/examples/go/main.go; go run docs/examples/go/main.go $2";
+    let output = run(Command::new("bash").args(["-ec", script]).args([
+        cluster.scratch().join("go"),
+        peers(),
+        config,
+    ]))?;
+    assert_eq!(
+        output,
+        "created: shop ClusterIP http\nrejected: AlreadyExists in operation 0\n"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_installed_python_package_passes_its_tests() -> Result<()> {
+    let pytest = peers().join("trireme-python/bin/pytest");
+    if !pytest.exists() {
+        trireme_skip::skip("the Python package is not installed; run scripts/python.sh");
+        return Ok(());
     }
-    run(protoc.args(["--proto_path=proto", "trireme/v1/resources.proto"]))?;
-    let path = format!("{}:/usr/share/gocode", go_path.display());
-    let mut go = Command::new("go");
-    go.args(["run", "docs/examples/go/main.go"]);
-    check_output(go.env("GO111MODULE", "off").env("GOPATH", path), &config)
+    let registry = e2e::Registry::start(77, None)?;
+    let image = registry.push_busybox("busybox", "v1", None)?;
+    let mirrors = serde_json::json!({"mirrors": {registry.host(): {"endpoint": [format!("http://{}", registry.host())]}}});
+    let mirrors = registry.scratch_file("mirrors.yaml", &mirrors.to_string())?;
+    let cluster = Cluster::up(&[
+        "--servers",
+        "1",
+        "--nodes",
+        "1",
+        "--no-sample",
+        "--registries",
+        &mirrors.to_string_lossy(),
+    ])?;
+    run(Command::new("cp")
+        .args(["-r", "clients/python/tests"])
+        .arg(cluster.scratch()))?;
+    let status = Command::new(pytest)
+        .args(["-q", "--tb=short", "--timeout=120", "tests"])
+        .current_dir(cluster.scratch())
+        .env("KUBECONFIG", cluster.data().join("kubeconfig"))
+        .env("SHELL_IMAGE", image)
+        .status()?;
+    ensure!(status.success(), "pytest failed");
+    Ok(())
+}
+
+#[test]
+fn apply_is_atomic() -> Result<()> {
+    let (cluster, config) = start_cluster()?;
+    let (kubectl, directory) = (cluster.kubectl(KUBECTL)?, cluster.scratch().join("release"));
+    std::fs::create_dir(&directory)?;
+    let apply = |flags: &[&str]| {
+        run(Command::new(trireme()?)
+            .args(["apply", "--atomic", "-n", "shop", "-f"])
+            .arg(&directory)
+            .args(flags)
+            .env("KUBECONFIG", &config))
+    };
+    let write = |password: &str, port: u32| {
+        let secret = format!(
+            "{{apiVersion: v1, kind: Secret, metadata: {{name: a}}, stringData: {{password: {password}}}}}"
+        );
+        let service = format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: a}}, spec: {{ports: [{{port: {port}}}]}}}}"
+        );
+        std::fs::write(
+            directory.join("a.yaml"),
+            format!("\u{feff}{secret}\r\n---\r\n{service}\r\n"),
+        )
+    };
+    std::fs::write(
+        directory.join("z.json"),
+        r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}"#,
+    )?;
+    write("first-password", 99_999)?;
+    let error = apply(&[]).unwrap_err().to_string();
+    ensure!(
+        error.contains("nothing was applied") && error.contains("a.yaml, document 2: Service"),
+        "{error}"
+    );
+    write("first-password", 80)?;
+    apply(&["--dry-run"])?;
+    kubectl.fails(&["get", "namespace", "shop"])?;
+    assert_eq!(
+        apply(&[])?,
+        "namespace/shop created\nsecret/a created\nservice/a created\n"
+    );
+    write("other", 80)?;
+    assert_eq!(
+        apply(&[])?,
+        "namespace/shop unchanged\nsecret/a configured\nservice/a unchanged\n"
+    );
+    // The store has the Service, but not the first password in base64.
+    let is_stored = |text| {
+        run(Command::new("grep")
+            .args(["-rqs", text])
+            .arg(cluster.data().join("server-1")))
+        .is_ok()
+    };
+    ensure!(
+        is_stored("shop/a") && !is_stored("Zmlyc3QtcGFzc3dvcmQ="),
+        "the Secret is not encrypted"
+    );
+    Ok(())
 }
