@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio::time::{Instant, sleep};
 use trireme_etcd_proto::{self as pb, Request};
+use trireme_state::etcd::Error;
 
 use crate::server::{Answer, Session};
 use crate::{Messages, Result, Server, grpc, locked};
@@ -155,13 +156,14 @@ impl Session {
     pub fn keep_alive(self, requests: Messages) -> Messages {
         let renewals = requests.map(move |request| {
             let session = self.clone();
-            async move {
-                session.server.frame(
-                    session
-                        .execute(Request::LeaseRenew(grpc::decode(request?)?))
-                        .await?,
-                )
-            }
+            // A client that stops reading also stops this stream, which must not keep the permits of its renewals.
+            let renewal = self.server.tasks.spawn(async move {
+                let answer = session
+                    .execute(Request::LeaseRenew(grpc::decode(request?)?))
+                    .await?;
+                session.server.frame(answer)
+            });
+            async { renewal.await.unwrap_or(Err(Error::STOPPED)) }
         });
         renewals.buffered(MAX_PIPELINED_RENEWALS).boxed_local()
     }

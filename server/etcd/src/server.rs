@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join4};
+use futures_util::future::{BoxFuture, OptionFuture, join4};
 use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -210,6 +210,23 @@ impl Server {
     }
 }
 
+/// A write that continues in a task if its call ends early. A client that cancels its call must not get its permit back
+/// while the command is still in the log.
+struct Proposal<'a> {
+    outcome: Option<BoxFuture<'static, Result<Answer>>>,
+    tasks: &'a TaskTracker,
+}
+
+impl Drop for Proposal<'_> {
+    fn drop(&mut self) {
+        if let Some(outcome) = self.outcome.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            self.tasks.spawn_on(outcome, &runtime);
+        }
+    }
+}
+
 fn is_serializable(request: &Request) -> bool {
     match request {
         Request::Range(range) => range.serializable,
@@ -258,15 +275,22 @@ impl Session {
         }
         let permit = server.limits.admit(&request, operations).await?;
         let command = command(request).encode_to_vec().into();
-        // A client that cancels its call must not get the permit back while the command is still in the log.
-        let proposal = self.server.tasks.spawn(async move {
+        let outcome = Box::pin(async move {
             let _permit = permit;
             server.propose(command).await
         });
-        tokio::time::timeout(REQUEST_TIMEOUT, proposal)
+        let mut proposal = Proposal {
+            outcome: Some(outcome),
+            tasks: &self.server.tasks,
+        };
+        let outcome = OptionFuture::from(proposal.outcome.as_mut());
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, outcome)
             .await
-            .or(Err(Error::TIMEOUT))?
-            .or(Err(Error::STOPPED))?
+            .ok()
+            .flatten()
+            .ok_or(Error::TIMEOUT)?;
+        proposal.outcome = None;
+        result
     }
 
     pub fn require_root(&self) -> Result<()> {

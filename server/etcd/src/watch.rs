@@ -236,7 +236,7 @@ impl Stream {
             .clone()
             .try_acquire_owned()
             .map_err(|_| Error::TOO_MANY_WATCHES.to_string())?;
-        server.watch_created.notify_one();
+
         let first = if request.start_revision == 0 {
             state.revision + 1
         } else {
@@ -247,6 +247,9 @@ impl Stream {
             .watch_etcd((start, end), first as Revision - 1)
             .ok()
             .filter(|_| first >= state.compacted);
+        // From here on, the replica keeps the events for this watch.
+        server.dispatch();
+        server.watch_created.notify_one();
         self.watchers.insert(
             id,
             Watcher {

@@ -101,7 +101,7 @@ impl Core {
         };
         // Leave a quarter of the proposal timeout for committing the command.
         let deadline = Instant::now() + self.timing.propose() * 3 / 4;
-        let waiting = self.wait_for_space(cost + command.len() as u64, deadline);
+        let waiting = Box::pin(self.wait_for_space(cost + command.len() as u64, deadline));
         match tokio::time::timeout_at(deadline, waiting).await {
             Ok(true) => Ok(()),
             _ if !self.leadership.borrow().is_leader => {

@@ -55,6 +55,8 @@ struct Queue {
     events: Vec<Event>,
     leases: Vec<pb::Lease>,
     bytes: usize,
+    /// Events were left out while nobody was watching.
+    has_gap: bool,
 }
 
 pub struct Feed {
@@ -107,8 +109,13 @@ impl Feed {
         let mut pending = locked(&self.pending);
         pending.0 = state;
         if let Some(queue) = &mut pending.1 {
-            queue.bytes += events.iter().map(event_bytes).sum::<usize>() + size_of_val(&leases[..]);
-            queue.events.extend(events);
+            // Each watch holds a reference.
+            queue.has_gap |= Arc::strong_count(&self.dispatched) == 1;
+            if !queue.has_gap {
+                queue.bytes += events.iter().map(event_bytes).sum::<usize>();
+                queue.events.extend(events);
+            }
+            queue.bytes += size_of_val(&leases[..]);
             queue.leases.extend(leases);
         }
         pending.1.take_if(|it| it.bytes > MAX_QUEUED_BYTES);
@@ -147,12 +154,16 @@ impl Replica {
         let mut pending = locked(pending);
         let (meta, queue) = (etcd::meta(&pending.0), pending.1.replace(Queue::default()));
         drop(pending);
-        let Some(Queue { events, leases, .. }) = queue else {
-            dispatched.replace(0, meta);
-            return None;
-        };
-        dispatched.publish(0, meta, RevisionEvents::group(events).collect());
-        Some(leases)
+        match queue {
+            Some(queue) if !queue.has_gap => {
+                dispatched.publish(0, meta, RevisionEvents::group(queue.events).collect());
+                Some(queue.leases)
+            }
+            queue => {
+                dispatched.replace(0, meta);
+                queue.map(|it| it.leases)
+            }
+        }
     }
 
     /// Watches a range of MVCC keys in the etcd key space. Read the watch with [`Watch::take_until`].

@@ -15,6 +15,7 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend};
 use tokio::time::Instant;
 use tonic::{Code, Status};
+use trireme_state::Command;
 
 use crate::describe;
 use crate::entry::{Types, Vote};
@@ -120,33 +121,66 @@ impl PeerNetwork {
     }
 }
 
+const PIGGYBACK_WAIT: Duration = Duration::from_millis(1);
+/// After a wait in vain, this many commit updates do not wait. A client of a follower needs the update before it can write
+/// again.
+const PIGGYBACK_BACKOFF: u32 = 64;
+
+/// Decides how long a commit update waits for a request that can carry it.
+#[derive(Default)]
+struct Piggyback {
+    is_expected: bool,
+    backoff: u32,
+}
+
+impl Piggyback {
+    async fn wait<F: Future>(&mut self, next: F) -> Option<F::Output> {
+        if self.is_expected && self.backoff == 0 {
+            return tokio::time::timeout(PIGGYBACK_WAIT, next)
+                .await
+                .inspect_err(|_| self.backoff = PIGGYBACK_BACKOFF)
+                .ok();
+        }
+        self.backoff = self.backoff.saturating_sub(1);
+        tokio::task::yield_now().await;
+        next.now_or_never()
+    }
+}
+
 /// Wraps a stream of AppendEntries requests so that commit-only requests are briefly delayed. A commit-only request
 /// carries no entries and only advances the commit index. The delay is a single yield to the scheduler, which lets the
 /// leader respond to the proposing client first. If another request with the same vote and previous log ID arrives
 /// during the yield, it replaces the commit-only request.
+///
+/// After a single etcd command, the delay is up to [`PIGGYBACK_WAIT`]. For a client that writes sequentially, this halves
+/// the number of messages.
 fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
 {
-    let state = (requests.fuse(), None);
-    stream::unfold(state, |(mut requests, deferred)| async move {
-        let mut request = match deferred {
-            Some(deferred) => deferred,
-            None => requests.next().await?,
-        };
-        let mut deferred = None;
-        if request.entries.is_empty() {
-            tokio::task::yield_now().await;
-            if let Some(Some(next)) = requests.next().now_or_never() {
+    let state = (requests.fuse(), None, Piggyback::default());
+    stream::unfold(
+        state,
+        |(mut requests, deferred, mut piggyback)| async move {
+            let mut request = match deferred {
+                Some(deferred) => deferred,
+                None => requests.next().await?,
+            };
+            let mut deferred = None;
+            if request.entries.is_empty()
+                && let Some(next) = piggyback.wait(requests.next()).await.flatten()
+            {
                 if next.prev_log_id == request.prev_log_id && next.vote == request.vote {
                     request = next;
                 } else {
                     deferred = Some(next);
                 }
             }
-        }
-        Some((request, (requests, deferred)))
-    })
+            piggyback.is_expected = request.entries.len() == 1
+                && matches!(&request.entries[0].payload, openraft::EntryPayload::Normal(it) if Command::is_etcd(&it.0));
+            Some((request, (requests, deferred, piggyback)))
+        },
+    )
 }
 
 impl RaftNetworkV2<Types> for PeerNetwork {
@@ -340,5 +374,26 @@ mod tests {
         let mut requests = std::pin::pin!(defer_commit_updates(stream::iter([request(7, 7, 7)])));
         assert!(requests.next().await.is_some());
         assert!(response.try_recv().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn commit_updates_stop_waiting_after_a_wait_in_vain() {
+        let (mut piggyback, start) = (
+            Piggyback {
+                is_expected: true,
+                backoff: 0,
+            },
+            Instant::now(),
+        );
+        for _ in 0..=PIGGYBACK_BACKOFF {
+            assert!(piggyback.wait(std::future::pending::<()>()).await.is_none());
+        }
+        assert_eq!(start.elapsed(), PIGGYBACK_WAIT);
+        assert!(
+            piggyback
+                .wait(tokio::time::sleep(PIGGYBACK_WAIT))
+                .await
+                .is_some()
+        );
     }
 }

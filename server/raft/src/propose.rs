@@ -80,7 +80,7 @@ impl Core {
         if needed > self.cluster_version() {
             // The required version may already be finalized, with this replica lagging behind. Catch up before
             // rejecting the command.
-            self.read_barrier().await.ok();
+            Box::pin(self.read_barrier()).await.ok();
         }
         match self.cluster_version() {
             current if needed > current => Err(ProposeError::ClusterVersion {
