@@ -21,6 +21,8 @@ use crate::credentials::Credentials;
 const MAX_CONNECTIONS: usize = 4096;
 /// All writes pass the one Raft thread, so more threads gain little.
 const MAX_THREADS: usize = 8;
+/// When the CPUs are saturated, a thread for large reads or passwords gets a tenth of the time of the Raft thread.
+const BLOCKING_NICE_INCREMENT: i32 = 10;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -65,6 +67,7 @@ pub fn start(
     for number in 0..workers {
         let runtime = Builder::new_current_thread()
             .thread_name("etcd")
+            .on_thread_start(crate::threads::lower_priority(BLOCKING_NICE_INCREMENT)?)
             .enable_all()
             .build()?;
         let listener = {

@@ -13,16 +13,21 @@ const NICE_INCREMENT: i32 = 5;
 /// webhook or a peer that later requests share.
 static WRITE_RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
     let workers = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
-    let nice = rustix::process::getpriority_process(None)? + NICE_INCREMENT;
-    // On Linux, this sets the priority of the calling thread only. If it fails, the thread keeps the normal priority.
-    let lower_priority = move || _ = rustix::process::setpriority_process(None, nice);
+
     Builder::new_multi_thread()
-        .on_thread_start(lower_priority)
+        .on_thread_start(lower_priority(NICE_INCREMENT)?)
         .worker_threads(workers)
         .thread_name("controllers")
         .enable_all()
         .build()
 });
+
+/// Returns a hook that gives a new thread a nice value `increment` above the caller's.
+pub(crate) fn lower_priority(increment: i32) -> std::io::Result<impl Fn()> {
+    let nice = rustix::process::getpriority_process(None)? + increment;
+    // On Linux, this sets the priority of the calling thread only. If it fails, the thread keeps the normal priority.
+    Ok(move || _ = rustix::process::setpriority_process(None, nice))
+}
 
 /// Runs `task` on a new thread of `WRITE_RUNTIME`.
 pub(crate) async fn on_own_thread<T: Send + 'static>(

@@ -20,7 +20,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// A server's writes in the log share this many slots, so a write of the cluster waits for at most one such batch.
 const WRITE_SLOTS: usize = 512;
 /// A write takes one slot per operation, and one for each this many bytes.
-const BYTES_PER_SLOT: usize = 8 << 10;
+const BYTES_PER_SLOT: usize = 2 << 10;
 /// Expensive writes are paced to this cost per second, which is about a tenth of the Raft thread's time.
 const COST_PER_SECOND: f64 = (128 << 20) as f64;
 /// The slots already cover this cost of an ordinary write.
