@@ -138,10 +138,10 @@ pub fn all() -> Vec<Arc<dyn Workload>> {
         Arc::new(pods::Pods),
         Arc::new(statefulset::StatefulSet),
         Arc::new(set::Set),
-        Arc::new(etcd::Etcd(etcd_workloads::Workload::Txn)),
-        Arc::new(etcd::Etcd(etcd_workloads::Workload::Watch)),
-        Arc::new(etcd::Etcd(etcd_workloads::Workload::Lease)),
-        Arc::new(etcd::Etcd(etcd_workloads::Workload::Lock)),
+        Arc::new(etcd::Etcd::new(etcd_workloads::Workload::Txn)),
+        Arc::new(etcd::Etcd::new(etcd_workloads::Workload::Watch)),
+        Arc::new(etcd::Etcd::new(etcd_workloads::Workload::Lease)),
+        Arc::new(etcd::Etcd::new(etcd_workloads::Workload::Lock)),
     ]
 }
 

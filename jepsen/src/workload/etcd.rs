@@ -1,6 +1,8 @@
 //! The workloads of the etcd API. [`etcd_workloads`] has their steps, which the simulator runs too.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
 
 use async_trait::async_trait;
 use etcd_workloads::{Client, Workload as Steps};
@@ -14,7 +16,20 @@ use crate::history::{Event, Type};
 
 pub const PORT: u16 = 2379;
 
-pub struct Etcd(pub Steps);
+pub struct Etcd {
+    steps: Steps,
+    /// Makes the keys of each round new. Rounds with the same seed share a namespace, and etcd keys outlive it.
+    round: AtomicU64,
+}
+
+impl Etcd {
+    pub fn new(steps: Steps) -> Etcd {
+        Etcd {
+            steps,
+            round: AtomicU64::new(0),
+        }
+    }
+}
 
 fn connect(server: &Server) -> Client {
     Client::with_tls((server.address.ip(), PORT).into(), &server.tls)
@@ -28,7 +43,7 @@ pub async fn is_served(server: &Server) -> bool {
 #[async_trait]
 impl Workload for Etcd {
     fn name(&self) -> &'static str {
-        match self.0 {
+        match self.steps {
             Steps::Txn => "etcd-txn",
             Steps::Watch => "etcd-watch",
             Steps::Lease => "etcd-lease",
@@ -37,7 +52,7 @@ impl Workload for Etcd {
     }
 
     fn about(&self) -> &'static str {
-        match self.0 {
+        match self.steps {
             Steps::Txn => {
                 "etcd transactions: appends to two copies of a list are atomic and linearizable"
             }
@@ -59,20 +74,30 @@ impl Workload for Etcd {
         3
     }
 
+    async fn prepare(&self, _: &mut crate::api::Client, _: &str) -> anyhow::Result<()> {
+        self.round
+            .store(UNIX_EPOCH.elapsed()?.as_millis() as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
     async fn work(&self, mut worker: Worker) {
         let (clock, server) = (
             worker.recorder().clone(),
             worker.servers[worker.number % worker.servers.len()].clone(),
         );
         let mut steps = etcd_workloads::Worker::new(
-            worker.namespace.clone(),
+            format!(
+                "{}/{}",
+                worker.namespace,
+                self.round.load(Ordering::Relaxed)
+            ),
             worker.random.random(),
             Arc::new(move || clock.elapsed_ms()),
         );
         let mut client = connect(&server);
         while worker.pause_between_operations().await {
             worker.process.invoke("step", "", json!(null));
-            let is_complete = steps.step(self.0, &client).await.is_some();
+            let is_complete = steps.step(self.steps, &client).await.is_some();
             let observed = json!(std::mem::take(&mut steps.observations));
             if is_complete {
                 worker.process.ok("step", "", observed);
