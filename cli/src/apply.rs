@@ -171,7 +171,7 @@ pub async fn run(options: Options) -> Result<()> {
             _ => "configured",
         };
         let suffix = if options.dry_run { " (dry run)" } else { "" };
-        // The transaction has succeeded even if nobody reads the output.
+        // The transaction has succeeded even if standard output is closed.
         writeln!(
             std::io::stdout(),
             "{}/{} {effect}{suffix}",

@@ -55,7 +55,7 @@ struct Queue {
     events: Vec<Event>,
     leases: Vec<pb::Lease>,
     bytes: usize,
-    /// Events were left out while nobody was watching.
+    /// Events were dropped because no watch existed.
     has_gap: bool,
 }
 

@@ -122,7 +122,7 @@ impl PeerNetwork {
 }
 
 const PIGGYBACK_WAIT: Duration = Duration::from_millis(1);
-/// After a wait in vain, this many commit updates do not wait. A client of a follower needs the update before it can write
+/// After a timeout, this many commit updates do not wait. A client of a follower needs the update before it can write
 /// again.
 const PIGGYBACK_BACKOFF: u32 = 64;
 
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn commit_updates_stop_waiting_after_a_wait_in_vain() {
+    async fn commit_updates_stop_waiting_after_a_timeout() {
         let (mut piggyback, start) = (
             Piggyback {
                 is_expected: true,
