@@ -33,6 +33,8 @@ export function go(target) {
 
 /** Updates query parameters without adding a browser history entry. */
 export function updateQuery(changes) {
+  // The `hashchange` event of a click may still be pending. Starting from the old route would undo that click.
+  readRoute();
   history.replaceState(null, '', linkHere(changes));
   readRoute();
 }

@@ -121,6 +121,15 @@ def terminal_handles_split_escape_sequences(page):
         assert actual == expected, (written, actual)
 
 
+def query_update_keeps_a_pending_navigation(page: Browser) -> None:
+    actual = page.value("""import('/dashboard/route.js').then(({ updateQuery }) => {
+        location.hash = '/pods?q=visitor';
+        updateQuery({ ns: 'shop' });
+        return location.hash;
+    })""")
+    assert actual == "#/pods?ns=shop&q=visitor", actual
+
+
 def summarizes_objects(page):
     page.go("/virtualservices.networking.istio.io/shop/catalog")
     page.wait_for(".card", r"HTTP routes.*canary.*catalog \(v1\) \d+%")
@@ -293,6 +302,7 @@ if __name__ == "__main__":
         step(request_links_to_trace, browser)
         step(keyboard_opens_logs_and_shell, browser)
         step(terminal_handles_split_escape_sequences, browser)
+        step(query_update_keeps_a_pending_navigation, browser)
         step(scales_workload, browser)
         step(summarizes_objects, browser)
         step(edits_yaml_after_a_dry_run, browser)
