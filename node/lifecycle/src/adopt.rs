@@ -6,16 +6,19 @@ use crate::runtime::{
 };
 use jiff::Timestamp;
 
-/// Returns the volume state for a pod whose volume setup was interrupted. It is a failure whose backoff has already
-/// expired, so the setup is retried immediately. If the pod terminates before the retry, its volumes are cleaned up
-/// instead.
-pub(crate) fn interrupted_volume_state() -> VolumeState {
-    VolumeState::Failed(Failure {
-        reason: "FailedMount".to_owned(),
-        message: "volume setup was interrupted".to_owned(),
+/// Returns the state of an interrupted setup: a failure whose backoff has already expired. The setup is retried
+/// immediately, and if the pod terminates before that, whatever the setup has created is removed.
+fn interrupted(reason: &str, what: &str) -> Failure {
+    Failure {
+        reason: reason.to_owned(),
+        message: format!("{what} setup was interrupted"),
         at: Timestamp::MIN,
         failures: 1,
-    })
+    }
+}
+
+pub(crate) fn interrupted_volume_state() -> VolumeState {
+    VolumeState::Failed(interrupted("FailedMount", "volume"))
 }
 
 impl PodRuntime {
@@ -34,7 +37,10 @@ impl PodRuntime {
             self.volumes = VolumeState::Ready;
         }
         match &self.sandbox {
-            SandboxState::Creating => self.sandbox = SandboxState::Absent,
+            SandboxState::Creating => {
+                self.sandbox =
+                    SandboxState::Failed(interrupted("FailedCreatePodSandBox", "sandbox"))
+            }
             SandboxState::Removing => {
                 let ip = self.ip.clone().unwrap_or_default();
                 self.sandbox = SandboxState::Ready { ip };

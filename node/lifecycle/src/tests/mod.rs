@@ -618,6 +618,17 @@ fn adoption_restarts_nothing() {
 }
 
 #[test]
+fn interrupted_sandbox_setup_is_cleaned_up() {
+    let mut harness = Harness::new(pod(json!({"containers": [{"name": "app", "image": "x"}]})));
+    for _ in 0..2 {
+        assert!(harness.actions().iter().any(|it| it == "CreateSandbox"));
+        harness.runtime.adopt(|_, _| false);
+    }
+    harness.delete(30);
+    assert_eq!(harness.actions(), ["Terminate 30", "RemoveSandbox"]);
+}
+
+#[test]
 fn interrupted_volume_setup_is_cleaned_up() {
     let mut harness = Harness::new(pod(json!({"containers": [{"name": "app", "image": "x"}]})));
     let prepares =
