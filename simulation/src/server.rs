@@ -195,6 +195,7 @@ pub fn api_config(server: &Server, replica: Arc<Replica>) -> anyhow::Result<ApiC
         node_port_range: 30_000..=32_767,
         cluster_domain: "cluster.local".into(),
         node_tls: no_node_tls()?,
+        node_dialer: trireme_client::tcp_dialer(),
         service_account_key_pem: server.token_key_pem.clone(),
         server_addresses: Vec::new(),
         add_ons: false,

@@ -80,6 +80,7 @@ async fn main() -> Result<(), Failure> {
         node_port_range: 30000..=32767,
         cluster_domain: "cluster.local".into(),
         node_tls: Arc::new(node_tls),
+        node_dialer: trireme_client::tcp_dialer(),
         service_account_key_pem: KeyPair::generate()?.serialize_pem(),
         server_addresses: vec![address],
         add_ons: false,

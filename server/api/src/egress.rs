@@ -10,6 +10,8 @@ pub(crate) mod webhook;
 
 use std::sync::Arc;
 
+use trireme_client::Dialer;
+
 use crate::storage::store::Store;
 
 /// Resolves nodes and Services to addresses, and holds the credentials for connecting to node agents.
@@ -18,10 +20,15 @@ pub(crate) struct Egress {
     store: Store,
     /// The mTLS configuration for connections to node agents.
     node_tls: Arc<rustls::ClientConfig>,
+    node_dialer: Dialer,
 }
 
 impl Egress {
-    pub fn new(store: Store, node_tls: Arc<rustls::ClientConfig>) -> Egress {
-        Egress { store, node_tls }
+    pub fn new(store: Store, node_tls: Arc<rustls::ClientConfig>, node_dialer: Dialer) -> Egress {
+        Egress {
+            store,
+            node_tls,
+            node_dialer,
+        }
     }
 }

@@ -257,6 +257,7 @@ pub async fn run(
             node_port_range: NODE_PORTS,
             cluster_domain: identity.cluster_domain.clone(),
             node_tls: Arc::new(node_tls(client_tls.clone())),
+            node_dialer: trireme_client::tcp_dialer(),
             service_account_key_pem,
             server_addresses: vec![],
             add_ons: true,

@@ -50,7 +50,9 @@ impl NodeClient {
         };
         let description = format!("node {node_name} at {host}");
         let connecting = async {
-            let stream = tcp(&address, port).await?;
+            let stream = (egress.node_dialer)(host.clone())
+                .await
+                .map_err(|error| error.to_string())?;
             let stream = tls(&egress.node_tls, &address, stream).await?;
             handshake(stream).await
         };

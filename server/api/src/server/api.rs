@@ -65,7 +65,7 @@ impl Api {
         let issuer = format!("https://kubernetes.default.svc.{}", config.cluster_domain);
         let token_key = TokenKey::from_pem(&config.service_account_key_pem, issuer)?;
         let store = Store::new(config.replica, config.limits.max_object_bytes);
-        let egress = Egress::new(store.clone(), config.node_tls);
+        let egress = Egress::new(store.clone(), config.node_tls, config.node_dialer);
         let metrics = Arc::new(Metrics::default());
         let crds = Arc::new(CrdCache::start(store.clone(), config.disabled.clone()));
         let aggregation = Aggregation::start(store.clone(), egress.clone());

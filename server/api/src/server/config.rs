@@ -21,6 +21,8 @@ pub struct ApiConfig {
     pub cluster_domain: String,
     /// The TLS configuration for connecting to node agents (log, exec, attach, port-forward).
     pub node_tls: Arc<rustls::ClientConfig>,
+    /// Opens the connections to node agents.
+    pub node_dialer: trireme_client::Dialer,
     /// The PKCS#8 P-256 private key that signs service account tokens. All servers share it.
     pub service_account_key_pem: String,
     /// The servers' addresses for in-cluster clients, published as the endpoints of the `kubernetes` Service.

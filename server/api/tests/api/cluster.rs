@@ -104,6 +104,7 @@ impl Cluster {
             node_port_range: 30000..=32767,
             cluster_domain: "cluster.local".into(),
             node_tls: client_tls(),
+            node_dialer: trireme_client::tcp_dialer(),
             service_account_key_pem: key_pem(),
             server_addresses: vec!["192.0.2.1:6443".parse().unwrap()],
             add_ons: false,
