@@ -7,9 +7,10 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}"
-first=0 servers=20 replicas=20 logic=6 proxies=20 clusters=2 workloads=18
+# A short run omits the last controller workload, which simulates 90 minutes.
+first=0 servers=20 replicas=20 logic=6 proxies=20 clusters=2 workloads=22
 if [ "${1:-short}" != short ]; then
-  first=${FIRST_SEED:-$((RANDOM << 15 | RANDOM))} servers=200 replicas=500 logic=96 proxies=200 clusters=100 workloads=180
+  first=${FIRST_SEED:-$((RANDOM << 15 | RANDOM))} servers=200 replicas=500 logic=96 proxies=200 clusters=100 workloads=184
   echo "The seeds start at $first. To repeat this run: FIRST_SEED=$first scripts/simulate.sh long"
 fi
 simulation="$CARGO_TARGET_DIR/release/simulation"

@@ -1,10 +1,11 @@
 //! A whole cluster in one simulation.
 //!
 //! The servers run Raft, the API server, the control loop with the scheduler and all controllers, the mesh CA and xDS.
-//! Each [`node`] runs the agent's pod lifecycle, status writer and heartbeat over simulated containers and a simulated pod
+//! Each [`node`] runs the agent's dispatcher, pod workers and heartbeat over simulated containers and a simulated pod
 //! [`network`]. A [`sidecar`] is the real proxy. An [`application`] is a model.
 
 mod application;
+mod container;
 mod invariants;
 mod mesh_invariants;
 mod mirror;
@@ -14,6 +15,7 @@ mod pod;
 pub mod self_test;
 mod server;
 mod sidecar;
+mod stats;
 mod workload;
 
 use std::cell::RefCell;
@@ -31,7 +33,6 @@ use trireme_client::ApplyOptions;
 use trireme_controllers::planted;
 use trireme_model::istio::mesh_config;
 use trireme_model::{kinds, meta};
-use trireme_node_lifecycle::PodRuntime;
 use trireme_scenario::{FaultType, PlannedFault, Timeline};
 
 use crate::cluster::self_test::Suite;
@@ -70,8 +71,9 @@ struct World {
     credentials: server::Credentials,
     network: network::PodNetwork,
     running: invariants::RunningPods,
-    /// The agents' pod checkpoints by UID. They survive a power loss.
-    checkpoints: RefCell<BTreeMap<String, PodRuntime>>,
+    /// The agents' pod checkpoints by node and UID.
+    checkpoints: RefCell<BTreeMap<String, BTreeMap<String, pod::Checkpoint>>>,
+    cpu_usage: stats::CpuUsage,
     /// Present while a controller workload runs.
     mirror: Option<RefCell<mirror::Mirror>>,
     /// The faults that should be in effect, by number.
@@ -114,6 +116,7 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         network: Default::default(),
         running: Default::default(),
         checkpoints: RefCell::default(),
+        cpu_usage: Default::default(),
         mirror: workload.as_ref().map(|it| mirror::Mirror::new(it).into()),
         outages: RefCell::default(),
     });

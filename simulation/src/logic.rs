@@ -89,9 +89,8 @@ const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     namespace::expiring,
     devices::device_claims,
 ];
-/// The workloads that also run in a [whole cluster](crate::cluster). The others need resource metrics, hours of simulated
-/// time, or a cluster without its built-in objects.
-pub const CLUSTER_WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 18] = [
+/// The workloads that run in a [whole cluster](crate::cluster). The last one simulates 90 minutes.
+pub const CLUSTER_WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 23] = [
     statefulset::on_lost_nodes,
     job::completions_and_backoff,
     daemonset::rolling_update,
@@ -110,6 +109,11 @@ pub const CLUSTER_WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 18] = [
     gang::gang_scheduling,
     devices::device_claims,
     deployment::rolling_update,
+    deployment::autoscaling_workload,
+    services::load_balancers,
+    namespace::resources,
+    ingress::statuses,
+    |random| namespace::expiring_from(random, trireme_client::now()),
 ];
 /// Number of test scenarios from `WORKLOADS` that one seed runs. The first six seeds together cover all scenarios.
 const WORKLOADS_PER_SEED: usize = 4;

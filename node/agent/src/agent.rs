@@ -20,7 +20,8 @@ use crate::node::image_gc::{self, ImageGc};
 use crate::node::reachability;
 use crate::node::registration::{self, StatusReporter};
 use crate::plugin_watcher::{self, PluginWatcher};
-use crate::pod::{PodManager, dispatcher};
+use crate::pod::linux::{node::LinuxNode, volume_refresh};
+use crate::pod::{PodManager, WorkerContext, dispatcher, manifests};
 use crate::security::userns::UserNamespaces;
 use crate::volumes::csi::{self, Drivers};
 use crate::volumes::{self, VolumeManager};
@@ -216,8 +217,6 @@ pub(crate) async fn run(
         tokens: Tokens::new(context.client.clone()),
         users: UserNamespaces::new(&context.config, &records),
         starts: Semaphore::new(cpus * STARTS_PER_CPU),
-        allocation_lock: tokio::sync::Mutex::default(),
-        allocation_changed: Notify::new(),
         has_faults: Notify::new(),
     });
     let status_reporter = Arc::new(StatusReporter {
@@ -320,11 +319,22 @@ pub(crate) async fn run(
     tasks.spawn(volumes::reclaim::run(context, shutdown.clone()));
     tasks.spawn(plugin_watcher::run(plugin_watcher, shutdown.clone()));
     tasks.spawn(csi::republish::run(volumes, shutdown.clone()));
-    tasks.spawn(dispatcher::run(
+    tasks.spawn(until_shutdown(Box::pin(volume_refresh::forward_changes(
         pod_manager.clone(),
-        index_writer,
-        records,
         reference_changes,
+    ))));
+    let context = &pod_manager.context;
+    tasks.spawn(dispatcher::run(
+        WorkerContext::new(
+            context.config.name.clone(),
+            context.client.clone(),
+            context.events.clone(),
+            context.node.clone(),
+            index_writer.index(),
+        ),
+        Box::new(LinuxNode::new(pod_manager.clone(), records)),
+        index_writer,
+        manifests::spawn_watcher(context.clone(), shutdown.clone()),
         shutdown.clone(),
     ));
 

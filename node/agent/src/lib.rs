@@ -7,7 +7,7 @@
 //! and DRA drivers are also discovered (`plugin_watcher`).
 //!
 //! **Structure.** [`run`] constructs the subsystems and starts a task for each (`agent`). `pod::dispatcher` watches the
-//! API server and owns one `worker` per pod. A worker computes the next actions, runs each in its own task (`execute`),
+//! API server and owns one `worker` per pod. A worker computes the next actions, runs each in its own task (`backend`),
 //! processes their reports and checkpoints the pod's state (`host::checkpoint`). `status` writes pod statuses to the
 //! API server asynchronously; only the deletion of the Pod object waits for it. `network::loadbalancer` announces load
 //! balancer IPs on a dedicated thread.
@@ -65,7 +65,6 @@ mod security;
 mod volumes;
 
 pub use chaos::stress::stress_main;
-// The simulator runs these parts of the agent.
 pub use config::{AgentConfig, BuiltinImage, Reserved};
 pub use context::metrics::count_renewal_errors;
 pub use devices::{ContainerEdits, cdi::build_step_edits};
@@ -74,11 +73,21 @@ pub use host::kubelet_dir::PRIVATE_LOG_DIR;
 pub use host::pod_logs::remove_pod_logs;
 pub use images::builtin::proxy_image;
 pub use network::loadbalancer::virtual_ip::VirtualIp;
-pub use node::heartbeat::Heartbeat;
 pub use node::reachability::REACHABLE_SERVERS_ANNOTATION;
-pub use pod::{StatusWriter, delete_object, pod_failure_end};
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::sysctl;
+
+/// The parts of the agent that do not depend on the machine. The simulator runs them.
+pub mod portable {
+    pub use crate::network::services::Services;
+    pub use crate::network::services::topology::{NodeTopology, select_endpoints};
+    pub use crate::node::heartbeat::Heartbeat;
+    pub use crate::pod::backend::{NodeBackend, PodBackend, PodEvent, PodState, RecoveredPod};
+    pub use crate::pod::dispatcher::run_pods;
+    pub use crate::pod::pod_failure_end;
+    pub use trireme_container::{ContainerState, Exit};
+    pub use trireme_network::Addresses;
+}
 
 /// Runs the agent until `shutdown`. Pods keep running afterwards.
 ///

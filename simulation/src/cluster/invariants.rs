@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context, Result};
-use k8s_openapi::api::core::v1::{Node as NodeObject, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use trireme_check::statefulset::{self, Running};
 use trireme_reference_model::cluster::Task;
 
@@ -101,37 +101,6 @@ impl RunningPods {
             running: new,
             task,
         }
-    }
-}
-
-/// Checks that the node's admission agrees with the scheduler, even if leaders change between two bindings.
-pub fn check_fit(
-    record: &Record,
-    node: &NodeObject,
-    others: impl Iterator<Item = Arc<Pod>>,
-    pod: &Pod,
-) {
-    let has_ended = |pod: &Pod| {
-        matches!(
-            pod.status.as_ref().and_then(|it| it.phase.as_deref()),
-            Some("Succeeded" | "Failed")
-        )
-    };
-    let others: Vec<_> = others.filter(|it| !has_ended(it)).collect();
-    let node = NodeObject {
-        spec: None,
-        ..node.clone()
-    };
-    if let Err(outcome) = trireme_node_lifecycle::admit::admit(
-        &node,
-        &others.iter().map(|it| &**it).collect::<Vec<_>>(),
-        pod,
-    ) && !has_ended(pod)
-    {
-        record.violation(format_args!(
-            "no node is overcommitted: {}",
-            outcome.message
-        ));
     }
 }
 

@@ -1,9 +1,12 @@
 //! A copy of the committed objects and the running pods, in the form that the controller invariants of [`crate::logic`] read.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result};
 use serde_json::Value;
 use trireme_controllers::ObjectKey;
-use trireme_model::{kinds, meta};
+use trireme_model::kinds::{self, Kind};
+use trireme_model::meta;
 use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
 use trireme_reference_model::cluster::{Machines, World as Model};
 use trireme_state::{Event, EventKind, Revision};
@@ -23,6 +26,7 @@ pub struct Mirror {
     pub invariant: Option<Invariant>,
     name: &'static str,
     revision: Revision,
+    hidden: BTreeSet<(Kind, ObjectKey)>,
 }
 
 impl Mirror {
@@ -41,7 +45,28 @@ impl Mirror {
             invariant: None,
             name: workload.name,
             revision: 0,
+            hidden: BTreeSet::new(),
         }
+    }
+
+    /// Ignores the existing objects of the kinds that workloads count, such as the Service `kubernetes`.
+    pub fn hide_built_in_objects(&mut self) {
+        let counted = [
+            kinds::SERVICE,
+            kinds::ENDPOINTS,
+            kinds::ENDPOINT_SLICE,
+            kinds::IP_ADDRESS,
+            kinds::SERVICE_CIDR,
+            kinds::SECRET,
+        ];
+        self.hidden = self
+            .model
+            .objects
+            .keys()
+            .filter(|it| counted.contains(&&it.0))
+            .cloned()
+            .collect();
+        self.model.objects.retain(|id, _| !self.hidden.contains(id));
     }
 
     /// Copies the new revisions from a server's disk, and checks the state after each.
@@ -84,11 +109,15 @@ impl Mirror {
         let mut object: Value = serde_json::from_slice(&stored.value).ok()?;
         let kind = driver::kind_of(&object)
             .ok()
-            .filter(|it| it != kinds::EVENT && it != kinds::LEASE)?;
+            .filter(|it| it != kinds::LEASE)?;
         let id = (
             kind,
             ObjectKey::new(meta::namespace(&object), meta::name(&object)),
         );
+        let is_recorded_event = id.0 == *kinds::EVENT && object["source"]["component"].is_string();
+        if is_recorded_event || self.hidden.contains(&id) {
+            return None;
+        }
         let old = self.model.objects.remove(&id).unwrap_or_default();
         if event.kind == EventKind::Put {
             if id.0 == *kinds::POD && old["spec"]["nodeName"] != object["spec"]["nodeName"] {
@@ -108,6 +137,7 @@ impl Mirror {
         let Some(invariant) = &mut self.invariant else {
             return;
         };
+        self.model.now = trireme_client::now();
         let scheduling = bound_once(&self.model).and_then(|()| not_overcommitted(&self.model));
         if let Err(error) = invariant(&self.model).and(scheduling.map_err(|it| it.to_string())) {
             record.violation(format_args!(

@@ -10,14 +10,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, ServiceSpec};
 use rand::seq::IndexedRandom;
-use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use trireme_client::Change;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
+use trireme_node::portable::{self, NodeTopology, select_endpoints};
 use trireme_proxy::net::{Accepted, Stream};
 
 use super::node::{self, Node};
@@ -57,23 +57,23 @@ pub struct Sandbox {
     pub node: Rc<Node>,
     pub ip: Ipv4Addr,
     pub proxy: RefCell<Weak<Instance>>,
-    pod: watch::Receiver<Arc<Pod>>,
+    pub pod: RefCell<Arc<Pod>>,
     is_meshed: bool,
     listeners: RefCell<BTreeMap<u16, mpsc::UnboundedSender<Accepted>>>,
 }
 
 impl Sandbox {
-    pub fn new(node: Rc<Node>, pod: watch::Receiver<Arc<Pod>>) -> Rc<Sandbox> {
+    pub fn new(node: Rc<Node>, pod: Arc<Pod>) -> Rc<Sandbox> {
         let mut all = node.world.network.0.borrow_mut();
         let (ip, is_meshed) = (
             Ipv4Addr::from(FIRST_ADDRESS.to_bits() + all.len() as u32),
-            sidecar::is_meshed(&pod.borrow()),
+            sidecar::is_meshed(&pod),
         );
         let sandbox = Rc::new(Sandbox {
             node: node.clone(),
             ip,
             proxy: RefCell::default(),
-            pod,
+            pod: RefCell::new(pod),
             is_meshed,
             listeners: RefCell::default(),
         });
@@ -167,7 +167,7 @@ impl Sandbox {
             .node
             .services
             .borrow()
-            .translate(to)
+            .translate(&self.node, to)
             .ok_or(ErrorKind::ConnectionRefused)?;
         let node = network
             .0
@@ -220,82 +220,78 @@ pub async fn serve(node: Rc<Node>) -> io::Result<()> {
     }
 }
 
-/// One node's view of the Services and their EndpointSlices, by `NAME.NAMESPACE` of the Service.
+/// One node's view of the Services. The agent's own code selects their endpoints.
 #[derive(Default)]
 pub struct Services {
-    specs: BTreeMap<String, Value>,
-    hosts: BTreeMap<Ipv4Addr, String>,
-    slices: BTreeMap<String, BTreeMap<String, Value>>,
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn address(text: &Value) -> Option<Ipv4Addr> {
-    text.as_str()?.parse().ok()
+    all: portable::Services,
+    /// The namespace and name of the Service with each cluster IP.
+    by_address: BTreeMap<Ipv4Addr, (String, String)>,
 }
 
 impl Services {
     pub fn apply(&mut self, kind: &Kind, change: Change) {
-        match change {
-            Change::Upsert(mut service) if kind == kinds::SERVICE => {
-                let host = format!("{}.{}", meta::name(&service), meta::namespace(&service));
-                self.hosts
-                    .extend(address(&service["spec"]["clusterIP"]).map(|it| (it, host.clone())));
-                self.specs.insert(host, service["spec"].take());
-            }
-            Change::Upsert(slice) => {
-                let host = format!(
-                    "{}.{}",
-                    meta::label(&slice, "kubernetes.io/service-name").unwrap_or_default(),
-                    meta::namespace(&slice)
-                );
-                self.slices
-                    .entry(host)
-                    .or_default()
-                    .insert(meta::uid(&slice).into(), slice);
-            }
-            // No fault deletes a Service.
-            Change::Delete(slice) => self
-                .slices
-                .values_mut()
-                .for_each(|it| drop(it.remove(meta::uid(&slice)))),
-            Change::Progress { .. } => {}
+        if kind != kinds::SERVICE {
+            self.all.apply_slice_change(change);
+            return;
         }
+        if let Change::Upsert(service) = &change
+            && let Some(Ok(ip)) = service["spec"]["clusterIP"].as_str().map(str::parse)
+        {
+            self.by_address.insert(
+                ip,
+                (meta::namespace(service).into(), meta::name(service).into()),
+            );
+        }
+        self.all.apply_service_change(change);
     }
 
-    /// Picks a random ready endpoint, or else one that is terminating and still serving. Also returns its slice.
-    fn pick(&self, host: &str) -> Option<(Ipv4Addr, &Value)> {
-        ["ready", "serving"].into_iter().find_map(|condition| {
-            let all = self
-                .slices
-                .get(host)?
-                .values()
-                .flat_map(|slice| items(&slice["endpoints"]).map(move |it| (it, slice)));
-            let usable: Vec<_> = all
-                .filter(|it| it.0["conditions"][condition] == true)
-                .collect();
-            let (endpoint, slice) = usable.choose(&mut rand::rng())?;
-            Some((address(&endpoint["addresses"][0])?, *slice))
+    fn spec(&self, key: &(String, String)) -> Option<&ServiceSpec> {
+        self.all.services.get(key)?.spec.as_ref()
+    }
+
+    /// Resolves `NAME.NAMESPACE` to the cluster IP, or for a headless Service to a random endpoint.
+    fn resolve(&self, host: &str) -> Option<Ipv4Addr> {
+        let (name, namespace) = host.split_once('.')?;
+        let key = (namespace.to_owned(), name.to_owned());
+        let spec = self.spec(&key)?;
+        spec.cluster_ip.as_ref()?.parse().ok().or_else(|| {
+            let selected = select_endpoints(
+                &self.all,
+                &key,
+                spec.ports.as_ref()?.first()?,
+                NodeTopology::default(),
+            );
+            Some(selected.cluster_wide.choose(&mut rand::rng())?.address)
         })
     }
 
-    fn resolve(&self, host: &str) -> Option<Ipv4Addr> {
-        address(&self.specs.get(host)?["clusterIP"]).or_else(|| Some(self.pick(host)?.0))
-    }
-
-    /// Replaces a Service's address with an endpoint. Returns `None` if there is none.
-    fn translate(&self, to: SocketAddrV4) -> Option<SocketAddrV4> {
-        let Some(host) = self.hosts.get(to.ip()) else {
+    /// Replaces a Service's address with a random endpoint. Returns `None` if there is none.
+    fn translate(&self, node: &Node, to: SocketAddrV4) -> Option<SocketAddrV4> {
+        let Some(key) = self.by_address.get(to.ip()) else {
             return Some(to);
         };
-        let name =
-            items(&self.specs.get(host)?["ports"]).find(|it| it["port"] == to.port())?["name"]
-                .as_str();
-        let (ip, slice) = self.pick(host)?;
-        let port = items(&slice["ports"])
-            .find(|it| it["name"].as_str().unwrap_or_default() == name.unwrap_or_default())?;
-        Some(SocketAddrV4::new(ip, port["port"].as_u64()? as u16))
+        let (spec, object) = (self.spec(key)?, node.object.borrow().clone()?);
+        let port = spec
+            .ports
+            .iter()
+            .flatten()
+            .find(|it| it.port == i32::from(to.port()))?;
+        let zone = object
+            .metadata
+            .labels
+            .as_ref()
+            .and_then(|it| it.get("topology.kubernetes.io/zone"));
+        let topology = NodeTopology {
+            node: &node.name,
+            zone: zone.map(String::as_str),
+        };
+        let selected = select_endpoints(&self.all, key, port, topology);
+        let mut endpoints = selected.cluster_wide;
+        if spec.internal_traffic_policy.as_deref() == Some("Local") {
+            endpoints.retain(|it| it.local);
+            endpoints.extend(selected.local_only);
+        }
+        let endpoint = endpoints.choose(&mut rand::rng())?;
+        Some(SocketAddrV4::new(endpoint.address, endpoint.port))
     }
 }

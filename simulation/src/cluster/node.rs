@@ -1,12 +1,11 @@
-//! A simulated node: the agent's informers and heartbeat, and a worker for each pod.
+//! A simulated node: the real agent's heartbeat, dispatcher and pod workers over a [`SimulatedNode`].
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node as NodeObject, Pod};
+use k8s_openapi::api::core::v1::Node as NodeObject;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_local;
@@ -15,24 +14,25 @@ use trireme_client::{Change, Client, Informer, InformerOptions, PatchType};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 use trireme_model::typed::Typed;
-use trireme_node::Heartbeat;
+use trireme_node::portable::{self, Heartbeat};
 
 use super::network::{self, Services};
-use super::self_test::Suite;
-use super::{LOAD_NODE, World, invariants, pod};
+use super::pod::SimulatedNode;
+use super::{World, stats};
 use crate::scenarios::{driver, recorder};
 use crate::sim::Exit;
 
 /// In a test of Trireme itself, each agent is restarted at random intervals up to this length.
 const MAX_AGENT_UPTIME: Duration = Duration::from_secs(30);
+/// After the shorter downtime, the next agent can find a container that is still being created.
+const AGENT_DOWNTIMES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(500)];
 
 pub struct Node {
     pub world: Rc<World>,
     pub name: String,
     pub client: Client,
     pub services: RefCell<Services>,
-    /// Notifies the pod workers that the agent was killed.
-    pub agent_restarts: watch::Sender<()>,
+    pub object: watch::Receiver<Option<Arc<NodeObject>>>,
 }
 
 /// Returns the name of a node's host, which cannot clash with that of a server.
@@ -42,18 +42,16 @@ pub fn host(node: &str) -> String {
 
 pub async fn run(world: Rc<World>, name: String) -> Exit {
     let client = world.credentials.client("kubelet")?;
+    let (sender, mut object) = watch::channel(None);
     let node = Rc::new(Node {
         world,
-        name: name.clone(),
-        client: client.clone(),
+        name,
+        client,
         services: RefCell::default(),
-        agent_restarts: watch::Sender::default(),
+        object: object.clone(),
     });
-    let (sender, mut object) = watch::channel(None);
     spawn_local(network::serve(node.clone()));
-    if node.world.job.suite.is_some() {
-        spawn_local(node.clone().restart_agent());
-    }
+    spawn_local(stats::serve(node.clone()));
     spawn_local(node.clone().report_ready(sender));
     for kind in [kinds::SERVICE, kinds::ENDPOINT_SLICE] {
         let node = node.clone();
@@ -64,28 +62,31 @@ pub async fn run(world: Rc<World>, name: String) -> Exit {
             }
         });
     }
-    let registered = object
-        .wait_for(Option::is_some)
-        .await?
-        .clone()
-        .unwrap_or_default();
-    spawn_local(
-        Heartbeat {
-            client,
-            name,
-            node: object,
-        }
-        .run(CancellationToken::new()),
-    );
-    node.dispatch_pods(&registered).await
+    object.wait_for(Option::is_some).await?;
+    node.run_agent().await
 }
 
 impl Node {
-    async fn restart_agent(self: Rc<Self>) {
+    /// Runs the agent's heartbeat and pods. In a test of Trireme itself, kills and restarts them again and again.
+    async fn run_agent(self: Rc<Self>) -> Exit {
+        let backend = SimulatedNode::new(self.clone());
         loop {
-            tokio::time::sleep(rand::random_range(Duration::ZERO..MAX_AGENT_UPTIME)).await;
+            let (name, client, node) =
+                (self.name.clone(), self.client.clone(), self.object.clone());
+            let pods = portable::run_pods(
+                name.clone(),
+                client.clone(),
+                node.clone(),
+                Box::new(backend.clone()),
+            );
+            let heartbeat = Heartbeat { client, name, node }.run(CancellationToken::new());
+            let uptime = match self.world.job.suite {
+                Some(_) => rand::random_range(Duration::ZERO..MAX_AGENT_UPTIME),
+                None => Duration::MAX,
+            };
+            let _ = tokio::time::timeout(uptime, futures_util::future::join(pods, heartbeat)).await;
             self.world.record.note(&self.name, "restarts its agent");
-            self.agent_restarts.send_replace(());
+            tokio::time::sleep(AGENT_DOWNTIMES[rand::random_range(0..AGENT_DOWNTIMES.len())]).await;
         }
     }
 
@@ -129,45 +130,5 @@ impl Node {
                 tokio::time::sleep(driver::POLL_INTERVAL).await;
             }
         }
-    }
-
-    /// Passes each version of a pod to its worker. Closing the channel means that the pod was deleted.
-    async fn dispatch_pods(self: Rc<Self>, node: &NodeObject) -> Exit {
-        let (_informer, mut changes) =
-            self.watch(kinds::POD, format!("spec.nodeName={}", self.name));
-        let mut workers = BTreeMap::<String, watch::Sender<Arc<Pod>>>::new();
-        while let Some(change) = changes.recv().await {
-            match change {
-                Change::Upsert(object) => {
-                    let uid = meta::uid(&object).to_owned();
-                    if let Some(worker) = workers.get(&uid) {
-                        worker.send_replace(Pod::read(object)?.into());
-                        continue;
-                    }
-                    let (workload, pod) = (
-                        self.world.job.manifests.workload_of(&object),
-                        Arc::new(Pod::read(object)?),
-                    );
-                    if self.world.job.suite == Some(Suite::Application) && self.name != LOAD_NODE {
-                        invariants::check_fit(
-                            &self.world.record,
-                            node,
-                            workers.values().map(|it| it.borrow().clone()),
-                            &pod,
-                        );
-                    }
-                    let (sender, versions) = watch::channel(pod);
-                    workers.insert(uid, sender);
-                    spawn_local(pod::run(
-                        self.clone(),
-                        workload.unwrap_or_default(),
-                        versions,
-                    ));
-                }
-                Change::Delete(object) => drop(workers.remove(meta::uid(&object))),
-                Change::Progress { .. } => {}
-            }
-        }
-        Ok(())
     }
 }

@@ -1,293 +1,210 @@
-//! A pod worker. The agent's lifecycle logic decides, and a simulated container runtime carries out the actions.
+//! The simulated machine below the agent's real dispatcher and pod workers.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, LocalBoxFuture};
-use k8s_openapi::api::core::v1::{LifecycleHandler, Pod, PodCondition};
-use tokio::sync::watch;
-use tokio::task::{JoinSet, LocalSet};
+use futures_util::future::{BoxFuture, FutureExt, pending, ready};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{LifecycleHandler, Pod, PodCondition, PodStatus};
+use send_wrapper::SendWrapper;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-
 use trireme_client::now;
 use trireme_model::ambient::{self, PROXY_CONTAINER};
-use trireme_node::StatusWriter;
+use trireme_node::portable::{
+    self, Addresses, ContainerState, NodeBackend, PodBackend, PodEvent, PodState, RecoveredPod,
+};
 use trireme_node_lifecycle::{
-    Action, ContainerClass, ImageOutcome, Instance, PodRuntime, ProbeOutcome, Report, SandboxState,
-    containers, decide,
+    Action, ImageOutcome, Outcome, PodRuntime, ProbeOutcome, Report, SandboxState,
 };
 
+use super::container::{self, Container, RUNTIME_LATENCY};
 use super::network::Sandbox;
 use super::node::{self, Node};
-use super::{application, sidecar};
-use crate::scenarios::driver::LOAD_LABEL;
+use super::self_test::Suite;
+use super::sidecar;
 
-/// The time of an operation of the container runtime. Images are already on the node.
-const RUNTIME_LATENCY: Duration = Duration::from_millis(30);
-const AGENT_DOWNTIME: Duration = Duration::from_millis(500);
-const MAX_SLEEP: Duration = Duration::from_secs(3600);
-
-/// The signals of a running container.
-#[derive(Clone, Default)]
-struct Process {
-    terminate: CancellationToken,
-    kill: CancellationToken,
+/// A pod's files on its node. They survive a power loss.
+#[derive(Default)]
+pub struct Checkpoint {
+    pod: Pod,
+    runtime: Option<PodRuntime>,
 }
 
-struct Worker {
+/// The pods of a node by UID. They survive an agent restart, but not a power loss.
+type Pods = Rc<RefCell<BTreeMap<String, Rc<Resources>>>>;
+
+struct Resources {
+    uid: String,
     sandbox: Rc<Sandbox>,
-    workload: String,
-    runtime: PodRuntime,
-    status: StatusWriter,
-    processes: BTreeMap<String, Process>,
-    /// The actions in progress. They end with the agent.
-    tasks: JoinSet<Option<Report>>,
-    /// The containers, which outlive the agent.
-    containers: JoinSet<Report>,
+    has_sandbox: Cell<bool>,
+    containers: RefCell<BTreeMap<(String, u32), Container>>,
     /// In ambient mode, the node proxy's thread for this pod.
-    node_proxy: Option<AbortOnDropHandle<()>>,
+    node_proxy: RefCell<Option<AbortOnDropHandle<()>>>,
 }
 
-/// Runs a program whose tasks all end with it.
-async fn as_process(program: LocalBoxFuture<'static, ()>) {
-    LocalSet::new().run_until(program).await;
+/// The agent requires `Send`, but the simulation has only one thread.
+#[derive(Clone)]
+pub struct SimulatedNode {
+    node: SendWrapper<Rc<Node>>,
+    pods: SendWrapper<Pods>,
 }
 
-pub async fn run(node: Rc<Node>, workload: String, mut versions: watch::Receiver<Arc<Pod>>) {
-    let sandbox = Sandbox::new(node.clone(), versions.clone());
-    let mut worker = Worker {
-        runtime: PodRuntime::new(
-            &crate::sim::lookup(&node::host(&node.name)).to_string(),
-            now(),
-        ),
-        status: StatusWriter::start(node.client.clone(), &sandbox.pod()),
-        sandbox,
-        workload,
-        processes: BTreeMap::new(),
-        tasks: JoinSet::new(),
-        containers: JoinSet::new(),
-        node_proxy: None,
-    };
-    let mut restarts = node.agent_restarts.subscribe();
-    worker.adopt_after_reboot();
-    while let Some(pause) = worker.sync() {
-        tokio::select! {
-            biased;
-            Some(report) = worker.tasks.join_next() => worker.observe(report.ok().flatten()),
-            Some(report) = worker.containers.join_next() => worker.observe(report.ok()),
-            Ok(()) = restarts.changed() => worker.restart().await,
-            changed = versions.changed(), if !worker.runtime.gone => {
-                worker.status.observe(&worker.sandbox.pod());
-                worker.observe(changed.err().map(|_| Report::Deleted));
-            }
-            () = sleep(pause) => {}
-        }
-    }
+struct SimulatedPod {
+    host: SimulatedNode,
+    resources: SendWrapper<Rc<Resources>>,
 }
 
-async fn mount_volumes(sandbox: Rc<Sandbox>) -> Option<Report> {
-    loop {
-        sleep(RUNTIME_LATENCY).await;
-        let (pod, mirror) = (sandbox.pod(), sandbox.node.world.mirror.as_ref());
-        if pod.metadata.deletion_timestamp.is_some()
-            || mirror.is_none_or(|it| it.borrow().model.can_mount_volumes(&serde_json::json!(pod)))
-        {
-            return Some(Report::VolumesReady);
-        }
-    }
-}
-
-/// Returns the report of a container's exit. A container without an exit code was killed.
-fn exited(container: String, attempt: u32, code: Option<i32>) -> Report {
-    Report::Exited {
-        container,
-        attempt,
-        exit_code: code.unwrap_or(128 + libc::SIGKILL),
-        signal: code.is_none().then_some(libc::SIGKILL),
-        oom_killed: false,
-        message: String::new(),
-        at: now(),
-    }
-}
-
-/// Returns how long a hook sleeps. Other hooks take no time.
-fn hook_duration(handler: &LifecycleHandler) -> Duration {
-    let words = handler
-        .exec
-        .iter()
-        .flat_map(|it| it.command.iter().flatten())
-        .flat_map(|it| it.split([' ', ';']));
-    let in_command = words
-        .skip_while(|it| !it.ends_with("sleep"))
-        .nth(1)
-        .and_then(|it| it.parse().ok());
-    Duration::from_secs(
-        handler
-            .sleep
-            .as_ref()
-            .map(|it| it.seconds.unsigned_abs())
-            .or(in_command)
-            .unwrap_or(0),
-    )
-}
-
-/// The modelled application is the first container that is not the proxy.
-fn is_main(pod: &Pod, container: &str) -> bool {
-    let mut names = pod
-        .spec
-        .iter()
-        .flat_map(|it| &it.containers)
-        .map(|it| &it.name);
-    names
-        .find(|it| *it != PROXY_CONTAINER)
-        .is_some_and(|it| it == container)
-}
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        let mut checkpoints = self.sandbox.node.world.checkpoints.borrow_mut();
-        checkpoints.extend(
-            self.sandbox
-                .pod()
-                .metadata
-                .uid
-                .clone()
-                .filter(|_| !self.runtime.gone)
-                .map(|uid| (uid, self.runtime.clone())),
-        );
-    }
-}
-
-impl Worker {
-    /// Continues from the pod's checkpoint, if it has one. Its containers, sandbox and mounts are gone.
-    fn adopt_after_reboot(&mut self) {
-        let uid = self.sandbox.pod().metadata.uid.clone().unwrap_or_default();
-        let Some(checkpoint) = self
-            .sandbox
-            .node
-            .world
-            .checkpoints
-            .borrow_mut()
-            .remove(&uid)
-        else {
-            return;
-        };
-        self.runtime = checkpoint;
-        self.runtime.adopt(|_, _| false);
-        if matches!(self.runtime.sandbox, SandboxState::Ready { .. }) {
-            self.observe(Some(Report::SandboxLost));
-        }
-        self.observe(Some(Report::VolumesLost));
-        for (container, record) in self.runtime.containers.clone() {
-            if let Instance::Running { attempt, .. } = record.instance {
-                self.observe(Some(exited(container, attempt, None)));
-            }
+impl SimulatedNode {
+    pub fn new(node: Rc<Node>) -> SimulatedNode {
+        SimulatedNode {
+            node: SendWrapper::new(node),
+            pods: SendWrapper::new(Pods::default()),
         }
     }
 
-    /// Abandons the actions in progress and continues from the checkpoint. Checks invariant I6: no container is disturbed.
-    async fn restart(&mut self) {
-        self.tasks.shutdown().await;
-        sleep(AGENT_DOWNTIME).await;
-        let (pod, node) = (self.sandbox.pod(), self.sandbox.node.clone());
-        let signals = |runtime: &PodRuntime| {
-            decide(&pod, runtime, now())
-                .actions
-                .iter()
-                .any(|it| matches!(it, Action::Signal { .. }))
-        };
-        let was_stopping = signals(&self.runtime) || self.runtime.termination.is_some();
-        match serde_json::to_vec(&self.runtime).and_then(|it| serde_json::from_slice(&it)) {
-            Ok(runtime) => self.runtime = runtime,
-            Err(error) => node
+    fn checkpoints<T>(&self, access: impl FnOnce(&mut BTreeMap<String, Checkpoint>) -> T) -> T {
+        let mut all = self.node.world.checkpoints.borrow_mut();
+        access(all.entry(self.node.name.clone()).or_default())
+    }
+
+    fn require(&self, holds: bool, property: &str) {
+        if !holds {
+            self.node
                 .world
                 .record
-                .violation(format_args!("a pod checkpoint is readable: {error}")),
-        }
-        self.runtime.adopt(|_, _| true);
-        self.status = StatusWriter::start(node.client.clone(), &pod);
-        if !was_stopping && signals(&self.runtime) {
-            node.world
-                .record
-                .violation("an agent restart stops no container");
+                .violation(format_args!("{property}: node {}", self.node.name));
         }
     }
 
-    fn observe(&mut self, report: Option<Report>) {
-        if let Some(report) = report {
-            self.runtime.observe(&self.sandbox.pod(), report, now());
+    fn load(&self, uid: &str, checkpoint: &Checkpoint) -> Option<RecoveredPod> {
+        let runtime = serde_json::to_vec(checkpoint.runtime.as_ref()?)
+            .and_then(|it| serde_json::from_slice(&it));
+        self.require(runtime.is_ok(), "a pod checkpoint is readable");
+        let mut containers = BTreeMap::new();
+        if let Some(pod) = self.pods.borrow().get(uid) {
+            for (key, container) in &*pod.containers.borrow() {
+                containers.insert(key.clone(), container.state.borrow().clone());
+            }
+        }
+        Some(RecoveredPod {
+            pod: checkpoint.pod.clone(),
+            runtime: runtime.ok()?,
+            containers,
+        })
+    }
+}
+
+impl NodeBackend for SimulatedNode {
+    fn addresses(&self) -> Addresses {
+        Addresses {
+            first: crate::sim::lookup(&node::host(&self.node.name)),
+            second: None,
         }
     }
 
-    /// Starts all due actions. Returns the time until the next one, or `None` once the pod is removed.
-    fn sync(&mut self) -> Option<Duration> {
-        let (pod, now) = (self.sandbox.pod(), now());
-        loop {
-            let mut plan = decide(&pod, &self.runtime, now);
-            let failure_end = trireme_node::pod_failure_end(&pod, now);
-            if failure_end.is_some() {
-                self.processes.values().for_each(|it| it.kill.cancel());
-                plan.actions
-                    .retain(|it| !matches!(it, Action::Start { .. }));
-            }
-            self.runtime.record_status(&plan.status);
-            plan.actions
-                .iter()
-                .for_each(|it| self.runtime.begin(it, now));
-            if plan.actions.is_empty() || plan.actions.contains(&Action::DeleteObject) {
-                let enrolled = || PodCondition {
-                    type_: ambient::CONDITION.into(),
-                    status: "True".into(),
-                    ..Default::default()
-                };
-                plan.status
-                    .conditions
-                    .get_or_insert_default()
-                    .extend(self.node_proxy.as_ref().map(|_| enrolled()));
-                self.status.report(&Arc::new(plan.status));
-            }
-            if plan.actions.is_empty() {
-                let next = failure_end.into_iter().chain(plan.wake_at).min();
-                return Some(next.map_or(MAX_SLEEP, |it| {
-                    it.duration_since(now).try_into().unwrap_or_default()
-                }));
-            }
-            for action in plan.actions {
-                if action == Action::CleanUp {
-                    return None;
-                }
-                self.execute(&pod, action);
-            }
-        }
+    fn check_security(&self, _: &Pod) -> Result<(), Outcome> {
+        Ok(())
     }
 
-    fn execute(&mut self, pod: &Arc<Pod>, action: Action) {
-        let mut latency = RUNTIME_LATENCY;
+    fn recover(&mut self) -> Vec<RecoveredPod> {
+        self.checkpoints(|all| {
+            all.iter()
+                .filter_map(|(uid, it)| self.load(uid, it))
+                .collect()
+        })
+    }
+
+    fn remove_orphans(&mut self) -> BoxFuture<'_, ()> {
+        self.checkpoints(|all| {
+            all.retain(|_, it| it.runtime.is_some());
+            for (_, orphan) in self
+                .pods
+                .borrow_mut()
+                .extract_if(.., |uid, _| !all.contains_key(uid))
+            {
+                self.require(
+                    !orphan.has_live_containers(),
+                    "a running pod has a checkpoint",
+                );
+            }
+        });
+        ready(()).boxed()
+    }
+
+    fn remove_orphaned_volumes(&mut self) -> BoxFuture<'static, ()> {
+        // Simulated volumes have no state on the node.
+        ready(()).boxed()
+    }
+
+    fn open(&mut self, pod: &Arc<Pod>) -> Box<dyn PodBackend> {
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let mut pods = self.pods.borrow_mut();
+        let resources = pods.entry(uid.clone()).or_insert_with(|| {
+            Rc::new(Resources {
+                uid,
+                sandbox: Sandbox::new(Rc::clone(&self.node), pod.clone()),
+                has_sandbox: Cell::new(false),
+                containers: RefCell::default(),
+                node_proxy: RefCell::default(),
+            })
+        });
+        Box::new(SimulatedPod {
+            host: self.clone(),
+            resources: SendWrapper::new(resources.clone()),
+        })
+    }
+}
+
+impl PodBackend for SimulatedPod {
+    fn save_pod(&mut self, pod: &Pod) -> io::Result<()> {
+        let uid = self.resources.uid.clone();
+        self.host
+            .checkpoints(|all| all.entry(uid).or_default().pod = pod.clone());
+        Ok(())
+    }
+
+    fn save_runtime(&mut self, runtime: &PodRuntime) -> io::Result<()> {
+        if self.host.node.world.job.suite == Some(Suite::Application) {
+            let lacks_resources = runtime
+                .outcome
+                .as_ref()
+                .is_some_and(|it| it.reason.starts_with("OutOf"));
+            self.host
+                .require(!lacks_resources, "no node is overcommitted");
+        }
+        let uid = self.resources.uid.clone();
+        self.host
+            .checkpoints(|all| all.entry(uid).or_default().runtime = Some(runtime.clone()));
+        Ok(())
+    }
+
+    fn execute(&mut self, state: &mut PodState, action: Action) {
+        let (resources, mut latency) = (&**self.resources, RUNTIME_LATENCY);
         let report = match action {
             Action::AllocateDevices => Report::DevicesAllocated(Default::default()),
             Action::PrepareVolumes => {
-                return drop(self.tasks.spawn_local(mount_volumes(self.sandbox.clone())));
+                return state.spawn(SendWrapper::new(mount_volumes(resources.sandbox.clone())));
             }
             Action::RemoveVolumes => Report::VolumesRemoved,
             Action::CreateSandbox => {
-                let proxy = || {
-                    as_process(
-                        sidecar::run(self.sandbox.clone(), CancellationToken::new()).boxed_local(),
-                    )
-                };
-                self.node_proxy = sidecar::is_ambient(pod)
-                    .then(|| AbortOnDropHandle::new(tokio::task::spawn_local(proxy())));
+                resources.set_sandbox(true);
                 Report::SandboxReady {
-                    ip: self.sandbox.ip.to_string(),
+                    ip: resources.sandbox.ip.to_string(),
                     second_ip: None,
                 }
             }
             Action::RemoveSandbox => {
-                self.node_proxy = None;
+                self.host.require(
+                    !resources.has_live_containers(),
+                    "a sandbox outlives its containers",
+                );
+                resources.set_sandbox(false);
                 Report::SandboxRemoved
             }
             Action::EnsureImage {
@@ -310,8 +227,8 @@ impl Worker {
                 handler,
                 timeout_s,
             } => {
-                latency +=
-                    hook_duration(&handler).min(timeout_s.map_or(MAX_SLEEP, Duration::from_secs));
+                latency += hook_duration(&handler)
+                    .min(timeout_s.map_or(Duration::MAX, Duration::from_secs));
                 Report::HookDone {
                     container,
                     attempt,
@@ -324,117 +241,244 @@ impl Worker {
                 attempt,
                 kind,
             } => {
-                let passes = match &*container {
-                    PROXY_CONTAINER => self
-                        .sandbox
-                        .proxy
-                        .borrow()
-                        .upgrade()
-                        .is_some_and(|it| it.shared.is_ready()),
-                    name => !is_main(pod, name) || self.sandbox.is_application_listening(),
-                };
-                let outcome = if passes {
-                    ProbeOutcome::Success
-                } else {
-                    ProbeOutcome::Failure("connection refused".into())
-                };
-                return self.observe(Some(Report::Probe {
+                let outcome = probe(&resources.sandbox, &container);
+                return state.spawn(ready([Report::Probe {
                     container,
                     attempt,
                     kind,
                     outcome,
-                }));
+                }]));
             }
             Action::Start {
                 container, attempt, ..
-            } => return self.start(pod, container, attempt),
+            } => return self.start(state, container, attempt),
             Action::Signal {
-                container, signal, ..
-            } => {
-                let process = self.processes.entry(container).or_default();
-                return if signal == "SIGKILL" {
-                    &process.kill
-                } else {
-                    &process.terminate
-                }
-                .cancel();
-            }
-            Action::DeleteObject => {
-                let (flushed, client, pod) = (
-                    self.status.flushed(),
-                    self.sandbox.node.client.clone(),
-                    pod.clone(),
-                );
-                self.tasks.spawn_local(
-                    flushed.then(async move |()| trireme_node::delete_object(&client, &pod).await),
-                );
-                return;
-            }
+                container,
+                attempt,
+                signal,
+                ..
+            } => return self.signal(state, container, attempt, &signal),
             // The other actions change only the lifecycle's own state, or need what is not simulated.
             _ => return,
         };
-        self.tasks
-            .spawn_local(sleep(latency).map(|()| Some(report)));
+        state.spawn(sleep(latency).map(|()| [report]));
     }
 
-    fn start(&mut self, pod: &Pod, container: String, attempt: u32) {
-        let (process, sandbox) = (Process::default(), self.sandbox.clone());
-        self.processes.insert(container.clone(), process.clone());
-        let class = containers(pod)
-            .iter()
-            .find(|it| it.container.name == container)
-            .map(|it| it.class);
-        let is_batch = pod
-            .spec
-            .as_ref()
-            .is_some_and(|it| it.restart_policy.as_deref() != Some("Always"));
-        let load = pod
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|it| it.get(LOAD_LABEL)?.parse().ok());
-        let registration =
-            is_main(pod, &container).then(|| sandbox.node.world.running.add(&sandbox.node, pod));
-        let (task, terminate) = (
-            registration.as_ref().and_then(|it| it.task),
-            process.terminate.clone(),
-        );
-        let program = match load {
-            _ if let Some(task) = task => process
-                .terminate
-                .run_until_cancelled_owned(sleep(Duration::from_secs(task.seconds.unsigned_abs())))
-                .map(drop)
-                .boxed_local(),
-            _ if container == PROXY_CONTAINER => {
-                sidecar::run(sandbox, process.terminate).boxed_local()
-            }
-            Some(index) => application::generate_load(sandbox, index)
-                .map(drop)
-                .boxed_local(),
-            _ if class == Some(ContainerClass::Init)
-                || is_batch && class != Some(ContainerClass::Sidecar) =>
-            {
-                sleep(RUNTIME_LATENCY).boxed_local()
-            }
-            _ if registration.is_some() => {
-                application::serve(sandbox, self.workload.clone(), process.terminate).boxed_local()
-            }
-            _ => process.terminate.cancelled_owned().boxed_local(),
-        };
-        self.observe(Some(Report::Started {
-            container: container.clone(),
-            attempt,
-            id: format!("{container}-{attempt}"),
-            at: now(),
-        }));
-        self.containers.spawn_local(async move {
-            let ended = process.kill.run_until_cancelled(as_process(program)).await;
-            let code = ended.and_then(|()| match task {
-                None => Some(0),
-                Some(_) if terminate.is_cancelled() => None,
-                Some(_) => registration?.complete(),
-            });
-            exited(container, attempt, code)
-        });
+    fn adopt<'a>(&'a mut self, state: &'a PodState, _: bool) -> BoxFuture<'a, bool> {
+        let was_ready = matches!(state.runtime.sandbox, SandboxState::Ready { .. });
+        ready(was_ready && self.resources.has_sandbox.get()).boxed()
     }
+
+    fn wait_for_start(
+        &self,
+        container: &str,
+        attempt: u32,
+    ) -> BoxFuture<'static, Option<ContainerState>> {
+        self.resources
+            .wait_for(container, attempt, |it| *it != ContainerState::Creating)
+    }
+
+    fn wait_for_exit(
+        &self,
+        _: &PodState,
+        container: &str,
+        attempt: u32,
+    ) -> BoxFuture<'static, Report> {
+        let exited = self.resources.wait_for(container, attempt, |it| {
+            matches!(it, ContainerState::Exited(_))
+        });
+        let container = container.to_owned();
+        Box::pin(async move {
+            let Some(ContainerState::Exited(exit)) = exited.await else {
+                // Removing a container before its exit is already a violation.
+                return pending().await;
+            };
+            Report::Exited {
+                container,
+                attempt,
+                exit_code: exit.exit_code,
+                signal: exit.signal,
+                oom_killed: false,
+                message: String::new(),
+                at: exit.finished_at,
+            }
+        })
+    }
+
+    fn remove_container(&mut self, container: &str, attempt: u32) {
+        let removed = self
+            .resources
+            .containers
+            .borrow_mut()
+            .remove(&(container.to_owned(), attempt));
+        self.host.require(
+            removed.is_none_or(|it| !it.is_live()),
+            "the agent removes no running container",
+        );
+    }
+
+    fn notify(&mut self, state: &mut PodState, event: PodEvent<'_>) {
+        if let PodEvent::Updated { .. } = event {
+            self.resources.sandbox.pod.replace(state.pod.clone());
+            if portable::pod_failure_end(&state.pod, now()).is_some() {
+                self.resources
+                    .containers
+                    .borrow()
+                    .values()
+                    .for_each(|it| it.kill.cancel());
+            }
+        }
+    }
+
+    fn sync(&mut self, _: &mut PodState, status: &mut PodStatus) -> Option<Timestamp> {
+        if self.resources.node_proxy.borrow().is_some() {
+            status
+                .conditions
+                .get_or_insert_default()
+                .push(PodCondition {
+                    type_: ambient::CONDITION.into(),
+                    status: "True".into(),
+                    ..Default::default()
+                });
+        }
+        None
+    }
+
+    fn clean_up(&mut self) -> BoxFuture<'_, ()> {
+        let resources = &**self.resources;
+        self.host.require(
+            resources.containers.borrow().is_empty(),
+            "a removed pod leaves no container",
+        );
+        self.host.require(
+            !resources.has_sandbox.get(),
+            "a removed pod leaves no sandbox",
+        );
+        self.host.pods.borrow_mut().remove(&resources.uid);
+        self.host.checkpoints(|all| all.remove(&resources.uid));
+        ready(()).boxed()
+    }
+}
+
+impl SimulatedPod {
+    fn start(&self, state: &mut PodState, container: String, attempt: u32) {
+        let mut all = self.resources.containers.borrow_mut();
+        let is_running = all
+            .iter()
+            .any(|(key, it)| key.0 == container && it.is_live());
+        self.host
+            .require(!is_running, "a container never runs twice");
+        self.host.require(
+            self.resources.has_sandbox.get(),
+            "a container starts in a sandbox",
+        );
+        all.insert(
+            (container.clone(), attempt),
+            Container::start(self.resources.sandbox.clone(), container.clone()),
+        );
+        drop(all);
+        state.spawn(self.wait_for_start(&container, attempt).map(move |_| {
+            [Report::Started {
+                id: format!("{container}-{attempt}"),
+                container,
+                attempt,
+                at: now(),
+            }]
+        }));
+    }
+
+    fn signal(&self, state: &PodState, container: String, attempt: u32, signal: &str) {
+        // In Trireme's own suites, no liveness probe or hook fails, so only a terminating pod gets signals (I6).
+        let is_expected =
+            self.host.node.world.job.suite.is_none() || state.runtime.termination.is_some();
+        self.host
+            .require(is_expected, "an agent restart stops no container");
+        match self
+            .resources
+            .containers
+            .borrow()
+            .get(&(container, attempt))
+        {
+            Some(container) if signal == "SIGKILL" => container.kill.cancel(),
+            Some(container) => container.terminate.cancel(),
+            None => {}
+        }
+    }
+}
+
+impl Resources {
+    fn has_live_containers(&self) -> bool {
+        self.containers.borrow().values().any(Container::is_live)
+    }
+
+    fn set_sandbox(&self, exists: bool) {
+        self.has_sandbox.set(exists);
+        let proxy = || {
+            container::spawn_process(sidecar::run(self.sandbox.clone(), CancellationToken::new()))
+        };
+        self.node_proxy
+            .replace((exists && sidecar::is_ambient(&self.sandbox.pod())).then(proxy));
+    }
+
+    fn wait_for(
+        &self,
+        container: &str,
+        attempt: u32,
+        condition: fn(&ContainerState) -> bool,
+    ) -> BoxFuture<'static, Option<ContainerState>> {
+        let state = self
+            .containers
+            .borrow()
+            .get(&(container.to_owned(), attempt))
+            .map(|it| it.state.clone());
+        Box::pin(async move { Some(state?.wait_for(condition).await.ok()?.clone()) })
+    }
+}
+
+fn probe(sandbox: &Sandbox, container: &str) -> ProbeOutcome {
+    let passes = match container {
+        PROXY_CONTAINER => sandbox
+            .proxy
+            .borrow()
+            .upgrade()
+            .is_some_and(|it| it.shared.is_ready()),
+        name => !container::is_main(&sandbox.pod(), name) || sandbox.is_application_listening(),
+    };
+    match passes {
+        true => ProbeOutcome::Success,
+        false => ProbeOutcome::Failure("connection refused".into()),
+    }
+}
+
+async fn mount_volumes(sandbox: Rc<Sandbox>) -> Option<Report> {
+    loop {
+        sleep(RUNTIME_LATENCY).await;
+        let (pod, mirror) = (sandbox.pod(), sandbox.node.world.mirror.as_ref());
+        if pod.metadata.deletion_timestamp.is_some()
+            || mirror.is_none_or(|it| it.borrow().model.can_mount_volumes(&serde_json::json!(pod)))
+        {
+            return Some(Report::VolumesReady);
+        }
+    }
+}
+
+/// Returns how long a hook sleeps. Other hooks take no time.
+fn hook_duration(handler: &LifecycleHandler) -> Duration {
+    let words = handler
+        .exec
+        .iter()
+        .flat_map(|it| it.command.iter().flatten())
+        .flat_map(|it| it.split([' ', ';']));
+    let in_command = words
+        .skip_while(|it| !it.ends_with("sleep"))
+        .nth(1)
+        .and_then(|it| it.parse().ok());
+    Duration::from_secs(
+        handler
+            .sleep
+            .as_ref()
+            .map(|it| it.seconds.unsigned_abs())
+            .or(in_command)
+            .unwrap_or(0),
+    )
 }

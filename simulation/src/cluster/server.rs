@@ -24,7 +24,8 @@ use trireme_server::assembly::{
 };
 use trireme_xds_server::{MeshSource, Registry};
 
-use super::{NODE_GRACE_PERIOD, SERVERS, World, node};
+use super::{NODE_GRACE_PERIOD, SERVERS, World, node, stats, workload};
+use crate::logic::action::node_address;
 use crate::machine::name;
 use crate::server::{self, API_PORT, Server};
 use crate::sim::{self, Exit, TcpListener, TcpStream};
@@ -39,7 +40,7 @@ pub struct Credentials {
     ca: Arc<CertificateAuthority>,
     token_key_pem: String,
     client_tls: rustls::ClientConfig,
-    acceptor: TlsAcceptor,
+    pub acceptor: TlsAcceptor,
 }
 
 /// Returns the servers' addresses, starting with a random one.
@@ -63,12 +64,26 @@ fn dialer(own_host: String) -> Dialer {
     })
 }
 
+/// Connects to the nodes of controller workloads. Other nodes publish no address.
+fn node_dialer() -> Dialer {
+    Arc::new(|address| {
+        Box::pin(async move {
+            let node = workload::NODES
+                .into_iter()
+                .find(|it| address == format!("{}:{}", node_address(it), stats::PORT));
+            let host = node::host(node.ok_or(std::io::ErrorKind::HostUnreachable)?);
+            Ok(Box::new(TcpStream::connect((host, stats::PORT)).await?) as _)
+        })
+    })
+}
+
 impl Credentials {
     pub fn generate() -> Result<Credentials> {
         let serving = rcgen::generate_simple_self_signed(
             (1..=SERVERS)
                 .map(name)
                 .chain([LOOPBACK.into()])
+                .chain(workload::NODES.map(node_address))
                 .collect::<Vec<_>>(),
         )?;
         let key = trireme_identity::private_key(&serving.signing_key.serialize_pem())?;
@@ -136,6 +151,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
             service: heartbeats.clone(),
             shutdown: never.clone(),
         }));
+    (api.node_tls, api.node_dialer) = (Arc::new(tls.clone()), node_dialer());
     (api.add_ons, api.disabled) = (
         true,
         vec![Component::IngressGateway, Component::EgressGateway],

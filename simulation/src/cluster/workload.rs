@@ -3,10 +3,10 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use tokio::time::sleep;
-use trireme_client::{Client, Error, PatchType};
+use trireme_client::{Client, DeleteOptions, Error, PatchType};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::{meta, volumes};
 use trireme_reference_model::cluster::World as Model;
@@ -14,7 +14,7 @@ use trireme_scenario::PlannedFault;
 
 use super::mirror::Mirror;
 use super::{Outage, World, node};
-use crate::logic::action::{CORES, UserAction, key};
+use crate::logic::action::{CORES, UserAction, key, node_address};
 use crate::logic::drive::Workload;
 use crate::scenarios::driver::{self, Driver};
 
@@ -53,6 +53,8 @@ pub async fn run(
     for name in NODES.iter().take(workload.nodes as usize) {
         user.add_node(name, workload.cores).await?;
     }
+    user.wait(1, 0).await?;
+    mirror.borrow_mut().hide_built_in_objects();
     for object in &workload.objects {
         user.create(object.clone()).await?;
     }
@@ -222,19 +224,32 @@ impl User<'_> {
                 }
                 Ok(true)
             }
-            UserAction::SetCpuUsage(..) | UserAction::Approve(_) => {
-                bail!("a whole cluster does not simulate this action")
+            UserAction::SetCpuUsage(app, millicores) => {
+                self.world.cpu_usage.set(app, *millicores);
+                Ok(true)
+            }
+            UserAction::Approve(name) => {
+                let kind = kinds::CERTIFICATE_SIGNING_REQUEST;
+                let patch =
+                    json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
+                send(async || {
+                    self.client
+                        .patch(kind, "", name, "approval", PatchType::Merge, &patch)
+                        .await
+                })
+                .await
             }
         }
     }
 
     async fn add_node(&self, name: &str, cores: &str) -> Result<bool> {
         self.mirror.borrow_mut().model.alive.insert(name.into());
+        let addresses = json!([{"type": "InternalIP", "address": node_address(name)}]);
         let resources = json!({"cpu": cores, "memory": "16Gi", "pods": "110"});
         self.create(json!({
             "apiVersion": "v1", "kind": "Node",
             "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}, "annotations": {volumes::DIRECTORY: "/volumes"}},
-            "status": {"capacity": resources, "allocatable": resources},
+            "status": {"capacity": resources, "allocatable": resources, "addresses": addresses},
         })).await
     }
 
@@ -242,6 +257,11 @@ impl User<'_> {
         let kind = driver::kind_of(&object)?;
         if !kind.is_namespaced() {
             meta::clear_namespace(&mut object);
+        }
+        if kind == *kinds::CERTIFICATE_SIGNING_REQUEST {
+            let request = rcgen::CertificateParams::default()
+                .serialize_request(&rcgen::KeyPair::generate()?)?;
+            object["spec"]["request"] = json!(k8s_openapi::ByteString(request.pem()?.into_bytes()));
         }
         // Admission accepts a priority only with its class.
         if let Some(value) = object["spec"]["priority"].as_i64() {
@@ -275,7 +295,12 @@ impl User<'_> {
     }
 
     async fn delete(&self, kind: &Kind, name: &str) -> Result<bool> {
-        let (key, options) = (key(kind, name), Default::default());
+        // As with kubectl. By default, the API orphans the pods of a ReplicationController.
+        let options = DeleteOptions {
+            propagation_policy: "Background".into(),
+            ..Default::default()
+        };
+        let key = key(kind, name);
         send(async || {
             self.client
                 .delete(kind, &key.namespace, &key.name, &options)

@@ -33,15 +33,19 @@ pub enum UserAction {
 pub const CORES: &str = "8";
 const MEMORY: &str = "16Gi";
 
+/// Derives a node's IP address from the number in its name, so that `n1` gets `192.0.2.1`.
+pub fn node_address(name: &str) -> String {
+    let number = name.trim_start_matches(|it: char| !it.is_ascii_digit());
+    format!("192.0.2.{number}")
+}
+
 pub fn add_node(world: &mut World, name: &str, cores: &str) {
     world.add_node(name, cores, MEMORY);
     let mut node = world
         .get(kinds::NODE, "", name)
         .cloned()
         .unwrap_or_default();
-    // Derive the node's IP address from the number in its name, so that `n1` gets `192.0.2.1`.
-    let number = name.trim_start_matches(|it: char| !it.is_ascii_digit());
-    let address = format!("192.0.2.{number}");
+    let address = node_address(name);
     node["status"]["addresses"] = json!([{"type": "InternalIP", "address": address}]);
     world
         .update_status(kinds::NODE, node)

@@ -13,6 +13,7 @@ use trireme_reference_model::cluster::{Machines, World};
 
 use super::Results;
 use super::action::{CORES, UserAction, add_node};
+use super::drive::{Pause, Workload, invariant};
 
 /// Maximum number of reconciles that may be needed, once the controller sees up-to-date objects, to make all Ingress
 /// statuses correct.
@@ -74,13 +75,7 @@ fn check_statuses(world: &World) -> Result<(), String> {
     }
 }
 
-fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
-    for namespace in ["default", "istio-system", "kube-node-lease"] {
-        world.add_namespace(namespace);
-    }
-    for node in ["n1", "n2", "n3"] {
-        add_node(world, node, CORES);
-    }
+fn actions() -> [UserAction; 8] {
     let gateway = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "istio-ingressgateway", "namespace": "istio-system"},
@@ -90,7 +85,7 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
         "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "metadata": {"name": "foreign"},
         "spec": {"controller": "example.com/ingress"},
     });
-    let actions = [
+    [
         UserAction::Create(gateway),
         UserAction::Create(foreign),
         ingress("shop", None),
@@ -100,8 +95,40 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
         ingress("blog", None),
         UserAction::Delete(kinds::INGRESS, "shop"),
         ingress("shop", None),
-    ];
-    for action in actions {
+    ]
+}
+
+/// Returns the same scenario for a whole cluster, whose leader runs the mesh control plane.
+pub fn statuses(random: &mut ChaCha8Rng) -> Workload {
+    Workload {
+        name: "Ingress statuses",
+        controllers: &[],
+        nodes: 3,
+        cores: CORES,
+        tasks: Vec::new(),
+        objects: Vec::new(),
+        actions: actions()
+            .map(|it| (it, Pause::seconds(random.random_range(0..=5))))
+            .into(),
+        convergence_s: 20,
+        late_writes: true,
+        invariant: invariant(|_| Ok(())),
+        final_state: Box::new(|world| {
+            check_statuses(world).map(|()| "all statuses are correct".into())
+        }),
+        cleanup: Vec::new(),
+        cleaned_kinds: Vec::new(),
+    }
+}
+
+fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
+    for namespace in ["default", "istio-system", "kube-node-lease"] {
+        world.add_namespace(namespace);
+    }
+    for node in ["n1", "n2", "n3"] {
+        add_node(world, node, CORES);
+    }
+    for action in actions() {
         action.perform(world)?;
         for _ in 0..random.random_range(0..=30) {
             world.step();

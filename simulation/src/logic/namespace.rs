@@ -2,6 +2,7 @@
 //! ServiceAccounts and their tokens, ClusterRole aggregation, ephemeral volumes, namespace deletion, CRD name
 //! conflicts, and the expiry of old objects.
 
+use jiff::{SignedDuration, Timestamp};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
@@ -12,8 +13,6 @@ use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// Time at which the test Event expires: 2030-01-01T01:30:00Z.
-const EVENT_EXPIRY_S: i64 = 1_893_461_400;
 
 fn service(name: &str, spec: &Value) -> Value {
     let mut service = json!({
@@ -259,24 +258,30 @@ pub fn resources(random: &mut ChaCha8Rng) -> Workload {
     }
 }
 
+pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
+    expiring_from(random, World::new(0).now)
+}
+
 /// Returns a workload with objects that expire after an hour:
 ///
 /// - an Event, which expires an hour after its second occurrence
 /// - a CertificateSigningRequest, which is signed before it expires
 /// - a bootstrap token and its signature
-pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
+pub fn expiring_from(random: &mut ChaCha8Rng, start: Timestamp) -> Workload {
+    let after = move |minutes| start + SignedDuration::from_mins(minutes);
+    let [first, second, token_expiry] = [0, 30, 60].map(|it| meta::timestamp(after(it)));
     let event = json!({
         "apiVersion": "v1", "kind": "Event", "metadata": {"name": "old", "namespace": "default"},
         "involvedObject": {"kind": "Pod", "namespace": "default", "name": "web"},
         "reason": "Killing", "message": "Stopping container main", "type": "Normal", "count": 1,
-        "firstTimestamp": "2030-01-01T00:00:00Z", "lastTimestamp": "2030-01-01T00:00:00Z",
+        "firstTimestamp": first, "lastTimestamp": first,
     });
     let token = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "bootstrap.kubernetes.io/token",
         "metadata": {"name": "bootstrap-token-abcdef", "namespace": "kube-system"},
         "stringData": {
             "token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-signing": "true",
-            "expiration": "2030-01-01T01:00:00Z",
+            "expiration": token_expiry,
         },
     });
     let signed = json!({
@@ -289,7 +294,7 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
             "request": "YQ==", "signerName": "kubernetes.io/kube-apiserver-client", "usages": ["client auth"],
         },
     });
-    let again = json!({"count": 2, "lastTimestamp": "2030-01-01T00:30:00Z"});
+    let again = json!({"count": 2, "lastTimestamp": second});
     let until = Pause {
         steps: random.random_range(0..=10),
         seconds: 5_300,
@@ -308,15 +313,15 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
         tasks: Vec::new(),
         objects: vec![event, token, signed, request],
         // The second action records another occurrence of the Event, which postpones its expiry. The Event must then
-        // exist until 01:30 in simulated time (`EVENT_EXPIRY_S`).
+        // exist for 90 minutes.
         actions: vec![
             (UserAction::Approve("eve"), Pause::steps(until.steps)),
             (UserAction::Patch(kinds::EVENT, "old", again), until),
         ],
         convergence_s: 200,
         late_writes: true,
-        invariant: invariant(|world| {
-            let is_due = world.now.as_second() >= EVENT_EXPIRY_S;
+        invariant: invariant(move |world| {
+            let is_due = world.now >= after(90);
             match is_due || world.get(kinds::EVENT, "default", "old").is_some() {
                 true => Ok(()),
                 false => Err(format!("the Event was deleted too early, at {}", world.now)),

@@ -47,7 +47,7 @@ pub(crate) enum MirrorEvent {
 
 /// A created pod sandbox with its network namespace and IP addresses.
 #[derive(Clone, Debug)]
-pub(crate) struct Sandboxed {
+pub struct Sandboxed {
     pub sandbox: Arc<PodSandbox>,
     /// Path of the pod's network namespace, or `None` for a `hostNetwork` pod.
     pub netns: Option<PathBuf>,

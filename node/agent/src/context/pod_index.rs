@@ -43,6 +43,13 @@ impl PodIndex {
         self.handles().get(uid).cloned()
     }
 
+    pub async fn send(&self, uid: &str, message: PodMessage) {
+        if let Some(handle) = self.get(uid) {
+            // Sending fails only if the worker has just exited.
+            let _ = handle.mailbox.send(message).await;
+        }
+    }
+
     pub fn all(&self) -> Vec<PodHandle> {
         self.handles().values().cloned().collect()
     }

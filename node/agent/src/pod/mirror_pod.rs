@@ -11,8 +11,8 @@ use trireme_client::{Client, DeleteOptions, PatchType};
 use trireme_model::typed::Written;
 use trireme_model::{kinds, meta, mirror_pod};
 
-use crate::context::NodeContext;
 use crate::context::mailbox::MirrorEvent;
+use crate::pod::WorkerContext;
 use crate::pod::status::{INITIAL_BACKOFF, MAX_BACKOFF, revision, status_patch};
 
 /// Maintains one static pod's mirror pod until this value is dropped.
@@ -29,7 +29,7 @@ impl Drop for Mirror {
 }
 
 impl Mirror {
-    pub fn start(context: Arc<NodeContext>, pod: &Pod) -> Mirror {
+    pub fn start(context: Arc<WorkerContext>, pod: &Pod) -> Mirror {
         let (desired, statuses) = watch::channel(None);
         let (event, events) = watch::channel(None);
         let pod = pod.write().unwrap_or_else(|error| {
@@ -65,7 +65,7 @@ impl Mirror {
 }
 
 struct MirrorSyncer {
-    context: Arc<NodeContext>,
+    context: Arc<WorkerContext>,
     /// The static pod as defined in its manifest.
     pod: Value,
     /// The latest known mirror pod.
@@ -176,7 +176,7 @@ impl MirrorSyncer {
         let hash = meta::annotation(&object, mirror_pod::HASH).unwrap_or_default();
         let hash = hash.to_owned();
         meta::set_annotation(&mut object, mirror_pod::MIRROR, &hash);
-        let owner = json!({"apiVersion": "v1", "kind": "Node", "name": self.context.config.name,
+        let owner = json!({"apiVersion": "v1", "kind": "Node", "name": self.context.name,
             "uid": uid, "controller": true});
         meta::set_owner_references(&mut object, vec![owner]);
         let (namespace, name) = (meta::namespace(&self.pod), meta::name(&self.pod));
@@ -217,7 +217,7 @@ async fn remove(client: &Client, object: &Value) -> Result<(), String> {
 }
 
 /// Deletes the mirror pod of a removed static pod, retrying until it succeeds.
-pub(crate) async fn remove_with_retry(context: Arc<NodeContext>, object: Arc<Value>) {
+pub(crate) async fn remove_with_retry(context: Arc<WorkerContext>, object: Arc<Value>) {
     let mut backoff: Duration = INITIAL_BACKOFF;
     while let Err(error) = remove(&context.client, &object).await {
         tracing::debug!(

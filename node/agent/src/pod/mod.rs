@@ -1,23 +1,24 @@
-//! The pod lifecycle: the dispatcher watches the pods bound to this node and runs one worker for each.
+//! The pod lifecycle: the dispatcher watches the pods bound to this node and runs one worker for each. Both reach the
+//! machine only through `backend`.
 
 mod adopt;
+pub(crate) mod backend;
 mod container;
 pub(crate) mod dispatcher;
 mod environment;
-mod execute;
 mod hosts;
-mod manifests;
+pub(crate) mod linux;
+pub(crate) mod manifests;
 mod mirror_pod;
 pub(crate) mod probe;
 mod resize;
 pub(crate) mod running_containers;
-mod signal;
-mod start;
 mod static_pods;
 mod status;
 mod worker;
 
 use crate::context::NodeContext;
+use crate::context::events::EventRecorder;
 use crate::context::object_cache::ObjectCache;
 use crate::context::pod_index::PodIndex;
 use crate::context::token::Tokens;
@@ -28,14 +29,48 @@ use crate::mesh::ambient::Ambient;
 use crate::network::NodeNetwork;
 use crate::security::userns::UserNamespaces;
 use crate::volumes::VolumeManager;
-pub use execute::delete_object;
-pub use status::StatusWriter;
+use k8s_openapi::api::core::v1::Node;
 use std::sync::Arc;
-use tokio::sync::{Mutex, Notify, Semaphore};
+use tokio::sync::{Mutex, Notify, Semaphore, watch};
+use trireme_client::Client;
 use trireme_container::Runtime;
 pub use worker::pod_failure_end;
 
-/// The subsystems that pod workers drive, and the state that the workers share.
+/// What the dispatcher and the workers share.
+pub(crate) struct WorkerContext {
+    /// The node's name.
+    pub name: String,
+    pub client: Client,
+    pub events: EventRecorder,
+    pub node: watch::Receiver<Option<Arc<Node>>>,
+    pub pods: Arc<PodIndex>,
+    /// Held while node resources are allocated to a pod, by admission or by a resize.
+    pub allocation_lock: Mutex<()>,
+    /// Signalled when a pod requests a resize or releases resources.
+    pub allocation_changed: Notify,
+}
+
+impl WorkerContext {
+    pub fn new(
+        name: String,
+        client: Client,
+        events: EventRecorder,
+        node: watch::Receiver<Option<Arc<Node>>>,
+        pods: Arc<PodIndex>,
+    ) -> Arc<WorkerContext> {
+        Arc::new(WorkerContext {
+            name,
+            client,
+            events,
+            node,
+            pods,
+            allocation_lock: Mutex::default(),
+            allocation_changed: Notify::new(),
+        })
+    }
+}
+
+/// The subsystems of this machine that pods use.
 pub(crate) struct PodManager {
     pub context: Arc<NodeContext>,
     pub pods: Arc<PodIndex>,
@@ -51,10 +86,6 @@ pub(crate) struct PodManager {
     pub users: UserNamespaces,
     /// Limits the number of concurrent container starts.
     pub starts: Semaphore,
-    /// Held while node resources are allocated to a pod, by admission or by a resize.
-    pub allocation_lock: Mutex<()>,
-    /// Signalled when a pod requests a resize or releases resources.
-    pub allocation_changed: Notify,
     /// Signalled when a pod with the fault of a chaos experiment changes.
     pub has_faults: Notify,
 }

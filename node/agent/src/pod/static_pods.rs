@@ -9,11 +9,11 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::Value;
 use trireme_model::meta;
-use trireme_node_lifecycle::{PodRuntime, manifest};
+use trireme_node_lifecycle::manifest;
 
 use crate::context::mailbox::{MirrorEvent, PodMessage};
+use crate::pod::backend::later;
 use crate::pod::dispatcher::Dispatcher;
-use crate::pod::execute::later;
 use crate::pod::manifests::ManifestEvent;
 use crate::pod::mirror_pod;
 
@@ -41,7 +41,7 @@ fn name_of(pod: &Pod) -> Name {
 impl Dispatcher {
     /// Returns the UID of the static pod with this name.
     fn find_static(&self, name: &Name) -> Option<String> {
-        let all = self.manager.pods.all().into_iter();
+        let all = self.context.pods.all().into_iter();
         let mut pods = all.map(|handle| handle.snapshot.borrow().pod.clone());
         let found = pods.find(|pod| manifest::is_static(pod) && name_of(pod) == *name);
         found.and_then(|pod| pod.metadata.uid.clone())
@@ -57,7 +57,7 @@ impl Dispatcher {
             }
             ManifestEvent::Listed(uids) => {
                 self.statics.is_listed = true;
-                for handle in self.manager.pods.all() {
+                for handle in self.context.pods.all() {
                     let pod = handle.snapshot.borrow().pod.clone();
                     let uid = pod.metadata.uid.clone().unwrap_or_default();
                     if manifest::is_static(&pod) && !uids.contains(&uid) {
@@ -74,7 +74,7 @@ impl Dispatcher {
         let Some(running) = self.find_static(&name) else {
             return self.start_static(pod).await;
         };
-        let handle = self.manager.pods.get(&running);
+        let handle = self.context.pods.get(&running);
         let existing = handle.map(|handle| handle.snapshot.borrow().pod.clone());
         let unchanged = existing.filter(|existing| {
             existing.metadata.uid == pod.metadata.uid
@@ -89,12 +89,10 @@ impl Dispatcher {
     }
 
     async fn start_static(&mut self, pod: Pod) {
-        let now = trireme_client::now();
-        let mut runtime =
-            PodRuntime::new(&self.manager.context.config.internal_ip.to_string(), now);
+        let mut runtime = self.new_runtime();
         // Static pods skip the admission check for free node resources, because they take precedence over the other
         // pods on the node.
-        if let Err(outcome) = self.check_security(&pod) {
+        if let Err(outcome) = self.backend.check_security(&pod) {
             self.reject(&pod, &mut runtime, outcome);
         }
         let mirror = self.statics.mirrors.get(&name_of(&pod)).cloned();
@@ -108,7 +106,7 @@ impl Dispatcher {
 
     /// Terminates a static pod whose manifest was removed, as a graceful deletion would.
     async fn terminate_static(&mut self, uid: &str) {
-        let Some(handle) = self.manager.pods.get(uid) else {
+        let Some(handle) = self.context.pods.get(uid) else {
             return;
         };
         let mut pod = Pod::clone(&handle.snapshot.borrow().pod);
@@ -191,7 +189,7 @@ impl Dispatcher {
             }
             // Reap finished background tasks.
             while self.background.try_join_next().is_some() {}
-            let (context, shutdown) = (self.manager.context.clone(), self.shutdown.clone());
+            let (context, shutdown) = (self.context.clone(), self.shutdown.clone());
             self.background.spawn(async move {
                 tokio::select! {
                     () = mirror_pod::remove_with_retry(context, object) => {}

@@ -42,7 +42,7 @@ const NODE_OWNED_FIELDS: &[&str] = &[
 type VersionedStatus = (u64, Arc<PodStatus>);
 
 /// Writes one pod's status.
-pub struct StatusWriter {
+pub(crate) struct StatusWriter {
     desired: watch::Sender<VersionedStatus>,
     written: watch::Receiver<u64>,
     base: watch::Sender<Arc<Pod>>,

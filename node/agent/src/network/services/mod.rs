@@ -6,7 +6,7 @@ pub(crate) mod health_check;
 mod host_listeners;
 pub(crate) mod host_port;
 mod rule_cache;
-mod topology;
+pub(crate) mod topology;
 mod trigger_times;
 
 use crate::context::metrics;
@@ -47,7 +47,7 @@ type Key = (String, String);
 
 /// A snapshot of all Services and their EndpointSlices.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Services {
+pub struct Services {
     pub services: BTreeMap<Key, Arc<Service>>,
     /// The EndpointSlices of each Service, keyed by the Service's namespace and name. The inner map is keyed by
     /// EndpointSlice name.
@@ -69,7 +69,7 @@ impl Services {
         self.services_listed
     }
 
-    pub(crate) fn apply_service_change(&mut self, change: Change) -> bool {
+    pub fn apply_service_change(&mut self, change: Change) -> bool {
         match change {
             Change::Upsert(object) => {
                 let key = key(&object);
@@ -89,7 +89,7 @@ impl Services {
         }
     }
 
-    pub(crate) fn apply_slice_change(&mut self, change: Change) -> bool {
+    pub fn apply_slice_change(&mut self, change: Change) -> bool {
         match change {
             Change::Upsert(object) => {
                 let (namespace, name) = key(&object);

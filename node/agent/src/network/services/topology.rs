@@ -11,14 +11,14 @@ use trireme_network::{Address, Endpoint};
 
 /// This node's name and zone.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct NodeTopology<'a> {
+pub struct NodeTopology<'a> {
     pub node: &'a str,
     pub zone: Option<&'a str>,
 }
 
 /// The selected endpoints of one Service port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SelectedEndpoints<A> {
+pub struct SelectedEndpoints<A> {
     /// The endpoints that receive traffic under the `Cluster` traffic policy.
     pub cluster_wide: Vec<Endpoint<A>>,
     /// The endpoints on this node that the `Local` traffic policy uses and that are not already in `cluster_wide`.
@@ -45,7 +45,7 @@ fn health(endpoint: &discovery::Endpoint) -> Option<Health> {
 
 type EndpointMap<'a, A> = BTreeMap<Endpoint<A>, (Health, Option<&'a EndpointHints>)>;
 
-pub(super) fn select_endpoints<A: Address>(
+pub fn select_endpoints<A: Address>(
     services: &Services,
     key: &Key,
     port: &ServicePort,

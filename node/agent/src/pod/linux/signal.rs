@@ -1,7 +1,7 @@
 //! Sends stop signals to containers.
 
+use super::execute::Context;
 use crate::host::container_id::container_id;
-use crate::pod::execute::Context;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Container;
 use std::time::Duration;

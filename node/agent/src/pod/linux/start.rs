@@ -1,20 +1,20 @@
 //! Starts containers: ensures their images, creates them in the runtime, and watches for their exit.
 
-use crate::context::mailbox::PodMessage;
+use super::LinuxPod;
+use super::execute::Context;
 use crate::context::metrics;
 use crate::devices::{cdi, dra};
 use crate::host::container_id::container_id;
 use crate::network::services;
+use crate::pod::backend::{PodState, lost};
 use crate::pod::container;
 use crate::pod::environment::Sources;
-use crate::pod::execute::Context;
-use crate::pod::worker::Worker;
 use crate::{images, volumes};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, LinuxContainerUser};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use trireme_container::{ContainerError, Exit};
+use trireme_container::{ContainerError, ContainerState, Exit, Runtime};
 use trireme_image::Image;
 use trireme_node_lifecycle::{
     EventRecord, EventType, ImageOutcome, Report, StartFailure, manifest,
@@ -29,6 +29,10 @@ const MESSAGE_MAX_BYTES: u64 = 4096;
 /// `FallbackToLogsOnError` policy. The values match the kubelet.
 const LOG_TAIL_MAX_BYTES: u64 = 2048;
 const LOG_TAIL_MAX_LINES: usize = 80;
+/// Interval for polling the state of a container that the previous agent process was still starting. Polling stops
+/// after `MAX_POLLS` intervals, which equals the runtime's start timeout.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLLS: u32 = 3000;
 
 /// Ensures that a container's image and the images of its image volumes are present.
 pub(crate) async fn ensure_image(
@@ -266,35 +270,43 @@ fn prepare_files(log: &Path, termination_message: &Path) -> std::io::Result<()> 
     std::fs::set_permissions(termination_message, std::fs::Permissions::from_mode(0o666))
 }
 
-/// Returns an exit report for a container whose real exit was not observed.
-pub(crate) fn lost(container: &str, attempt: u32, message: String) -> Report {
-    Report::Exited {
-        container: container.to_owned(),
-        attempt,
-        exit_code: 137,
-        signal: None,
-        oom_killed: false,
-        message,
-        at: trireme_client::now(),
+/// Waits for a container start that was in progress when the previous agent stopped. The shim completes the start
+/// without the agent.
+pub(crate) async fn wait_for_start(runtime: Runtime, id: String) -> Option<ContainerState> {
+    for _ in 0..MAX_POLLS {
+        match runtime.status(&id).ok().flatten().map(|it| it.state) {
+            Some(ContainerState::Creating) => tokio::time::sleep(POLL_INTERVAL).await,
+            Some(state) => return Some(state),
+            None => break,
+        }
     }
+    if let Err(error) = runtime.delete(&id).await {
+        tracing::warn!(id, %error, "failed to remove a container whose start did not complete");
+    }
+    None
 }
 
-/// Spawns a task that reports the container's exit. The task lives as long as the container, which may be years, so it
+/// Waits for the container's exit. The future lives as long as the container, which may be years, so it
 /// keeps only names and paths in memory.
-pub(crate) fn watch_exit(worker: &mut Worker, container: &str, attempt: u32) {
-    let policy = worker
+pub(crate) fn wait_for_exit(
+    backend: &LinuxPod,
+    state: &PodState,
+    container: &str,
+    attempt: u32,
+) -> impl Future<Output = Report> + use<> {
+    let policy = state
         .container(container)
         .and_then(|spec| spec.termination_message_policy);
     let termination = TerminationMessage {
-        file: worker.directory.termination_log(container, attempt),
+        file: backend.directory.termination_log(container, attempt),
         log: (policy.as_deref() == Some("FallbackToLogsOnError"))
-            .then(|| worker.directory.log(container, attempt)),
+            .then(|| backend.directory.log(container, attempt)),
     };
-    let id = container_id(&worker.uid, container, attempt);
-    let (runtime, sender) = (worker.manager.runtime.clone(), worker.sender.clone());
+    let id = container_id(&state.uid, container, attempt);
+    let runtime = backend.manager.runtime.clone();
     let container = container.to_owned();
-    worker.tasks.spawn(async move {
-        let report = match runtime.wait(&id).await {
+    async move {
+        match runtime.wait(&id).await {
             Ok(exit) => Report::Exited {
                 message: termination.read(&exit),
                 container,
@@ -305,10 +317,8 @@ pub(crate) fn watch_exit(worker: &mut Worker, container: &str, attempt: u32) {
                 at: exit.finished_at,
             },
             Err(error) => lost(&container, attempt, error.to_string()),
-        };
-        // Sending fails only if the worker has exited at agent shutdown.
-        let _ = sender.send(PodMessage::report(report)).await;
-    });
+        }
+    }
 }
 
 /// The sources of a container's termination message.

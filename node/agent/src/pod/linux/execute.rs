@@ -1,6 +1,7 @@
 //! Executes the actions that were planned for a pod, such as preparing volumes or starting a container. Each action
 //! runs in its own task and reports its result to the pod's worker.
 
+use super::{LinuxPod, resize, signal, start};
 use crate::context::downward_api::DownwardValues;
 use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::context::metrics;
@@ -10,38 +11,30 @@ use crate::host::container_id::container_id;
 use crate::host::huge_pages;
 use crate::host::{machine, pod_logs};
 use crate::mesh::{ambient, intercept};
+use crate::pod::backend::PodState;
 use crate::pod::probe::{self, Target};
-use crate::pod::worker::Worker;
-use crate::pod::{PodManager, container, hosts, resize, signal, start};
+use crate::pod::{PodManager, container, hosts};
 use crate::security::runtime_class;
 use crate::volumes;
-use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use trireme_client::DeleteOptions;
 use trireme_container::{Limits, SandboxSpec};
-use trireme_model::kinds;
 use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure, manifest};
 
 /// Delay before retrying a failed sandbox removal.
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) fn later(at: Timestamp, wait: SignedDuration) -> Timestamp {
-    at.checked_add(wait).unwrap_or(Timestamp::MAX)
-}
-
 /// Returns the downward API values that are not in the Pod object.
-pub(crate) fn downward_values(worker: &Worker) -> DownwardValues {
-    let manager = &worker.manager;
+pub(crate) fn downward_values(manager: &PodManager, state: &PodState) -> DownwardValues {
     DownwardValues {
         node_name: manager.context.config.name.clone(),
         host_ip: manager.context.config.internal_ip.to_string(),
         second_host_ip: manager.network.addresses().second.map(|ip| ip.to_string()),
-        pod_ip: worker.runtime.ip.clone().unwrap_or_default(),
-        second_pod_ip: worker.runtime.second_ip.clone(),
+        pod_ip: state.runtime.ip.clone().unwrap_or_default(),
+        second_pod_ip: state.runtime.second_ip.clone(),
         node_cpu_milli: manager.context.node_cpu_milli(),
         node_memory_bytes: manager.context.node_memory_bytes(),
         node_storage_bytes: manager.context.node_storage_bytes(),
@@ -63,15 +56,15 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub fn of(worker: &Worker) -> Context {
+    pub fn of(backend: &LinuxPod, state: &PodState) -> Context {
         Context {
-            manager: worker.manager.clone(),
-            pod: worker.allocated_pod.clone(),
-            uid: worker.uid.clone(),
-            directory: worker.directory.clone(),
-            sender: worker.sender.clone(),
-            downward_values: downward_values(worker),
-            sandbox: worker.sandbox.clone(),
+            manager: backend.manager.clone(),
+            pod: state.allocated_pod.clone(),
+            uid: state.uid.clone(),
+            directory: backend.directory.clone(),
+            sender: state.sender.clone(),
+            downward_values: downward_values(&backend.manager, state),
+            sandbox: backend.sandbox.clone(),
         }
     }
 
@@ -87,11 +80,11 @@ impl Context {
 }
 
 /// Starts one of the actions that were planned for the pod, such as allocating devices or preparing volumes.
-pub(crate) fn start_action(worker: &mut Worker, action: Action) {
-    let context = Context::of(worker);
+pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action: Action) {
+    let context = Context::of(backend, state);
     match action {
         Action::AllocateDevices => {
-            worker.tasks.spawn(async move {
+            state.tasks.spawn(async move {
                 let devices = &context.manager.device_manager.devices;
                 match devices.allocate(&context.pod, &context.directory).await {
                     Ok(health) => {
@@ -114,19 +107,19 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
             devices.release(&context.uid, &context.directory);
         }
         Action::PrepareVolumes => {
-            worker.tasks.spawn(async move {
+            state.tasks.spawn(async move {
                 context.report(prepare_volumes(&context).await).await;
             });
         }
         Action::RemoveVolumes => {
-            worker.tasks.spawn(async move {
+            state.tasks.spawn(async move {
                 let pod = Some(&*context.pod);
                 volumes::tear_down(&context.manager.volumes, pod, &context.directory).await;
                 context.report(Report::VolumesRemoved).await;
             });
         }
         Action::CreateSandbox => {
-            worker.tasks.spawn(async move {
+            state.tasks.spawn(async move {
                 match metrics::time("run_podsandbox", create_sandbox(&context)).await {
                     Ok(sandboxed) => {
                         let _ = context
@@ -139,8 +132,8 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
             });
         }
         Action::RemoveSandbox => {
-            let removals = std::mem::take(&mut worker.removals);
-            worker.tasks.spawn(async move {
+            let removals = std::mem::take(&mut backend.removals);
+            state.tasks.spawn(async move {
                 for removal in removals {
                     let _ = removal.await;
                 }
@@ -160,10 +153,10 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
             image,
             policy,
         } => {
-            let Some(spec) = worker.container(&container) else {
+            let Some(spec) = state.container(&container) else {
                 return;
             };
-            worker.tasks.spawn(async move {
+            state.tasks.spawn(async move {
                 let outcome = start::ensure_image(&context, &spec, &image, &policy).await;
                 context
                     .report(Report::Image {
@@ -177,12 +170,12 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
         Action::Start {
             container, attempt, ..
         } => {
-            let Some(spec) = worker.container(&container) else {
+            let Some(spec) = state.container(&container) else {
                 return;
             };
-            worker.directory.prune(&container, attempt);
-            pod_logs::publish(&worker.directory, &worker.pod, &container, attempt);
-            worker.tasks.spawn(async move {
+            backend.directory.prune(&container, attempt);
+            pod_logs::publish(&backend.directory, &state.pod, &container, attempt);
+            state.tasks.spawn(async move {
                 let intercepted = ambient::wait_until_intercepted(
                     &context.manager.ambient,
                     &context.pod,
@@ -210,10 +203,10 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
             handler,
             timeout_s,
         } => {
-            let Some(spec) = worker.container(&container) else {
+            let Some(spec) = state.container(&container) else {
                 return;
             };
-            worker.tasks.spawn(async move {
+            state.tasks.spawn(async move {
                 let id = container_id(&context.uid, &container, attempt);
                 let target = Target {
                     runtime: &context.manager.runtime,
@@ -246,10 +239,10 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
             attempt,
             kind,
         } => {
-            let Some(spec) = worker.container(&container) else {
+            let Some(spec) = state.container(&container) else {
                 return;
             };
-            worker.tasks.spawn(async move {
+            state.tasks.spawn(async move {
                 let probe_spec = match kind {
                     ProbeKind::Startup => spec.startup_probe.clone(),
                     ProbeKind::Liveness => spec.liveness_probe.clone(),
@@ -281,13 +274,13 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
             signal: name,
             ..
         } => {
-            let spec = worker.container(&container);
-            worker.tasks.spawn(async move {
+            let spec = state.container(&container);
+            state.tasks.spawn(async move {
                 signal::send(&context, spec.as_ref(), &container, attempt, &name).await;
             });
         }
         Action::Resize { containers, last } => {
-            worker.tasks.spawn(async move {
+            state.tasks.spawn(async move {
                 let result = resize::apply_resize(context.clone(), containers, last).await;
                 context.report(Report::Resized(Box::new(result))).await;
             });
@@ -446,24 +439,4 @@ pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<()
     }
     manager.network.release(uid);
     Ok(())
-}
-
-/// Deletes the Pod object. Returns `None` if the object still exists because it has finalizers.
-pub async fn delete_object(client: &trireme_client::Client, pod: &Pod) -> Option<Report> {
-    let options = DeleteOptions {
-        grace_period_seconds: Some(0),
-        uid: pod.metadata.uid.clone().unwrap_or_default(),
-        ..DeleteOptions::default()
-    };
-    let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-    let name = pod.metadata.name.clone().unwrap_or_default();
-    match client.delete(kinds::POD, &namespace, &name, &options).await {
-        Ok(deletion) if deletion.deleted => Some(Report::Deleted),
-        Ok(_) => None,
-        Err(error) if error.is_not_found() || error.is_conflict() => Some(Report::Deleted),
-        Err(error) => {
-            tracing::warn!(namespace, pod = name, %error, "failed to delete a Pod object");
-            Some(Report::DeleteFailed)
-        }
-    }
 }

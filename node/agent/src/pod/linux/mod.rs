@@ -1,0 +1,245 @@
+//! The pod backend for a real machine: libcontainer, network namespaces, mounts and the pod's directory.
+
+mod execute;
+pub(crate) mod node;
+mod resize;
+mod signal;
+mod start;
+pub(crate) mod volume_refresh;
+
+use crate::context::mailbox::Sandboxed;
+use crate::context::object_cache;
+use crate::host::checkpoint::PodDirectory;
+use crate::host::container_id::container_id;
+use crate::host::pod_logs;
+use crate::mesh::ambient::{self, Membership, WorkerState};
+use crate::network::ipv6;
+use crate::network::services::host_port::PodPorts;
+use crate::pod::PodManager;
+use crate::pod::backend::{PodBackend, PodEvent, PodState};
+use crate::volumes;
+use futures_util::future::BoxFuture;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use tokio::task::JoinHandle;
+use trireme_chaos::Fault;
+use trireme_container::{ContainerState, PodSandbox};
+use trireme_node_lifecycle::{Action, Instance, PodRuntime, Report, SandboxState};
+use volume_refresh::VolumeRefresh;
+
+pub(crate) struct LinuxPod {
+    manager: Arc<PodManager>,
+    directory: PodDirectory,
+    sandbox: Option<Sandboxed>,
+    /// The sandbox that the previous agent process left, until it is adopted.
+    recovered_sandbox: Option<Arc<PodSandbox>>,
+    /// Set while the pod is enrolled, or being enrolled, in the ambient mesh.
+    membership: Option<Membership>,
+    /// Containers that are being removed from the runtime.
+    removals: Vec<JoinHandle<()>>,
+    refresh: VolumeRefresh,
+}
+
+impl PodBackend for LinuxPod {
+    fn save_pod(&mut self, pod: &Pod) -> io::Result<()> {
+        self.directory.save_pod(pod)
+    }
+
+    fn save_runtime(&mut self, runtime: &PodRuntime) -> io::Result<()> {
+        self.directory.save_runtime(runtime)
+    }
+
+    fn execute(&mut self, state: &mut PodState, action: Action) {
+        execute::start_action(self, state, action);
+    }
+
+    fn adopt<'a>(
+        &'a mut self,
+        state: &'a PodState,
+        has_live_containers: bool,
+    ) -> BoxFuture<'a, bool> {
+        volumes::csi::expand::watch_claims(&self.manager.volumes, &state.pod);
+        for (name, record) in &state.runtime.containers {
+            if let Instance::Starting { attempt } | Instance::Running { attempt, .. } =
+                record.instance
+            {
+                pod_logs::publish(&self.directory, &state.pod, name, attempt);
+            }
+        }
+        // The cache of service account tokens does not survive an agent restart.
+        self.refresh.due_at = Some(trireme_client::now());
+        Box::pin(async move {
+            let SandboxState::Ready { ip } = &state.runtime.sandbox else {
+                return false;
+            };
+            let sandbox = self.intact_sandbox(state, ip).await;
+            self.set_sandbox(state, sandbox);
+            if self.sandbox.is_none()
+                && !has_live_containers
+                && let Err(error) = execute::remove_sandbox(&self.manager, &state.uid).await
+            {
+                tracing::warn!(
+                    uid = state.uid,
+                    error,
+                    "failed to clean up a leftover pod sandbox"
+                );
+            }
+            self.sandbox.is_some()
+        })
+    }
+
+    fn wait_for_start(
+        &self,
+        container: &str,
+        attempt: u32,
+    ) -> BoxFuture<'static, Option<ContainerState>> {
+        let id = container_id(self.directory.uid(), container, attempt);
+        Box::pin(start::wait_for_start(self.manager.runtime.clone(), id))
+    }
+
+    fn wait_for_exit(
+        &self,
+        state: &PodState,
+        container: &str,
+        attempt: u32,
+    ) -> BoxFuture<'static, Report> {
+        Box::pin(start::wait_for_exit(self, state, container, attempt))
+    }
+
+    fn remove_container(&mut self, container: &str, attempt: u32) {
+        let id = container_id(self.directory.uid(), container, attempt);
+        let runtime = self.manager.runtime.clone();
+        self.removals.retain(|removal| !removal.is_finished());
+        self.removals.push(tokio::spawn(async move {
+            if let Err(error) = runtime.delete(&id).await {
+                tracing::warn!(id, %error, "failed to remove an exited container");
+            }
+        }));
+    }
+
+    fn notify(&mut self, state: &mut PodState, event: PodEvent<'_>) {
+        match event {
+            PodEvent::Updated { previous } => {
+                if previous.spec != state.pod.spec {
+                    self.watch_references(&state.pod);
+                }
+                let (old, new) = (&previous.metadata, &state.pod.metadata);
+                if old.labels != new.labels || old.annotations != new.annotations {
+                    if self.sandbox.is_some() {
+                        self.update_network_policies(state);
+                    }
+                    self.refresh_volumes(state);
+                }
+            }
+            PodEvent::VolumeSourceChanged => self.refresh_volumes(state),
+            PodEvent::VolumesRefreshed(result) => self.finish_refresh(state, result),
+            PodEvent::SandboxChanged(sandbox) => self.set_sandbox(state, sandbox),
+            PodEvent::Published => {
+                let annotations = state.pod.metadata.annotations.as_ref();
+                if !Fault::active(annotations, trireme_client::now()).is_empty() {
+                    self.manager.has_faults.notify_one();
+                }
+            }
+        }
+    }
+
+    fn sync(&mut self, state: &mut PodState, status: &mut PodStatus) -> Option<Timestamp> {
+        self.sync_mesh_membership(state);
+        if let Some(condition) = self.manager.ambient.condition(&state.uid) {
+            status.conditions.get_or_insert_default().push(condition);
+        }
+        self.refresh_volumes_if_due(state)
+    }
+
+    fn clean_up(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            for removal in self.removals.drain(..) {
+                let _ = removal.await;
+            }
+            let (manager, uid) = (&self.manager, self.directory.uid());
+            manager.references.set_references(uid, &BTreeSet::new());
+            manager.tokens.remove_pod(uid);
+            manager.users.release(uid);
+            manager.ambient.release(uid);
+            manager.network.policies.set_pod(uid, None);
+            let directory = self.directory.clone();
+            let remove = move || volumes::remove(&directory).and_then(|()| directory.remove());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
+                tracing::warn!(uid, %error, "failed to remove a pod directory");
+            }
+        })
+    }
+}
+
+impl LinuxPod {
+    fn watch_references(&self, pod: &Pod) {
+        let references = object_cache::references(pod);
+        self.manager
+            .references
+            .set_references(self.directory.uid(), &references);
+    }
+
+    /// Returns the recovered sandbox if its namespaces and its network still exist.
+    async fn intact_sandbox(&mut self, state: &PodState, ip: &str) -> Option<Sandboxed> {
+        let sandbox = self.recovered_sandbox.take().filter(|it| it.is_intact())?;
+        let mut netns = None;
+        if state.pod.spec.as_ref().and_then(|it| it.host_network) != Some(true) {
+            let network = self.manager.network.pod_network.clone();
+            netns = Some(network.path(&state.uid));
+            let attachments = tokio::task::spawn_blocking(move || network.list())
+                .await
+                .ok()?
+                .ok()?;
+            attachments
+                .iter()
+                .find(|it| it.pod_uid == state.uid && it.address.is_some())?;
+        }
+        let addresses = ipv6::addresses(ip, state.runtime.second_ip.as_deref())?;
+        Some(Sandboxed {
+            sandbox,
+            netns,
+            addresses,
+        })
+    }
+
+    /// Records the pod's sandbox and updates its host ports and NetworkPolicy state.
+    fn set_sandbox(&mut self, state: &PodState, sandbox: Option<Sandboxed>) {
+        let rules = sandbox
+            .as_ref()
+            .map_or_else(PodPorts::default, |sandboxed| {
+                PodPorts::of(&state.pod, &sandboxed.addresses)
+            });
+        self.manager.network.host_ports.send_if_modified(|all| {
+            if rules == PodPorts::default() {
+                return all.remove(&state.uid).is_some();
+            }
+            all.insert(state.uid.clone(), rules.clone()).as_ref() != Some(&rules)
+        });
+        self.sandbox = sandbox;
+        self.update_network_policies(state);
+    }
+
+    fn update_network_policies(&self, state: &PodState) {
+        let sandbox = self.sandbox.as_ref();
+        let at = sandbox.map(|sandboxed| (state.pod.as_ref(), sandboxed.addresses));
+        self.manager.network.policies.set_pod(&state.uid, at);
+    }
+
+    /// Adds the pod to the ambient mesh or removes it from the mesh, depending on the pod's labels and sandbox.
+    fn sync_mesh_membership(&mut self, state: &mut PodState) {
+        let state = WorkerState {
+            pod: &state.pod,
+            uid: &state.uid,
+            runtime: &state.runtime,
+            sandbox: self.sandbox.as_ref(),
+            directory: &self.directory,
+            sender: &state.sender,
+            membership: &mut self.membership,
+            tasks: &mut state.tasks,
+        };
+        ambient::sync_membership(&self.manager.ambient, state);
+    }
+}
