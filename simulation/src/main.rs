@@ -160,7 +160,13 @@ enum Action {
         planted: Option<String>,
     },
     /// Simulate the transactions, watches, leases and locks of the etcd API under faults.
-    Etcd(Seeds),
+    Etcd {
+        #[command(flatten)]
+        seeds: Seeds,
+        /// Plant a known bug.
+        #[arg(long, value_parser = replicas::ETCD_PLANTED_NAMES)]
+        planted: Option<String>,
+    },
     /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
     /// seeds.
     Logic {
@@ -205,7 +211,10 @@ enum Chaos {
 
 #[derive(Subcommand)]
 enum ChildKind {
-    Etcd,
+    Etcd {
+        #[arg(long)]
+        bug: Option<String>,
+    },
     Servers {
         #[arg(long)]
         planted: Option<Planted>,
@@ -348,7 +357,7 @@ fn main() -> anyhow::Result<()> {
                     find_planted: planted,
                     reduction,
                 },
-                ChildKind::Etcd => Kind::Etcd,
+                ChildKind::Etcd { bug } => Kind::Etcd { bug },
                 ChildKind::Replicas { bug } => Kind::Replicas { bug },
                 ChildKind::Logic { bug, every_crash } => Kind::Logic { bug, every_crash },
                 ChildKind::Proxies { bug } => Kind::Proxies { bug },
@@ -376,7 +385,11 @@ fn main() -> anyhow::Result<()> {
                 _ => seeds.run(kind),
             }
         }
-        Action::Etcd(seeds) => seeds.run(Kind::Etcd),
+        Action::Etcd { seeds, planted } => {
+            seeds.run_planted(planted, replicas::ETCD_PLANTED_NAMES.into_iter(), |bug| {
+                Kind::Etcd { bug }
+            })
+        }
         Action::Replicas { seeds, planted } => {
             seeds.run_planted(planted, replicas::planted_names(), |bug| Kind::Replicas {
                 bug,

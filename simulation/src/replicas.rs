@@ -55,11 +55,16 @@ pub fn planted_names() -> impl Iterator<Item = &'static str> {
     BUGS.into_iter().map(|(name, _)| name)
 }
 
+pub const ETCD_PLANTED_NAMES: [&str; 1] = [plan::ETCD_BUG.0];
+
 /// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
 pub fn run(seed: u64, bug: Option<&str>, serves_etcd: bool) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let planted = BUGS.into_iter().find(|(name, _)| Some(*name) == bug);
+    let planted = BUGS
+        .into_iter()
+        .chain([plan::ETCD_BUG])
+        .find(|(name, _)| Some(*name) == bug);
     anyhow::ensure!(planted.is_some() == bug.is_some(), "unknown planted bug");
     let mut plan = Plan::choose(&mut random, planted.map(|(_, bug)| bug));
     if serves_etcd {

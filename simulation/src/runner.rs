@@ -33,7 +33,7 @@ pub enum Kind {
     /// Raft replicas without the API server.
     Replicas { bug: Option<String> },
     /// The replicas with the etcd API.
-    Etcd,
+    Etcd { bug: Option<String> },
     /// The state machine, scheduler and controllers, without servers.
     Logic {
         bug: Option<String>,
@@ -62,7 +62,7 @@ impl Kind {
                 reduction,
             } => world::run(seed, *planted, reduction),
             Kind::Replicas { bug } => replicas::run(seed, bug.as_deref(), false),
-            Kind::Etcd => replicas::run(seed, None, true),
+            Kind::Etcd { bug } => replicas::run(seed, bug.as_deref(), true),
             Kind::Logic { bug, every_crash } => logic::run(seed, bug.as_deref(), *every_crash),
             Kind::Proxies { bug } => proxies::run(seed, bug.as_deref()),
             Kind::Resilience { bug } => proxies::resilience::run(seed, bug.as_deref()),
@@ -82,8 +82,9 @@ impl Kind {
                 arguments
             }
             Kind::Replicas { bug: None } => fixed(&["replicas"]),
-            Kind::Etcd => fixed(&["etcd"]),
             Kind::Replicas { bug: Some(bug) } => fixed(&["replicas", "--bug", bug]),
+            Kind::Etcd { bug: None } => fixed(&["etcd"]),
+            Kind::Etcd { bug: Some(bug) } => fixed(&["etcd", "--bug", bug]),
             Kind::Logic { bug, every_crash } => {
                 let mut arguments: Vec<String> = fixed(&["logic"]);
                 arguments.extend(bug.iter().map(|bug| format!("--bug={bug}")));
@@ -121,7 +122,7 @@ impl Kind {
             Kind::Logic { .. } => "logic",
             Kind::Proxies { .. } => "proxy",
             Kind::Resilience { .. } => "resilience",
-            Kind::Etcd => "etcd",
+            Kind::Etcd { .. } => "etcd",
         }
     }
 }

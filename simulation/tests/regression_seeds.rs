@@ -213,6 +213,11 @@ fn a_seed_is_deterministic() {
 }
 
 #[test]
+fn a_stale_etcd_read_is_found_in_a_few_seeds() {
+    find_planted("etcd", "stale-read", REPLICA_BUGS_WITHIN);
+}
+
+#[test]
 fn cluster_regression_seeds_pass() {
     for seed in seeds("cluster") {
         let output = simulation("cluster", &["--seed", &seed]);

@@ -21,6 +21,7 @@ mod method;
 mod server;
 mod snapshot;
 mod watch;
+mod write;
 
 pub use server::{Config, Server};
 

@@ -43,7 +43,7 @@ pub struct Limits {
     blocking: Arc<Semaphore>,
     writes: Arc<Semaphore>,
     renewals: Arc<Semaphore>,
-    /// Writes whose cost is unknown in advance run one at a time.
+    /// Writes whose cost is unknown in advance take all slots of this semaphore, so they run one at a time.
     scans: Arc<Semaphore>,
     memory: Arc<Semaphore>,
     paused_until: Mutex<Instant>,
@@ -89,7 +89,7 @@ impl Limits {
             blocking: of(MAX_BLOCKING_TASKS),
             writes: of(WRITE_SLOTS),
             renewals: of(WRITE_SLOTS),
-            scans: of(1),
+            scans: of(WRITE_SLOTS),
             memory: of(MEMORY_BYTES),
             paused_until: Mutex::new(Instant::now()),
         }
@@ -113,7 +113,7 @@ impl Limits {
                 (&self.writes, slots, Duration::ZERO)
             }
             Request::Txn(txn) if !txn_scans(txn) => (&self.writes, slots, Duration::ZERO),
-            _ => (&self.scans, 1, Duration::ZERO),
+            _ => (&self.scans, WRITE_SLOTS, Duration::ZERO),
         };
         let waiting = async {
             let permit = acquire(semaphore, slots).await?;

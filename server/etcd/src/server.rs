@@ -4,19 +4,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, OptionFuture, join4};
+use futures_util::future::{BoxFuture, join5};
 use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trireme_etcd_proto::{self as pb, Request};
-use trireme_raft::{Leadership, ProposeError, ReadError, Replica};
-use trireme_state::etcd::{self, Code, Error, Space, Store};
-use trireme_state::{Command, Reply};
+use trireme_raft::{Leadership, ReadError, Replica};
+use trireme_state::etcd::{self, Error, Space, Store};
 
 use crate::lease::Deadlines;
-use crate::limits::{Limits, MAX_REQUEST_BYTES, REQUEST_TIMEOUT};
+use crate::limits::{Limits, MAX_REQUEST_BYTES};
+use crate::write::WriteQueue;
 use crate::{Result, grpc};
 
 /// A read that exceeds this cost, which is about 1,000 keys, starts again on a thread of its own.
@@ -40,6 +40,7 @@ pub struct Server {
     pub(crate) replica: Arc<Replica>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) limits: Limits,
+    pub(crate) writes: WriteQueue,
     pub(crate) deadlines: Mutex<Deadlines>,
     pub(crate) leader_moved_at: Mutex<Option<Instant>>,
     pub(crate) watch_created: Notify,
@@ -80,6 +81,7 @@ impl Server {
             leadership: replica.leadership(),
             replica,
             limits: Limits::new(),
+            writes: WriteQueue::new(),
             deadlines: Mutex::default(),
             leader_moved_at: Mutex::default(),
             watch_created: Notify::new(),
@@ -88,7 +90,7 @@ impl Server {
         })
     }
 
-    /// Feeds the watches, expires leases and deletes compacted history until the server stops.
+    /// Proposes writes, feeds the watches, expires leases and deletes compacted history until the server stops.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let own = Session {
@@ -110,8 +112,9 @@ impl Server {
                 }
             };
             self.stop
-                .run_until_cancelled(join4(
+                .run_until_cancelled(join5(
                     dispatching,
+                    self.propose_writes(),
                     own.expire_leases(),
                     own.maintain(),
                     own.compact_periodically(),
@@ -189,42 +192,6 @@ impl Server {
         });
         result
     }
-
-    async fn propose(&self, command: Bytes) -> Result<Answer> {
-        let reply = match self.replica.propose(Command::Etcd(command)).await {
-            Ok(Reply::Etcd(reply)) => reply,
-            Err(ProposeError::NoLeader(_)) => return Err(Error::NO_LEADER),
-            Err(ProposeError::DiskFull(_)) => return Err(Error::NO_SPACE),
-            Err(ProposeError::ClusterVersion { .. }) => return Err(Error::NOT_FINALIZED),
-            Err(ProposeError::Stopped(_)) => return Err(Error::STOPPED),
-            _ => return Err(Error::TIMEOUT),
-        };
-        self.limits.charge(reply.cost);
-        match reply.code {
-            0 => Ok(Answer {
-                revision: reply.revision as i64,
-                body: reply.body,
-            }),
-            code => Err(Error::new(Code(code), String::from_utf8_lossy(&reply.body))),
-        }
-    }
-}
-
-/// A write that continues in a task if its call ends early. A client that cancels its call must not get its permit back
-/// while the command is still in the log.
-struct Proposal<'a> {
-    outcome: Option<BoxFuture<'static, Result<Answer>>>,
-    tasks: &'a TaskTracker,
-}
-
-impl Drop for Proposal<'_> {
-    fn drop(&mut self) {
-        if let Some(outcome) = self.outcome.take()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            self.tasks.spawn_on(outcome, &runtime);
-        }
-    }
 }
 
 fn is_serializable(request: &Request) -> bool {
@@ -274,23 +241,7 @@ impl Session {
             return Err(Error::REQUEST_TOO_LARGE);
         }
         let permit = server.limits.admit(&request, operations).await?;
-        let command = command(request).encode_to_vec().into();
-        let outcome = Box::pin(async move {
-            let _permit = permit;
-            server.propose(command).await
-        });
-        let mut proposal = Proposal {
-            outcome: Some(outcome),
-            tasks: &self.server.tasks,
-        };
-        let outcome = OptionFuture::from(proposal.outcome.as_mut());
-        let result = tokio::time::timeout(REQUEST_TIMEOUT, outcome)
-            .await
-            .ok()
-            .flatten()
-            .ok_or(Error::TIMEOUT)?;
-        proposal.outcome = None;
-        result
+        server.writes.submit(command(request), permit).await
     }
 
     pub fn require_root(&self) -> Result<()> {

@@ -121,8 +121,8 @@ impl Core {
         }
         let txn = match Command::decode(command.clone()).ok()? {
             Command::Txn(txn) | Command::Sequence(txn) => txn,
-            Command::Etcd(command) => {
-                return (!trireme_state::etcd::needs_space(command)).then_some(0);
+            Command::Etcd(commands) => {
+                return (!commands.into_iter().any(trireme_state::etcd::needs_space)).then_some(0);
             }
             _ => return Some(0),
         };

@@ -1,5 +1,5 @@
-//! Adaptive batching delay for proposals. It is used both on the leader and on followers that forward proposals to the
-//! leader.
+//! Adaptive batching delay for proposals. The leader, followers that forward proposals to the leader, and the etcd server
+//! use it.
 //!
 //! Each batch costs every member one fsync and several messages, no matter how few entries it has, so large batches are
 //! cheaper. When many clients have just proposed concurrently, they are likely to propose again soon, and the next
@@ -32,6 +32,7 @@ pub struct Batcher<T> {
     /// Number of concurrent proposals at the last batch, and the time of that batch.
     concurrency: usize,
     last_batch_at: Instant,
+    is_urgent: fn(&T) -> bool,
 }
 
 impl<T> Batcher<T> {
@@ -44,8 +45,14 @@ impl<T> Batcher<T> {
                 queue,
                 concurrency,
                 last_batch_at,
+                is_urgent: |_| false,
             },
         )
+    }
+
+    /// Makes a batch stop waiting once it has a proposal for which `is_urgent` returns true.
+    pub fn with_urgent(self, is_urgent: fn(&T) -> bool) -> Self {
+        Batcher { is_urgent, ..self }
     }
 
     /// Returns the next batch of Raft proposals, or `None` when all senders have been dropped. The `in_flight` callback
@@ -59,6 +66,7 @@ impl<T> Batcher<T> {
                 MAX_DELAY.min(DELAY_PER_PROPOSAL * u32::try_from(expected).unwrap_or(u32::MAX));
             let fill = async {
                 while batch.len() < expected
+                    && !batch.iter().any(self.is_urgent)
                     && self.queue.recv_many(&mut batch, TARGET_BATCH_SIZE).await > 0
                 {
                 }
@@ -129,6 +137,15 @@ mod tests {
         let started = Instant::now();
         assert_eq!(batcher.next(|| 0).await.unwrap().len(), 12);
         assert_eq!(started.elapsed(), 2 * MILLI);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn urgent_proposal_is_sent_without_delay() {
+        let (sender, batcher) = after_batch(1000, 0).await;
+        assert_eq!(
+            delay_ms(&sender, &mut batcher.with_urgent(|()| true), 1, 1000).await,
+            0
+        );
     }
 
     #[tokio::test(start_paused = true)]

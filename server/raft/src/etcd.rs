@@ -16,6 +16,7 @@ use crate::applied::{Applied, RevisionEvents, event_bytes};
 use crate::engine::Engine;
 use crate::read_index::ReadIndexBatcher;
 use crate::rocks::locked;
+use crate::term_check::NearestQuorum;
 use crate::{ReadError, Replica, Watch};
 
 /// If the queue grows beyond this size, it is dropped, and watches read the missed events from the store.
@@ -65,7 +66,8 @@ pub struct Feed {
     changed: Notify,
     dispatched: Arc<Applied>,
     /// Separate from the cluster's batcher, because a batch runs on the thread of its first reader.
-    read_index_batcher: Arc<ReadIndexBatcher>,
+    pub read_index_batcher: Arc<ReadIndexBatcher>,
+    pub quorum: Mutex<Option<NearestQuorum>>,
 }
 
 fn stored_state(engine: &dyn Engine) -> std::io::Result<pb::State> {
@@ -82,6 +84,7 @@ impl Feed {
             pending: Mutex::new((state, None)),
             changed: Notify::new(),
             read_index_batcher: Arc::default(),
+            quorum: Mutex::default(),
         };
         feed.changed.notify_one();
         Ok(feed)
@@ -132,10 +135,7 @@ impl Replica {
 
     /// Like [`Replica::read_barrier`], for readers of the etcd key space.
     pub fn etcd_read_barrier(&self) -> BoxFuture<'_, Result<Revision, ReadError>> {
-        Box::pin(
-            self.core
-                .read_barrier_in(&self.core.etcd.read_index_batcher),
-        )
+        Box::pin(self.core.read_barrier_in(KeySpace::Etcd))
     }
 
     /// Waits until [`Replica::dispatch_etcd`] has work.

@@ -86,6 +86,7 @@ mod snapshot;
 mod state_machine;
 mod status;
 mod sync_latency;
+mod term_check;
 mod timer;
 mod timing;
 mod tuning;
@@ -93,6 +94,7 @@ mod watch;
 mod watcher_index;
 
 pub use alarm::Alarm;
+pub use batch_delay::Batcher;
 #[doc(hidden)]
 pub use cluster_version::Release;
 pub use damage::Failure;

@@ -10,7 +10,7 @@ use std::error::Error;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -91,8 +91,7 @@ pub fn not_sent(status: &tonic::Status) -> bool {
     false
 }
 
-/// This server's HTTP/2 connections (links) to its Raft peers, keyed by server ID and by whether they carry log entries
-/// or snapshots.
+/// This server's HTTP/2 connections (links) to its Raft peers, keyed by server ID and purpose.
 pub struct Links {
     runtime: Handle,
     dial: Arc<dyn Dial>,
@@ -101,6 +100,8 @@ pub struct Links {
     pub round_trips: Arc<RoundTrips>,
     /// True while this leader [sends no heartbeats](crate::heartbeat_pause).
     pub heartbeats_paused: watch::Sender<bool>,
+    /// The highest commit index that this server has sent to a peer.
+    pub announced_commit: AtomicU64,
 }
 
 /// The state of a peer's disk, according to its last response to an append or a heartbeat. A peer responds only after it
@@ -117,6 +118,8 @@ pub struct DiskReport {
 pub enum Purpose {
     Log,
     Snapshot,
+    /// The connection of [`crate::term_check`], which runs on the thread of its first user.
+    TermCheck,
 }
 
 impl Links {
@@ -128,6 +131,7 @@ impl Links {
             links: Mutex::default(),
             round_trips: Arc::default(),
             heartbeats_paused: watch::Sender::default(),
+            announced_commit: AtomicU64::new(0),
         }
     }
 
@@ -168,7 +172,10 @@ impl Links {
         Arc::new(Link {
             id,
             purpose,
-            runtime: self.runtime.clone(),
+            runtime: match purpose {
+                Purpose::TermCheck => Handle::current(),
+                _ => self.runtime.clone(),
+            },
             dial: self.dial.clone(),
             timing: self.timing.clone(),
             state: Mutex::new(State::of(member)),
@@ -184,8 +191,8 @@ type DialResult = Option<Result<Sender, NotSent>>;
 pub struct Link {
     id: u64,
     purpose: Purpose,
-    /// The runtime that drives the connection: the one on which the replica was opened. A request from another runtime
-    /// must not move the connection there, because heartbeats share the connection.
+    /// The runtime that drives the connection. A request from another runtime must not move the connection there, because
+    /// heartbeats may share it.
     runtime: Handle,
     dial: Arc<dyn Dial>,
     timing: Timing,
@@ -393,7 +400,7 @@ impl Link {
             .initial_connection_window_size(2 * WINDOW_BYTES)
             .keep_alive_interval(keep_alive)
             .keep_alive_timeout(match self.purpose {
-                Purpose::Log => keep_alive + TIMEOUT_ROUND_TRIPS * round_trip,
+                Purpose::Log | Purpose::TermCheck => keep_alive + TIMEOUT_ROUND_TRIPS * round_trip,
                 Purpose::Snapshot => keep_alive.max(SNAPSHOT_KEEP_ALIVE_TIMEOUT),
             })
             .keep_alive_while_idle(true)

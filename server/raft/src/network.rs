@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -50,6 +51,7 @@ impl Network {
         let link = self.links.get(target, member, purpose);
         PeerNetwork {
             link,
+            links: self.links.clone(),
             snapshots: SnapshotSender::new(self.snapshots.clone(), target),
             timing: self.timing.clone(),
             heartbeats: None,
@@ -79,6 +81,7 @@ impl RaftNetworkFactory<Types> for Network {
 
 pub struct PeerNetwork {
     link: Arc<Link>,
+    links: Arc<Links>,
     snapshots: SnapshotSender,
     timing: Timing,
     /// The heartbeat stream. It is set only in the client that openraft creates specifically for heartbeats.
@@ -152,7 +155,7 @@ impl Piggyback {
 /// leader respond to the proposing client first. If another request with the same vote and previous log ID arrives
 /// during the yield, it replaces the commit-only request.
 ///
-/// After a single etcd command, the delay is up to [`PIGGYBACK_WAIT`]. For a client that writes sequentially, this halves
+/// After a single entry of etcd commands, the delay is up to [`PIGGYBACK_WAIT`]. For a client that writes sequentially, this halves
 /// the number of messages.
 fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
@@ -220,12 +223,17 @@ impl RaftNetworkV2<Types> for PeerNetwork {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        mut input: S,
+        input: S,
         option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
+        let links = self.links.clone();
+        let mut input = input.inspect(move |request| {
+            let index = request.leader_commit.map_or(0, |it| it.index);
+            links.announced_commit.fetch_max(index, Ordering::SeqCst);
+        });
         async move {
             // openraft implements its retry backoff by sleeping inside the `input` stream, so poll the stream before
             // connecting. Otherwise a failed connection attempt would skip the backoff, and the caller would retry in a

@@ -11,6 +11,7 @@ use openraft::raft::ClientWriteResult;
 use openraft::type_config::alias::OneshotReceiverOf;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use trireme_state::Command;
 
 use crate::applied::Progress;
 use crate::batch_delay::Batcher;
@@ -37,8 +38,10 @@ pub struct ProposalWorker {
 
 impl ProposalQueue {
     pub fn new() -> (ProposalQueue, ProposalWorker) {
-        let (queue, batcher) = Batcher::new();
-        (ProposalQueue { queue }, ProposalWorker { batches: batcher })
+        let (queue, batcher) = Batcher::<PendingProposal>::new();
+        // The etcd server has already waited for its own batch.
+        let batches = batcher.with_urgent(|it| Command::is_etcd(&it.proposal.0));
+        (ProposalQueue { queue }, ProposalWorker { batches })
     }
 
     /// Queues a proposal, waiting while the queue is full.

@@ -14,10 +14,10 @@ use trireme_state::{ClusterVersion, Command, Reply, Revision};
 use crate::describe;
 use crate::entry::Proposal;
 use crate::error::{ProposeError, ReadError};
+use crate::etcd::KeySpace;
 use crate::link::{Purpose, not_sent};
 use crate::message::{ProposeMessage, ProposeResponse, ReadIndexResponse, parse, payload};
 use crate::quota;
-use crate::read_index::ReadIndexBatcher;
 use crate::replica::Core;
 
 /// Maximum size of a log entry. The limit allows for the largest Kubernetes object (1.5 MiB), and for a transaction of
@@ -99,7 +99,7 @@ impl Core {
     }
 
     /// If this replica has stopped, and will therefore never learn of a leader, returns the reason.
-    fn stop_reason(&self) -> Option<&'static str> {
+    pub fn stop_reason(&self) -> Option<&'static str> {
         if self.stop.is_cancelled() {
             return Some("shutting down");
         }
@@ -177,12 +177,17 @@ impl Core {
             command: command.clone(),
         });
         let link = self.links.get(leader, &member, Purpose::Log);
-        let queue = if Command::is_etcd(command) {
-            &self.etcd_forward_queue
-        } else {
-            &self.forward_queue
-        };
-        let request = tokio::time::timeout_at(deadline, queue.forward(link, message));
+        let request = tokio::time::timeout_at(deadline, async {
+            // etcd commands are already batched, and their large replies must stay out of the cluster's own batches.
+            match Command::is_etcd(command) {
+                true => link
+                    .client()
+                    .propose(message)
+                    .await
+                    .map(tonic::Response::into_inner),
+                false => self.forward_queue.forward(link, message).await,
+            }
+        });
         let response = tokio::select! {
             () = self.stop.cancelled() => {
                 return Err(ProposeError::Unknown("shutting down".into()));
@@ -297,20 +302,28 @@ impl Core {
     }
 
     pub async fn read_barrier(self: &Arc<Self>) -> Result<Revision, ReadError> {
-        self.read_barrier_in(&self.read_index_batcher).await
+        self.read_barrier_in(KeySpace::Cluster).await
     }
 
-    pub async fn read_barrier_in(
-        self: &Arc<Self>,
-        batcher: &Arc<ReadIndexBatcher>,
-    ) -> Result<Revision, ReadError> {
+    pub async fn read_barrier_in(self: &Arc<Self>, space: KeySpace) -> Result<Revision, ReadError> {
         let deadline = Instant::now() + self.timing.read();
         let core = self.clone();
         let confirm = move || {
             let core = core.clone();
             // One ReadIndex request to the leader serves all concurrent reads that are waiting for it. The request
             // therefore gets its own deadline, instead of inheriting the deadline of the first read.
-            async move { core.confirm(Instant::now() + core.timing.read()).await }
+            async move {
+                if space == KeySpace::Etcd
+                    && let Some(index) = core.read_index_by_term_check().await
+                {
+                    return Ok(index);
+                }
+                core.confirm(Instant::now() + core.timing.read()).await
+            }
+        };
+        let batcher = match space {
+            KeySpace::Cluster => &self.read_index_batcher,
+            KeySpace::Etcd => &self.etcd.read_index_batcher,
         };
         let waiting = batcher.wait(&self.tasks, confirm);
         let index = match tokio::time::timeout_at(deadline, waiting).await {

@@ -111,8 +111,6 @@ pub(crate) struct Core {
     pub applied: Arc<Applied>,
     pub proposals: ProposalQueue,
     pub forward_queue: ForwardQueue,
-    /// Keeps the large replies of the etcd API out of the batches of the cluster's own writes.
-    pub etcd_forward_queue: ForwardQueue,
     pub etcd: Arc<Feed>,
     pub links: Arc<Links>,
     pub snapshots: SnapshotReceiver,
@@ -234,7 +232,6 @@ impl Replica {
             let (sender, leadership) = watch::channel(Leadership::default());
             let (proposal_queue, proposals) = ProposalQueue::new();
             let (forward_queue, forward_worker) = ForwardQueue::new();
-            let (etcd_forward_queue, etcd_forward_worker) = ForwardQueue::new();
             let core = Arc::new(Core {
                 id,
                 raft,
@@ -243,7 +240,7 @@ impl Replica {
                 applied,
                 proposals: proposal_queue,
                 etcd,
-                etcd_forward_queue,
+
                 forward_queue,
                 links,
                 snapshots: SnapshotReceiver::new(free_space.clone()),
@@ -279,10 +276,8 @@ impl Replica {
                 core.stop.clone(),
             );
             core.tasks.spawn(proposal_task);
-            for worker in [forward_worker, etcd_forward_worker] {
-                core.tasks
-                    .spawn(worker.run(core.timing.propose(), core.stop.clone()));
-            }
+            core.tasks
+                .spawn(forward_worker.run(core.timing.propose(), core.stop.clone()));
             core.tasks.spawn(core.clone().limit_log_size(log));
             core.tasks.spawn(core.clone().monitor_quota());
             core.tasks.spawn(core.clone().limit_history());

@@ -118,6 +118,7 @@ type RpcResult = Result<Response<Payload>, Status>;
 #[tonic::async_trait]
 impl Raft for RaftService {
     type AppendStream = Pin<Box<dyn Stream<Item = Result<Payload, Status>> + Send>>;
+    type TermStream = Self::AppendStream;
 
     async fn vote(&self, request: Request<Payload>) -> RpcResult {
         self.check_headers(&request)?;
@@ -227,6 +228,21 @@ impl Raft for RaftService {
         self.check_headers(&request)?;
         let response = self.core.read_index_as_leader().await;
         Ok(Response::new(payload(&response)))
+    }
+
+    async fn term(
+        &self,
+        request: Request<Streaming<Payload>>,
+    ) -> Result<Response<Self::TermStream>, Status> {
+        self.check_headers(&request)?;
+        self.check_implemented()?;
+        let core = self.core.clone();
+        let terms = request.into_inner().map(move |message| {
+            message?;
+            let stopped = || Status::unavailable("the replica has stopped");
+            Ok(payload(&core.stored_term().ok_or_else(stopped)?))
+        });
+        Ok(Response::new(terms.boxed()))
     }
 
     async fn describe(

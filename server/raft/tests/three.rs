@@ -359,6 +359,29 @@ async fn a_server_without_quorum_fails_fast() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_reads_on_the_leader_need_any_one_follower() {
+    let mut fleet = Fleet::of_three(Timing {
+        read_ms: 2_000,
+        ..Timing::default()
+    })
+    .await;
+    for follower in 0..2 {
+        let leader = fleet.leader().await;
+        let followers: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
+        let written = txn(fleet.at(leader).propose(put("/a", "1")).await.unwrap()).revision;
+        for victim in [followers[follower], followers[1 - follower]] {
+            assert_eq!(fleet.at(leader).etcd_read_barrier().await.unwrap(), written);
+            fleet.kill(victim).await;
+        }
+        fleet.at(leader).etcd_read_barrier().await.unwrap_err();
+        for id in followers {
+            fleet.start(id).await;
+        }
+    }
+    fleet.kill_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_reports_unresponsive_peers() {
     let timing = Timing {
         propose_ms: 2_000,

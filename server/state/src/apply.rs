@@ -84,13 +84,14 @@ impl<'v> Transition<'v> {
             }
             Command::Compact { revision } => self.compact(*revision)?,
             Command::FinalizeVersion { version } => self.finalize_version(*version),
-            Command::Etcd(command) => {
+            Command::Etcd(commands) => {
                 let changes = match &mut self.etcd {
                     Some(changes) => changes,
                     none => none.insert(etcd::Changes::new(&self.store)?),
                 };
+                let replies = commands.iter().map(|it| changes.apply(&mut self.store, it));
                 Step {
-                    reply: Reply::Etcd(changes.apply(&mut self.store, command)?),
+                    reply: Reply::Etcd(replies.collect::<Result<_, _>>()?),
                     events: Vec::new(),
                 }
             }

@@ -53,9 +53,9 @@ impl Command {
                 out.put_u8(FINALIZE_VERSION);
                 out.put_u32(*level);
             }
-            Command::Etcd(command) => {
+            Command::Etcd(commands) => {
                 out.put_u8(ETCD);
-                put_bytes(&mut out, command);
+                commands.iter().for_each(|it| put_bytes(&mut out, it));
             }
             Command::Future => out.put_u8(FUTURE),
             Command::Txn(txn) | Command::Sequence(txn) => {
@@ -109,7 +109,9 @@ impl Command {
             Command::Txn(txn) | Command::Sequence(txn) => txn,
             Command::Compact { .. } => return 9,
             Command::FinalizeVersion { .. } => return 5,
-            Command::Etcd(command) => return 5 + command.len(),
+            Command::Etcd(commands) => {
+                return 1 + commands.iter().map(|it| 4 + it.len()).sum::<usize>();
+            }
             Command::Future => return 1,
         };
         let compare = txn.compare.iter().map(|compare| match compare {
@@ -133,7 +135,14 @@ impl Command {
             FINALIZE_VERSION => Command::FinalizeVersion {
                 version: take_u32(from)?,
             },
-            ETCD => Command::Etcd(take_bytes(from)?),
+            ETCD => {
+                // The commands continue to the end of the entry.
+                let mut commands = vec![take_bytes(from)?];
+                while !from.is_empty() {
+                    commands.push(take_bytes(from)?);
+                }
+                Command::Etcd(commands)
+            }
             FUTURE => Command::Future,
             TXN => Command::Txn(take_txn(from)?),
             SEQUENCE => Command::Sequence(take_txn(from)?),
@@ -237,7 +246,10 @@ mod tests {
                 &[2, 0, 0, 0, 0, 0, 0, 0, 7][..],
             ),
             (Command::FinalizeVersion { version: 2 }, &[3, 0, 0, 0, 2]),
-            (Command::Etcd("x".into()), &[4, 0, 0, 0, 1, b'x']),
+            (
+                Command::Etcd(vec!["x".into(), "y".into()]),
+                &[4, 0, 0, 0, 1, b'x', 0, 0, 0, 1, b'y'],
+            ),
             (Command::Future, &[255]),
         ] {
             assert_eq!(command.encode(), encoded);

@@ -24,8 +24,8 @@ pub enum Command {
     /// A transaction in which each write gets its own revision. A Kubernetes watch resumes after the revision of its last
     /// event, so it would miss other objects of that revision.
     Sequence(Txn),
-    /// An encoded command for the [etcd key space](crate::etcd).
-    Etcd(Bytes),
+    /// Encoded commands for the [etcd key space](crate::etcd). They share a log entry, but each has its own outcome.
+    Etcd(Vec<Bytes>),
     /// A no-op that stands in for a command of a future release. Used to test cluster versions.
     #[doc(hidden)]
     Future,
@@ -58,7 +58,7 @@ pub enum Operation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Txn(TxnReply),
-    Etcd(crate::etcd::Reply),
+    Etcd(Vec<crate::etcd::Reply>),
     Compacted {
         revision: Revision,
     },

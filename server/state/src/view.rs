@@ -43,8 +43,8 @@ pub struct Overlay<'v> {
     base: &'v dyn View,
     changes: BTreeMap<Bytes, Option<Bytes>>,
     /// Cache of reads from the base view. A transaction typically reads a key twice: once to compare it, and again when
-    /// writing it.
-    read: RefCell<BTreeMap<Bytes, Option<Bytes>>>,
+    /// writing it. Missing keys are not cached, because Bloom filters already make those reads cheap.
+    read: RefCell<BTreeMap<Bytes, Bytes>>,
 }
 
 impl<'v> Overlay<'v> {
@@ -79,11 +79,13 @@ impl View for Overlay<'_> {
             return Ok(change.clone());
         }
         if let Some(found) = self.read.borrow().get(key) {
-            return Ok(found.clone());
+            return Ok(Some(found.clone()));
         }
         let found = self.base.get(key)?;
-        let key = Bytes::copy_from_slice(key);
-        self.read.borrow_mut().insert(key, found.clone());
+        if let Some(value) = &found {
+            let key = Bytes::copy_from_slice(key);
+            self.read.borrow_mut().insert(key, value.clone());
+        }
         Ok(found)
     }
 

@@ -6,26 +6,24 @@ use trireme_state::etcd::pb::{self, Request};
 use trireme_state::etcd::{self, Code, Space};
 use trireme_state::{Command, MemoryView, Reply, Transition, View};
 
-fn command(user: Option<&str>, request: Request) -> Command {
-    Command::Etcd(
-        pb::Command {
-            user: user.map(String::from),
-            member: 1,
-            quota_bytes: u64::MAX,
-            request: Some(request),
-        }
-        .encode_to_vec()
-        .into(),
-    )
+fn command(user: Option<&str>, request: Request) -> bytes::Bytes {
+    pb::Command {
+        user: user.map(String::from),
+        member: 1,
+        quota_bytes: u64::MAX,
+        request: Some(request),
+    }
+    .encode_to_vec()
+    .into()
 }
 
 fn run(view: &mut MemoryView, user: Option<&str>, request: Request) -> etcd::Reply {
-    let applied = trireme_state::apply(view, &command(user, request)).unwrap();
+    let applied = trireme_state::apply(view, &Command::Etcd(vec![command(user, request)])).unwrap();
     view.write(applied.mutations);
-    let Reply::Etcd(reply) = applied.reply else {
+    let Reply::Etcd(mut replies) = applied.reply else {
         panic!("not an etcd reply")
     };
-    reply
+    replies.remove(0)
 }
 
 fn put(key: impl Into<bytes::Bytes>, lease: i64) -> pb::PutRequest {
@@ -161,9 +159,10 @@ proptest! {
     fn batches_change_nothing_and_all_space_is_freed(requests in prop::collection::vec(request(), 1..80)) {
         let (view, mut batched) = (&mut MemoryView::new(), MemoryView::new());
         let mut batch = Transition::new(&batched).unwrap();
-        for request in requests {
-            let reply = batch.apply(&command(None, request.clone())).unwrap().reply;
-            prop_assert_eq!(reply, Reply::Etcd(run(view, None, request)));
+        for entry in requests.chunks(3) {
+            let commands = entry.iter().map(|it| command(None, it.clone())).collect();
+            let alone = entry.iter().map(|it| run(view, None, it.clone())).collect();
+            prop_assert_eq!(batch.apply(&Command::Etcd(commands)).unwrap().reply, Reply::Etcd(alone));
         }
         batched.write(batch.finish());
         prop_assert_eq!(&batched, &*view);

@@ -72,6 +72,8 @@ pub enum Bug {
     DeletesRejected,
     /// Deletes free no space.
     SpaceNotFreed,
+    /// A deposed leader serves etcd reads.
+    StaleEtcdRead,
 }
 
 pub const BUGS: [(&str, Bug); 20] = [
@@ -100,6 +102,8 @@ pub const BUGS: [(&str, Bug); 20] = [
     ("space-not-freed", Bug::SpaceNotFreed),
 ];
 
+pub const ETCD_BUG: (&str, Bug) = ("stale-read", Bug::StaleEtcdRead);
+
 impl Bug {
     /// Returns the fault point that plants this bug, unless the simulator plants it in its own code or settings.
     fn fault_point(self) -> Option<FaultPoint> {
@@ -118,6 +122,7 @@ impl Bug {
             Bug::SnapshotRestarted => FaultPoint::DiscardPartialSnapshot,
             Bug::DeletesRejected => FaultPoint::RejectDeletes,
             Bug::SpaceNotFreed => FaultPoint::KeepHistory,
+            Bug::StaleEtcdRead => FaultPoint::IgnoreTermCheck,
             Bug::OldIdReused
             | Bug::DamageIgnored
             | Bug::WipedUnconfirmed

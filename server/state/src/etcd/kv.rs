@@ -43,7 +43,8 @@ impl Store<'_> {
 
     pub(super) fn put(&mut self, request: &pb::PutRequest) -> Result<pb::PutResponse, Error> {
         self.check_lease(request.lease)?;
-        let previous = self.current(&request.key)?;
+        let key = mvcc_key(&request.key);
+        let previous = range::get(&self.pairs, &key)?;
         let prev_kv = previous.clone().map(key_value);
         let old = || prev_kv.as_ref().ok_or(Error::KEY_NOT_FOUND);
         let lease = if request.ignore_lease {
@@ -58,7 +59,7 @@ impl Store<'_> {
         };
         self.space.charge(value.len())?;
         self.write(
-            mvcc_key(&request.key),
+            key,
             Some([&lease.to_be_bytes(), &value[..]].concat().into()),
             previous,
         );

@@ -8,8 +8,8 @@ use trireme_state::{Command, MemoryView, Reply};
 /// Applies a command. A rejected one must not change the revision or the size.
 fn apply(view: &mut MemoryView, command: Bytes) {
     let before = etcd::state(view).unwrap();
-    let applied =
-        trireme_state::apply(view, &Command::Etcd(command)).expect("no command stops the log");
+    let applied = trireme_state::apply(view, &Command::Etcd(vec![command]))
+        .expect("no command stops the log");
     assert!(
         applied.events.is_empty() && applied.mutations.iter().all(|it| it.key.starts_with(b"e")),
         "the command left its key space"
@@ -17,7 +17,7 @@ fn apply(view: &mut MemoryView, command: Bytes) {
     view.write(applied.mutations);
     let after = etcd::state(view).unwrap();
     assert!(
-        matches!(applied.reply, Reply::Etcd(reply) if reply.code == 0)
+        matches!(applied.reply, Reply::Etcd(replies) if replies[0].code == 0)
             || (before.revision, before.bytes) == (after.revision, after.bytes)
     );
     trireme_state::events(
