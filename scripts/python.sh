@@ -9,7 +9,8 @@ trap 'rm -r "$work"' EXIT
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_QUIET=1 RUFF_NO_CACHE=true MYPY_CACHE_DIR="$work/cache" PATH="$venv/bin:$PATH"
 [ -x "$venv/bin/pip" ] || python3 -m venv "$venv"
 hash -r
-pip install build grpcio-reflection mypy pytest pytest-timeout ruff types-grpcio types-protobuf types-PyYAML types-setuptools
+# The linters are pinned, because a new release can add checks.
+pip install build grpcio-reflection mypy==2.5.0 pytest pytest-timeout ruff==0.17.8 types-grpcio types-protobuf types-PyYAML types-setuptools
 python proto/generate_k8s.py --check
 cp -rL clients/python "$work/package"
 cp proto/generate_k8s.py "$work/package"
