@@ -642,7 +642,9 @@ fn interrupted_volume_setup_is_cleaned_up() {
     harness.report(Report::VolumesLost);
     harness.runtime.adopt(|_, _| false);
     harness.delete(30);
-    assert_eq!(harness.actions(), ["Terminate 30", "RemoveVolumes"]);
+    assert_eq!(harness.actions(), ["Terminate 30", "RemoveSandbox"]);
+    harness.report(Report::SandboxRemoved);
+    assert_eq!(harness.actions(), ["RemoveVolumes"]);
 }
 
 #[test]
