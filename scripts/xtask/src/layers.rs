@@ -51,6 +51,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "node",
             "kubelet_api",
             "agent",
+            "portable",
         ],
     ),
 ];
