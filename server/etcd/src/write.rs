@@ -57,7 +57,7 @@ impl WriteQueue {
             slots,
             responder,
         };
-        // The queue has more places than there are slots.
+        // The queue's capacity exceeds the number of write slots, so it cannot be full.
         self.sender
             .try_send(write)
             .or(Err(Error::TOO_MANY_REQUESTS))?;

@@ -52,7 +52,7 @@ pub enum FaultPoint {
     RejectDeletes,
     /// A planted bug: the history of a full store is not compacted, so deletes free no space.
     KeepHistory,
-    /// Planted bug: the leader serves etcd reads although the nearest quorum has not confirmed its term.
+    /// A planted bug: the leader serves etcd reads although the nearest quorum has not confirmed its term.
     IgnoreTermCheck,
     /// A planted bug: a clean shutdown records the store's files while a scrub is deleting some of them.
     CloseDuringScrub,

@@ -155,8 +155,8 @@ impl Piggyback {
 /// leader respond to the proposing client first. If another request with the same vote and previous log ID arrives
 /// during the yield, it replaces the commit-only request.
 ///
-/// After a single entry of etcd commands, the delay is up to [`PIGGYBACK_WAIT`]. For a client that writes sequentially, this halves
-/// the number of messages.
+/// After a single entry of etcd commands, the delay is up to [`PIGGYBACK_WAIT`]. For a client that writes
+/// sequentially, this halves the number of messages.
 fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,

@@ -240,7 +240,6 @@ impl Replica {
                 applied,
                 proposals: proposal_queue,
                 etcd,
-
                 forward_queue,
                 links,
                 snapshots: SnapshotReceiver::new(free_space.clone()),

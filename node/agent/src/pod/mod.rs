@@ -36,7 +36,7 @@ use trireme_client::Client;
 use trireme_container::Runtime;
 pub use worker::pod_failure_end;
 
-/// What the dispatcher and the workers share.
+/// State shared by the dispatcher and the pod workers.
 pub(crate) struct WorkerContext {
     /// The node's name.
     pub name: String,
