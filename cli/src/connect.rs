@@ -11,11 +11,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use rustls::pki_types::ServerName;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
-use trireme_client::{Client, ClientConfig, Stream};
+use trireme_client::{Client, ClientConfig};
 use trireme_server::KUBECONFIG_CONTEXT;
 
 use crate::local_path;
@@ -239,18 +236,6 @@ impl Connection {
             (Err(error), Some(pem)) if error.is_unknown_call() => Ok(pem.to_owned()),
             (reported, _) => reported.context("failed to get the cluster's CA"),
         }
-    }
-
-    /// Opens a TLS connection for HTTP/1.1 to `server`. The caller must first get the request's authentication headers
-    /// from this connection's credentials.
-    pub async fn open_http1(&self, server: &str) -> Result<TlsStream<Box<dyn Stream>>> {
-        let mut tls = rustls::ClientConfig::clone(&self.config.tls);
-        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-        let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-        let stream = (self.config.dialer)(server.to_owned()).await?;
-        let connector = TlsConnector::from(std::sync::Arc::new(tls));
-        Ok(connector.connect(name, stream).await?)
     }
 }
 

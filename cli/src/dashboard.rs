@@ -19,7 +19,7 @@ use clap::Args;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -202,7 +202,7 @@ impl Relay {
         for step in 0..servers.len() {
             let index = (first + step) % servers.len();
             let address = &servers[index];
-            match tokio::time::timeout(CONNECT_TIMEOUT, self.connect(address)).await {
+            match tokio::time::timeout(CONNECT_TIMEOUT, self.connection.open_http1(address)).await {
                 Ok(Ok(sender)) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok(sender);
@@ -212,14 +212,5 @@ impl Relay {
             }
         }
         anyhow::bail!("failed to connect to any server ({})", failures.join("; "))
-    }
-
-    async fn connect(&self, address: &str) -> Result<SendRequest<Incoming>> {
-        let stream = self.connection.open_http1(address).await?;
-        let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-        // The spawned task drives the HTTP connection. The connection carries one request, so the task exits after the
-        // response.
-        tokio::spawn(connection.with_upgrades());
-        Ok(sender)
     }
 }

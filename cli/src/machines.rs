@@ -4,12 +4,11 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use serde_json::Value;
 
 use crate::connect::Connection;
+use crate::rest;
 use crate::status::Status;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,39 +91,29 @@ pub async fn request(
     method: &str,
     path: &str,
 ) -> Result<String> {
-    let mut request = http::Request::builder()
-        .method(method)
-        .uri(path)
-        .header("host", connection.access.address())
-        .body(Empty::<Bytes>::new())?;
-    request
-        .headers_mut()
-        .extend((*connection.access.credentials().headers().await?).clone());
+    let request = connection
+        .request(method, path)
+        .await?
+        .body(Full::default())?;
     let exchange = async {
-        let (stream, _) = futures_util::future::select_ok(
-            servers.iter().map(|it| Box::pin(connection.open_http1(it))),
-        )
-        .await?;
-        let (mut sender, driver) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let _driver = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(driver));
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES)
-            .collect()
-            .await
-            .map_err(std::io::Error::other)?
-            .to_bytes();
+        let response = connection
+            .open_any(servers)
+            .await?
+            .send_request(request)
+            .await?;
+        let status = response.status();
+        let body = rest::read_body(response, MAX_RESPONSE_BYTES).await?;
         let text = String::from_utf8_lossy(&body).into_owned();
         ensure!(
-            head.status != 404 || !path.contains("/maintenance/"),
+            status != 404 || !path.contains("/maintenance/"),
             "its release does not support this command; upgrade it manually"
         );
         ensure!(
-            head.status.is_success(),
+            status.is_success(),
             "{}: {:.300}",
-            head.status,
-            serde_json::from_str::<Value>(&text).unwrap_or_default()["message"]
-                .as_str()
+            status,
+            rest::status_message(&body)
+                .as_deref()
                 .unwrap_or(text.trim())
         );
         Ok(text)

@@ -45,6 +45,7 @@ mod notify;
 mod output;
 #[cfg(test)]
 mod reference;
+mod rest;
 mod s3;
 mod secrets;
 mod server;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
+use hyper::client::conn::http1::SendRequest;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::connect::Connection;
+use crate::rest;
 
 /// Longer than a server's own request timeout.
 const TIMEOUT: Duration = Duration::from_secs(70);
@@ -71,10 +71,9 @@ impl Api {
 
     async fn attempt(&mut self, method: &str, path: &str, body: &Value) -> Result<Reply> {
         let connection = &self.connection;
-        let mut request = http::Request::builder()
-            .method(method)
-            .uri(path)
-            .header("host", connection.access.address())
+        let request = connection
+            .request(method, path)
+            .await?
             .header(
                 "content-type",
                 if method == "PATCH" {
@@ -89,42 +88,21 @@ impl Api {
             } else {
                 body.to_string().into()
             })?;
-        request
-            .headers_mut()
-            .extend((*connection.access.credentials().headers().await?).clone());
+
         let mut sender = match self.sender.take().filter(|it| !it.is_closed()) {
             Some(sender) => sender,
-            None => {
-                let dials = connection
-                    .config
-                    .servers
-                    .iter()
-                    .map(|it| Box::pin(connection.open_http1(it)));
-                let (sender, driver) = http1::handshake(TokioIo::new(
-                    futures_util::future::select_ok(dials).await?.0,
-                ))
-                .await?;
-                // The task ends when the sender is dropped.
-                tokio::spawn(driver);
-                sender
-            }
+            None => connection.open_any(&connection.config.servers).await?,
         };
         sender.ready().await?;
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES)
-            .collect()
-            .await
-            .map_err(std::io::Error::other)?
-            .to_bytes();
+        let response = sender.send_request(request).await?;
+        let status = response.status();
+        let body = rest::read_body(response, MAX_RESPONSE_BYTES).await?;
         self.sender = Some(sender);
-        let body = serde_json::from_slice::<Value>(&body);
-        Ok(match head.status.is_success() {
-            true => Ok(body?),
+        Ok(match status.is_success() {
+            true => Ok(serde_json::from_slice(&body)?),
             false => Err((
-                head.status.as_u16(),
-                body.unwrap_or_default()["message"]
-                    .as_str()
-                    .map_or(head.status.to_string(), String::from),
+                status.as_u16(),
+                rest::status_message(&body).unwrap_or_else(|| status.to_string()),
             )),
         })
     }

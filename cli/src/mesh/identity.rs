@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::Full;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -14,6 +13,7 @@ use trireme_model::{ambient, kinds};
 
 use crate::connect::{ClusterFlags, Connection};
 use crate::output::Format;
+use crate::rest;
 
 const CONTAINER: &str = "istio-proxy";
 /// Admin port of the proxy in the pod's network namespace.
@@ -160,14 +160,9 @@ async fn open(
     server: &str,
     path: &str,
 ) -> Result<TokioIo<hyper::upgrade::Upgraded>> {
-    let credentials = connection.access.credentials().headers().await?;
-    let stream = connection.open_http1(server).await?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let _connection_task =
-        tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()));
-    let request = http::Request::get(path)
-        .header("host", server)
+    let request = connection
+        .request("GET", path)
+        .await?
         .header("connection", "Upgrade")
         .header("upgrade", "websocket")
         .header("sec-websocket-version", "13")
@@ -176,19 +171,17 @@ async fn open(
             format!("{:021x}A==", rand::random::<u64>()),
         )
         .header("sec-websocket-protocol", "v4.channel.k8s.io");
-    let mut request = request.body(Empty::<Bytes>::new())?;
-    request
-        .headers_mut()
-        .extend(http::HeaderMap::clone(&credentials));
-    let response = sender.send_request(request).await?;
+    let mut sender = connection.open_http1(server).await?;
+    let response = sender.send_request(request.body(Full::default())?).await?;
     let status = response.status();
     if status != http::StatusCode::SWITCHING_PROTOCOLS {
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
-            .collect()
-            .await;
-        let body: Value = serde_json::from_slice(&body.map(|it| it.to_bytes()).unwrap_or_default())
+        let body = rest::read_body(response, MAX_RESPONSE_BYTES)
+            .await
             .unwrap_or_default();
-        bail!("{status}: {}", body["message"].as_str().unwrap_or_default());
+        bail!(
+            "{status}: {}",
+            rest::status_message(&body).unwrap_or_default()
+        );
     }
     Ok(TokioIo::new(hyper::upgrade::on(response).await?))
 }
