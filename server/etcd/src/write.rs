@@ -3,11 +3,13 @@
 //! Every server pays for storing, replicating and tracking each entry, however small it is.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use prost::Message;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use trireme_etcd_proto as pb;
 use trireme_raft::{Batcher, ProposeError};
 use trireme_state::etcd::{Code, Error};
@@ -33,7 +35,7 @@ struct Write {
 
 pub struct WriteQueue {
     sender: mpsc::Sender<Write>,
-    batches: Mutex<Batcher<Write>>,
+    batches: Mutex<Option<Batcher<Write>>>,
 }
 
 impl WriteQueue {
@@ -41,8 +43,16 @@ impl WriteQueue {
         let (sender, batches) = Batcher::new();
         WriteQueue {
             sender,
-            batches: Mutex::new(batches),
+            batches: Mutex::new(Some(batches)),
         }
+    }
+
+    /// Takes the receiving end. Dropping it at shutdown fails queued and later writes immediately.
+    fn take_batches(&self) -> Option<Batcher<Write>> {
+        self.batches
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
     }
 
     pub async fn submit(
@@ -57,10 +67,10 @@ impl WriteQueue {
             slots,
             responder,
         };
-        // The queue's capacity exceeds the number of write slots, so it cannot be full.
-        self.sender
-            .try_send(write)
-            .or(Err(Error::TOO_MANY_REQUESTS))?;
+        self.sender.try_send(write).map_err(|error| match error {
+            TrySendError::Full(_) => Error::TOO_MANY_REQUESTS,
+            TrySendError::Closed(_) => Error::STOPPED,
+        })?;
         let outcome = tokio::time::timeout(REQUEST_TIMEOUT, outcome).await;
         outcome
             .or(Err(Error::TIMEOUT))?
@@ -91,8 +101,11 @@ fn into_entries(mut writes: Vec<Write>) -> Vec<Vec<Write>> {
 
 impl Server {
     pub(crate) async fn propose_writes(&self) {
+        let Some(batches) = self.writes.take_batches() else {
+            return;
+        };
         let in_flight = &AtomicUsize::new(0);
-        let batches = stream::unfold(self.writes.batches.lock().await, |mut batches| async {
+        let batches = stream::unfold(batches, |mut batches| async {
             let batch = batches.next(|| in_flight.load(Ordering::Relaxed)).await?;
             Some((stream::iter(into_entries(batch)), batches))
         });
@@ -143,9 +156,28 @@ impl Server {
 mod tests {
     use std::sync::Arc;
 
+    use futures_util::FutureExt;
     use tokio::sync::Semaphore;
 
     use super::*;
+
+    #[tokio::test]
+    async fn writes_fail_immediately_at_shutdown() {
+        let (queue, slots) = (WriteQueue::new(), Arc::new(Semaphore::new(1)));
+        let submit = || {
+            queue
+                .submit(
+                    pb::Command::default(),
+                    slots.clone().try_acquire_owned().unwrap(),
+                )
+                .map(Result::err)
+        };
+        let mut queued = Box::pin(submit());
+        assert_eq!((&mut queued).now_or_never(), None);
+        drop(queue.take_batches());
+        assert_eq!(queued.now_or_never(), Some(Some(Error::TIMEOUT)));
+        assert_eq!(submit().now_or_never(), Some(Some(Error::STOPPED)));
+    }
 
     #[test]
     fn entries_respect_the_slot_limit_and_separate_deletes() {
