@@ -20,9 +20,9 @@ use crate::snapshot::retention::Retention;
 
 pub const APPLIED: &[u8] = b"applied";
 
-/// Maximum number of entries applied in one write. Smaller batches allow pipelining: the clients of one batch get their
-/// responses while the next batch is applied. With 256 clients, a limit of 64 gives 25% more put throughput than a
-/// limit of 256.
+/// A write to the engine ends with the entry that brings it to this many commands. That bounds the memory for replies and
+/// events, and allows pipelining: the clients of one batch get their responses while the next batch is applied. With 256
+/// clients, a limit of 64 gives 25% more put throughput than a limit of 256.
 const MAX_APPLY_BATCH: usize = 64;
 /// Size of each read when entries are applied directly from the log.
 const APPLY_READ_BYTES: usize = 1 << 20;
@@ -128,13 +128,22 @@ impl StateMachine {
         &self.state
     }
 
-    fn apply_entries(
+    fn apply_entries(&mut self, entries: Vec<EntryResponder<Types>>) -> io::Result<()> {
+        let mut entries = entries.into_iter();
+        while entries.len() > 0 {
+            self.apply_batch(&mut entries)?;
+        }
+        Ok(())
+    }
+
+    /// Applies as many of `entries` as [`MAX_APPLY_BATCH`] allows in one write, and leaves the rest.
+    fn apply_batch(
         &mut self,
-        entries: Vec<(Entry, Option<ApplyResponder<Types>>)>,
+        entries: &mut std::vec::IntoIter<EntryResponder<Types>>,
     ) -> io::Result<()> {
         let mut outcome = None;
         self.engine
-            .with_state(&mut |view| outcome = Some(self.transition(view, &entries)));
+            .with_state(&mut |view| outcome = Some(self.transition(view, entries.as_slice())));
         let outcome = outcome.ok_or_else(|| {
             io::Error::other(
                 "failed to read the Raft state machine: the storage engine returned no view of it",
@@ -142,7 +151,7 @@ impl StateMachine {
         })??;
 
         let mut state = self.state.clone();
-        for (entry, _) in &entries {
+        for (entry, _) in &entries.as_slice()[..outcome.replies.len()] {
             state.0 = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = &entry.payload {
                 state.1 = StoredMembership::new(Some(entry.log_id), membership.clone());
@@ -169,7 +178,7 @@ impl StateMachine {
         }
         let index = self.state.0.map_or(0, |id| id.index);
         self.applied.publish(index, outcome.meta, outcome.revisions);
-        for ((_, responder), reply) in entries.into_iter().zip(outcome.replies) {
+        for ((_, responder), reply) in entries.take(outcome.replies.len()).zip(outcome.replies) {
             if let Some(responder) = responder {
                 responder.send(reply);
             }
@@ -186,14 +195,22 @@ impl StateMachine {
     ) -> io::Result<Outcome> {
         let to_io_error = |error: StateError| io::Error::other(error);
         let mut transition = Transition::at(view, self.meta);
-        let mut replies = Vec::with_capacity(entries.len());
+        let mut replies = Vec::with_capacity(entries.len().min(MAX_APPLY_BATCH));
         let mut revisions = Vec::new();
+        let mut commands = 0;
         for (entry, _) in entries {
+            if commands >= MAX_APPLY_BATCH {
+                break;
+            }
             let EntryPayload::Normal(proposal) = &entry.payload else {
                 replies.push(None);
                 continue;
             };
             let command = self.decode_supported(entry.log_id.index, proposal)?;
+            commands += match &command {
+                Command::Etcd(batch) => batch.len(),
+                _ => 1,
+            };
             let step = transition.apply(&command).map_err(to_io_error)?;
             revisions.extend(RevisionEvents::group(step.events));
             replies.push(Some(step.reply));

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, value, wait_until};
 use trireme_raft::{Member, ProposeError, Replica, ReplicaConfig, Timing};
+use trireme_state::etcd::pb;
 use trireme_state::{Command, RangeError, RangeRequest, Reply};
 
 async fn start_single(fleet: &mut Fleet) {
@@ -334,4 +335,44 @@ async fn a_full_disk_rejects_writes_and_recovers() {
     assert!(
         matches!(replica.propose(put("/a", "4")).await, Err(error) if error.definitely_not_applied())
     );
+}
+
+/// The entries are committed together, but have too many commands for one write to the engine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batched_etcd_commands_are_applied_once_and_get_their_own_replies() {
+    let mut fleet = Fleet::new(Timing::default());
+    start_single(&mut fleet).await;
+    let started = async { while !fleet.at(1).start_at_max_cluster_version().await {} };
+    tokio::time::timeout(TIMEOUT, started).await.unwrap();
+    let put = pb::PutRequest {
+        key: "key".into(),
+        ..Default::default()
+    };
+    let command = pb::Command {
+        quota_bytes: 1 << 30,
+        request: Some(pb::Request::Put(put)),
+        ..Default::default()
+    };
+    let command = Bytes::from(prost::Message::encode_to_vec(&command));
+    let sizes = 1..=40;
+    let propose = |size| {
+        fleet
+            .at(1)
+            .propose(Command::Etcd(vec![command.clone(); size]))
+    };
+    let replies = futures_util::future::join_all(sizes.clone().map(propose)).await;
+    let mut revisions = Vec::new();
+    for (size, reply) in sizes.zip(replies) {
+        let Ok(Reply::Etcd(replies)) = reply else {
+            panic!("unexpected reply {reply:?}");
+        };
+        assert_eq!(replies.len(), size);
+        revisions.extend(replies.iter().map(|it| it.revision));
+    }
+    revisions.sort_unstable();
+    assert_eq!(revisions, Vec::from_iter(2..=821));
+    fleet.kill(1).await;
+    fleet.start(1).await;
+    fleet.at(1).read_barrier().await.unwrap();
+    assert_eq!(fleet.at(1).etcd_state().revision, 821);
 }
