@@ -83,7 +83,7 @@ pub(crate) struct Inner {
     /// Locked while a scrub creates its checkpoint. Creating it deletes WAL files, which must not happen after a clean
     /// shutdown has recorded them.
     scrub_checkpoint: Mutex<()>,
-    /// The cause of the first damage that a read or a compaction has found.
+    /// The cause of the first damage that a read, a compaction or a failed snapshot has revealed.
     damage: OnceLock<String>,
     owner: Owner,
     state_family: RwLock<String>,
@@ -428,6 +428,20 @@ impl Inner {
     }
 }
 
+impl RocksEngine {
+    /// Runs a job whose failure stops the replica. The store is checked for damage before a failure is reported.
+    fn run_on_worker<T: 'static>(
+        &self,
+        done: Done<T>,
+        job: impl FnOnce(&Inner) -> io::Result<T> + Send + 'static,
+    ) {
+        let inner = self.inner.clone();
+        self.worker.run(Box::new(move || {
+            done(job(&inner).inspect_err(|_| inner.diagnose()))
+        }));
+    }
+}
+
 impl Engine for RocksEngine {
     fn get(&self, column: Column, key: &[u8]) -> io::Result<Option<Bytes>> {
         let family = self.inner.family(column)?;
@@ -492,14 +506,7 @@ impl Engine for RocksEngine {
     }
 
     fn checkpoint(&self, done: Done<Arc<dyn Checkpoint>>) {
-        let inner = self.inner.clone();
-        self.worker.run(Box::new(move || {
-            done(
-                inner
-                    .checkpoint()
-                    .map(|created| created as Arc<dyn Checkpoint>),
-            );
-        }));
+        self.run_on_worker(done, |inner| Ok(inner.checkpoint()? as Arc<dyn Checkpoint>));
     }
 
     fn current_checkpoint(&self) -> Option<Arc<dyn Checkpoint>> {
@@ -514,26 +521,22 @@ impl Engine for RocksEngine {
     }
 
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done) {
-        let inner = self.inner.clone();
-        self.worker.run(Box::new(move || {
-            let rocks_checkpoint = checkpoint
+        self.run_on_worker(done, move |inner| {
+let rocks_checkpoint = checkpoint
                 .as_any()
                 .downcast_ref::<RocksCheckpoint>()
                 .and_then(|it| it.share());
-            done(match rocks_checkpoint {
+            match rocks_checkpoint {
                 Some(rocks_checkpoint) => inner.install(rocks_checkpoint, with),
                 None => Err(io::Error::other(
                     "cannot install a snapshot checkpoint that was created by a different storage engine",
                 )),
-            });
-        }));
+            }
+        });
     }
 
     fn require_cluster_version(&self, version: ClusterVersion, done: Done) {
-        let inner = self.inner.clone();
-        self.worker.run(Box::new(move || {
-            done(inner.require_cluster_version(version))
-        }));
+        self.run_on_worker(done, move |inner| inner.require_cluster_version(version));
     }
 
     fn close(&self, done: Done) {

@@ -294,6 +294,104 @@ fn corruption_found_by_a_read_stops_all_writes() {
     );
 }
 
+/// Damages the first file whose name contains `part` in a running store, and then writes the meta key number 9.
+fn damage_while_running(part: &str, damage: impl FnOnce(&Path)) -> (RocksEngine, TempDir) {
+    let store = TempDir::new().unwrap();
+    let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
+    persist(&engine, Column::Meta, 0, 100).unwrap();
+    persist(&engine, Column::State, 1, 100).unwrap();
+    checkpoint(&engine);
+    damage(
+        &store
+            .path()
+            .join(&files_with(&image_of(store.path()), part)[0]),
+    );
+    persist(&engine, Column::Meta, 9, 100).unwrap();
+    (engine, store)
+}
+
+fn truncate(path: &Path, length: impl FnOnce(u64) -> u64) {
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    file.set_len(length(file.metadata().unwrap().len()))
+        .unwrap();
+}
+
+/// Returns the offsets of the records in a small manifest. Each has a 7-byte header with its length at offset 4.
+fn record_offsets(manifest: &Path) -> Vec<u64> {
+    let bytes = std::fs::read(manifest).unwrap();
+    let next = |at: &usize| {
+        Some(at + 7 + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]])))
+            .filter(|it| *it < bytes.len())
+    };
+    std::iter::successors(Some(0), next)
+        .map(|it| it as u64)
+        .collect()
+}
+
+/// A server that stops without knowing of the damage exits, instead of repairing itself.
+#[test]
+fn damage_found_by_a_snapshot_is_reported() {
+    let mut missed = Vec::new();
+    let mut check = |case: String, (engine, _store): (RocksEngine, TempDir)| {
+        let (done, result) = mpsc::channel();
+        engine.checkpoint(Box::new(move |made| {
+            done.send(made.and_then(|it| it.meta(&key(9)))).unwrap()
+        }));
+        let result = result.recv().unwrap();
+        if result.is_ok() || engine.damage().is_none() {
+            missed.push(format!("{case}: {result:?}"));
+        }
+    };
+    for part in ["MANIFEST", ".sst"] {
+        check(
+            format!("half of {part}"),
+            damage_while_running(part, |it| truncate(it, |length| length / 2)),
+        );
+        check(
+            format!("no {part}"),
+            damage_while_running(part, |it| std::fs::remove_file(it).unwrap()),
+        );
+    }
+    // A manifest that ends at a record boundary has valid checksums.
+    for lost in 0..5 {
+        let damage = |it: &Path| {
+            truncate(it, |_| {
+                record_offsets(it).into_iter().nth_back(lost).unwrap()
+            })
+        };
+        check(
+            format!("{} lost records", lost + 1),
+            damage_while_running("MANIFEST", damage),
+        );
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
+#[test]
+fn a_zeroed_manifest_record_is_rejected_at_start() {
+    let (engine, store) = damage_while_running("MANIFEST", |_| {});
+    drop(engine);
+    let image = image_of(store.path());
+    let manifest = &files_with(&image, "MANIFEST")[0];
+    for record in record_offsets(&store.path().join(manifest)).windows(2) {
+        assert_rejected(
+            open_after(&image, manifest, |it| {
+                it[record[0] as usize..record[1] as usize].fill(0)
+            }),
+            record,
+        );
+    }
+}
+
+#[test]
+fn damage_found_by_an_upgrade_is_reported() {
+    let (engine, _store) = damage_while_running("store.json", |it| truncate(it, |_| 5));
+    let (done, result) = mpsc::channel();
+    engine.require_cluster_version(2, Box::new(move |result| done.send(result).unwrap()));
+    assert!(result.recv().unwrap().is_err());
+    assert!(engine.damage().is_some());
+}
+
 #[test]
 fn a_clean_shutdown_during_a_scrub_leaves_an_intact_store() {
     let store = TempDir::new().unwrap();

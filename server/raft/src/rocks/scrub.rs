@@ -14,7 +14,7 @@ use rocksdb::{BlockBasedOptions, ColumnFamilyDescriptor, ReadOptions};
 use super::options::{options, version_marker_options};
 use super::snapshot_install::unused_path;
 use super::store_metadata::{StoreMetadata, current_manifest};
-use super::{Database, Inner, VERSION_FAMILY_PREFIX, locked, open_error, to_io_error};
+use super::{Database, Inner, VERSION_FAMILY_PREFIX, locked, open_error, to_io_error, wal};
 use crate::damage::{damage_of, damaged, is_io_error};
 
 /// Maximum read rate of a scrub, which leaves most of the disk's bandwidth to the Raft log.
@@ -31,6 +31,17 @@ impl Inner {
         match self.scrub_once() {
             Err(error) if damage_of(&error).is_some() => self.scrub_once(),
             result => result,
+        }
+    }
+
+    /// Scrubs the store after an operation has failed. If damage is the cause, the server must repair itself instead of
+    /// exiting. The error alone does not tell, because it can also concern a received snapshot or a new file.
+    pub(super) fn diagnose(&self) {
+        if self.check_reserve().is_ok()
+            && let Err(error) = self.scrub()
+            && let Some(cause) = damage_of(&error)
+        {
+            self.damage.get_or_init(|| cause);
         }
     }
 
@@ -65,12 +76,13 @@ impl Inner {
     }
 }
 
-/// Reads every block of a database that is not open, which verifies the block checksums. Calls `pace` regularly with the
+/// Reads every block of a checkpoint, which verifies the block checksums. Calls `pace` regularly with the
 /// number of bytes read so far, and stops if `pace` returns an error.
 pub(super) fn verify_database(
     path: &Path,
     pace: &mut dyn FnMut(u64) -> io::Result<()>,
 ) -> io::Result<()> {
+    wal::verify_checkpoint_manifest(path)?;
     let names = Database::list_cf(&options(), path).map_err(open_error)?;
     verify_sizes(
         path,

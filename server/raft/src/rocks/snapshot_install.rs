@@ -113,6 +113,7 @@ impl RocksCheckpoint {
             .map_err(to_io_error)?;
         let sst_version = Some(thread.sst_version);
         let created = RocksCheckpoint::with_path(path, Arc::downgrade(thread), sst_version, false);
+        wal::verify_checkpoint_manifest(&locked(&created.path))?;
         created.summary()?;
         Ok(created)
     }

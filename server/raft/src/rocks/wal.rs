@@ -7,9 +7,15 @@
 //!
 //! This check needs nothing but the files, so it also covers received snapshots and the stores of earlier releases.
 //! Damage that looks like a torn write is detected by the [sync marker](super::sync_marker).
+//!
+//! The manifest has the same format, and RocksDB skips a zeroed region in it just as silently.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
+
+use super::store_metadata::current_manifest;
+use crate::damage::damaged;
 
 /// A WAL is a sequence of blocks. A record does not cross a block boundary: a larger write is split into fragments.
 const BLOCK_BYTES: usize = 32 << 10;
@@ -24,20 +30,44 @@ const LAST: u8 = 4;
 /// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// Returns a description of the first corrupt WAL record in a database directory, if there is one.
+/// Returns a description of the first corrupt WAL or manifest record in a database directory, if there is one.
 pub(super) fn find_corruption(database: &Path) -> io::Result<Option<String>> {
+    // Opening the database reports a missing manifest.
+    let manifest = current_manifest(database).unwrap_or_default();
     for entry in std::fs::read_dir(database)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.ends_with(".log")
+        if (name.ends_with(".log") || name == manifest)
             && let Some(offset) = corrupt_offset(&std::fs::read(entry.path())?)
         {
+            let kind = if name == manifest {
+                "manifest"
+            } else {
+                "write-ahead log"
+            };
             return Ok(Some(format!(
-                "write-ahead log {name} has a corrupt record at byte {offset}, followed by intact records"
+                "{kind} {name} has a corrupt record at byte {offset}, followed by intact records"
             )));
         }
     }
     Ok(None)
+}
+
+/// Checks the manifest of a checkpoint. It contains only completed writes, so every record must be intact.
+pub(super) fn verify_checkpoint_manifest(checkpoint: &Path) -> io::Result<()> {
+    let name = current_manifest(checkpoint)?;
+    let (file, mut block, mut start) = (File::open(checkpoint.join(&name))?, Vec::new(), 0);
+    while (&file).take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
+        if let Some(offset) = first_invalid(&block) {
+            return Err(damaged(format!(
+                "{name} has a corrupt record at byte {}",
+                start + offset
+            )));
+        }
+        start += block.len();
+        block.clear();
+    }
+    Ok(())
 }
 
 fn corrupt_offset(wal: &[u8]) -> Option<usize> {
