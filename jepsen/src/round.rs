@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use e2e::eventually;
 use http::Method;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -30,6 +31,8 @@ pub const NO_FAULT_DURATION: Duration = Duration::from_secs(15);
 const MAX_WRITE_GAP: Duration = Duration::from_secs(5);
 /// Time within which every server must respond after a fault is healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Three times the delay after which the test cluster finalizes an upgrade.
+const FINALIZE_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Flag set by Ctrl-C. The current round then ends early and cleans up.
@@ -190,12 +193,19 @@ pub fn with_fault(
     interrupted: &Interrupted,
 ) -> Result<Option<Round>> {
     let servers = machines.targets()?;
-    if machines.older.is_some()
-        && !servers
+    let serves_etcd = || {
+        servers
             .iter()
             .all(|it| runtime.block_on(workload::etcd::is_served(it)))
-    {
-        workloads.retain(|it| !it.name().starts_with("etcd-"));
+    };
+    let needs_etcd = |it: &Arc<dyn Workload>| it.name().starts_with("etcd-");
+    let skips_etcd = machines.older.is_some() && workloads.iter().any(needs_etcd) && !serves_etcd();
+    if skips_etcd {
+        println!(
+            "{}: skipped the etcd workloads: they need a finalized upgrade",
+            fault.name
+        );
+        workloads.retain(|it| !needs_etcd(it));
     }
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut was_injected = true;
@@ -237,6 +247,22 @@ pub fn with_fault(
     })?;
     if !was_injected {
         return Ok(None);
+    }
+    if skips_etcd && fault.name == "upgrade" {
+        // Otherwise the next rounds would skip the etcd workloads too.
+        let finalized = eventually("the upgrade is finalized", FINALIZE_TIMEOUT, || {
+            ensure!(
+                interrupted.is_set() || serves_etcd(),
+                "a server does not serve the etcd API"
+            );
+            Ok(())
+        });
+        if let Err(error) = finalized {
+            checks.push(without_history(
+                "finalizes",
+                Verdict::Invalid(error.to_string()),
+            ));
+        }
     }
     let register_result = tried.iter().find(|tried| tried.workload == "register");
     if let Some(register_result) = register_result.filter(|_| fault.is_survived) {
