@@ -101,6 +101,10 @@ fn input_that_cannot_run_is_an_error_and_not_a_verdict() {
             "-f scenario.yaml",
             "scenario.yaml, document 1: apiVersion and kind are required",
         ),
+        (
+            "-f ../../../../simulation/tests/unknown-scheduler.yaml --seeds 1",
+            r#"the scheduler "batch" is not running"#,
+        ),
         ("-f /dev/zero", "exceeds the limit of 64 MiB"),
         (
             "-f manifests.yaml --report missing/report.html",
@@ -141,6 +145,21 @@ fn claims_get_volumes() {
     let (code, stdout, stderr) = run("", "simulate -f - --seed 0 --only-faults", reader);
     assert!(
         code == 0 && stdout.contains("PASS  db"),
+        "{stdout} {stderr}"
+    );
+}
+
+#[test]
+fn pods_that_depend_on_their_platform_start() {
+    let (code, stdout, stderr) = run(
+        "../../../simulation/tests/platform",
+        "simulate -f manifests.yaml --scenario scenario.yaml --seed 0",
+        Stdio::null(),
+    );
+    assert!(
+        code == 0
+            && stdout.contains("PASS  model")
+            && stdout.contains("Readiness gates always pass"),
         "{stdout} {stderr}"
     );
 }

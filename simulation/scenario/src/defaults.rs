@@ -22,6 +22,7 @@ impl Default for NodeGroup {
             count: 1,
             cpu: "32".into(),
             memory: "128Gi".into(),
+            resources: Default::default(),
             labels: Default::default(),
         }
     }

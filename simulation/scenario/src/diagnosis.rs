@@ -519,7 +519,11 @@ impl<'a> Diagnosis<'a> {
 
 fn selects_only_platform(selector: &Value) -> bool {
     selector.as_object().is_some_and(|it| {
-        it.keys()
-            .all(|key| key == "kubernetes.io/os" || key == "kubernetes.io/arch")
+        it.keys().all(|key| {
+            matches!(
+                key.trim_start_matches("beta."),
+                "kubernetes.io/os" | "kubernetes.io/arch"
+            )
+        })
     })
 }

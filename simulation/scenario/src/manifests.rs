@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use trireme_model::kinds::Kinds;
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::selector::LabelSelector;
@@ -13,8 +13,9 @@ use crate::InputError;
 
 /// The kinds that are simulated, in the order of their creation. Pods precede their owners, which adopt them.
 #[rustfmt::skip]
-pub const SIMULATED_KINDS: [&str; 24] = [
-    "Node", "Namespace", "PriorityClass", "ConfigMap", "ServiceAccount", "LimitRange", "PersistentVolumeClaim", "Service",
+pub const SIMULATED_KINDS: [&str; 25] = [
+    "Node", "Namespace", "PriorityClass", "RuntimeClass",
+    "ConfigMap", "ServiceAccount", "LimitRange", "PersistentVolumeClaim", "Service",
     "PeerAuthentication", "AuthorizationPolicy", "DestinationRule", "VirtualService", "ServiceEntry", "Sidecar",
     "HTTPRoute", "PodGroup", "PodDisruptionBudget", "Pod", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Job",
     "ResourceQuota",
@@ -77,6 +78,16 @@ impl Workload<'_> {
         self.object["kind"] == "DaemonSet"
     }
 
+    /// Returns the sum of the initial delays of the probes that a pod must pass to become ready.
+    pub fn probe_delay_seconds(&self) -> u64 {
+        ["initContainers", "containers"]
+            .iter()
+            .flat_map(|it| items(&self.pod_spec()[it]))
+            .flat_map(|it| [&it["startupProbe"], &it["readinessProbe"]])
+            .filter_map(|it| it["initialDelaySeconds"].as_u64())
+            .sum()
+    }
+
     pub(crate) fn pod_spec(&self) -> &Value {
         &self.object["spec"]["template"]["spec"]
     }
@@ -116,6 +127,11 @@ impl Source {
             };
             for mut object in objects {
                 let (version, kind) = (meta::api_version(&object), meta::kind(&object));
+                if kind.is_empty() && file.ends_with("Chart.yaml") {
+                    return Err(error(
+                        "this is a Helm chart; pipe the output of `helm template` to `-f -`".into(),
+                    ));
+                }
                 if version.is_empty() || kind.is_empty() {
                     return Err(error("apiVersion and kind are required".into()));
                 }
@@ -246,6 +262,14 @@ impl Manifests {
         {
             claims.iter_mut().for_each(|it| self.use_local_storage(it));
         }
+        let pod_spec = if name == "Pod" {
+            "/spec"
+        } else {
+            "/spec/template/spec"
+        };
+        if let Some(Value::Object(spec)) = object.pointer_mut(pod_spec) {
+            self.adapt_pod_spec(spec);
+        }
         if name == "Service" {
             defaults::apply(kind, &mut object);
         }
@@ -271,6 +295,22 @@ impl Manifests {
             },
         );
         Ok(())
+    }
+
+    /// Removes a pod's dependencies on controllers that do not run in the simulation.
+    fn adapt_pod_spec(&mut self, spec: &mut Map<String, Value>) {
+        if spec
+            .remove("readinessGates")
+            .is_some_and(|it| !items(&it).is_empty())
+        {
+            self.notes.insert("Readiness gates always pass.".into());
+        }
+        if let Some(Value::Array(volumes)) = spec.get_mut("volumes") {
+            volumes
+                .iter_mut()
+                .filter_map(|it| it.pointer_mut("/ephemeral/volumeClaimTemplate"))
+                .for_each(|it| self.use_local_storage(it));
+        }
     }
 
     fn use_local_storage(&mut self, claim: &mut Value) {

@@ -29,6 +29,8 @@ pub struct NodeGroup {
     pub count: u32,
     pub cpu: String,
     pub memory: String,
+    /// Other allocatable resources, such as GPUs and huge pages.
+    pub resources: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
 }
 
@@ -169,9 +171,11 @@ impl Scenario {
             let mut labels = json!({
                 ZONE_LABEL: group.zone, "kubernetes.io/hostname": name,
                 "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64",
+                "beta.kubernetes.io/os": "linux", "beta.kubernetes.io/arch": "amd64",
             });
             group.labels.iter().for_each(|(key, value)| labels[key] = json!(value));
-            let resources = json!({"cpu": group.cpu, "memory": group.memory, "pods": "250", "ephemeral-storage": "1Ti"});
+            let mut resources = json!({"cpu": group.cpu, "memory": group.memory, "pods": "250", "ephemeral-storage": "1Ti"});
+            group.resources.iter().for_each(|(name, amount)| resources[name] = json!(amount));
             json!({
                 "apiVersion": "v1", "kind": "Node",
                 "metadata": {"name": name, "labels": labels, "annotations": {trireme_model::volumes::DIRECTORY: "/volumes"}},

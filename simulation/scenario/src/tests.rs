@@ -72,6 +72,11 @@ fn errors_name_the_file_line_and_field() {
             "faults:\n- {type: rollout, random: 1001}",
             "2: faults: 1001 faults exceed",
         ),
+        ("nodes:\n- resources: {gpu: 1}", "2: nodes[0].resources:"),
+        (
+            "nodes:\n- resources: {a.io/gpu: many}",
+            "2: nodes[0].resources:",
+        ),
         ("nodes:\n- count: 4000000000", "2: nodes[0].count:"),
         (
             "applications:\n  web:\n    calls: [web]",

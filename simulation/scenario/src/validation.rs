@@ -85,6 +85,12 @@ impl Scenario {
                     "must be a quantity such as 8 or 32Gi",
                 )?;
             }
+            let is_resource = |(key, amount): (&String, &String)| {
+                (key.contains('/') || key.starts_with("hugepages-"))
+                    && name::qualified(key).is_empty()
+                    && Quantity::parse(amount).is_ok_and(|it| it.milli() >= 0)
+            };
+            at.ensure(group.resources.iter().all(is_resource), "resources", "must give quantities of extended resources or huge pages, such as nvidia.com/gpu: 2")?;
             let is_label = |(key, value): (&String, &String)| {
                 name::qualified(key).is_empty() && name::label_value(value).is_empty()
             };

@@ -21,6 +21,8 @@ use super::recorder::Recorder;
 pub const LOAD_LABEL: &str = "chaos.trireme.io/load";
 /// The start fails if no further pod becomes ready for this long, in addition to the slowest start-up.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// The initial delays of probes extend that timeout by at most this.
+const MAX_PROBE_DELAY: Duration = Duration::from_secs(3600);
 /// Lets endpoints reach the proxies, and connection pools fill.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// The time that a pod-kill gets before its experiment is deleted.
@@ -229,6 +231,14 @@ impl Driver {
     }
 
     async fn wait_until_ready(&self, pods: &[String]) -> Result<()> {
+        let probe_delay = self
+            .job
+            .manifests
+            .workloads()
+            .map(|it| it.probe_delay_seconds())
+            .max();
+        let timeout = self.start_timeout()
+            + Duration::from_secs(probe_delay.unwrap_or(0)).min(MAX_PROBE_DELAY);
         let (mut fewest, mut since) = (u64::MAX, Instant::now());
         loop {
             let unready = self.unready(pods);
@@ -238,7 +248,7 @@ impl Driver {
             let missing = unready.iter().map(|it| it.1).sum();
             if missing < fewest {
                 (fewest, since) = (missing, Instant::now());
-            } else if since.elapsed() > self.start_timeout() {
+            } else if since.elapsed() > timeout {
                 let options = ListOptions {
                     field_selector: "type=Warning".into(),
                     ..Default::default()
@@ -252,7 +262,9 @@ impl Driver {
                 let event = events.iter().rfind(|it| meta::name(it).starts_with(name));
                 let cause = event
                     .and_then(|it| it["message"].as_str())
-                    .unwrap_or("no warning was recorded");
+                    .map(String::from)
+                    .or_else(|| self.recorder.borrow().unready_reason(name))
+                    .unwrap_or("no warning was recorded".into());
                 bail!("{name} lacks {count} ready pod(s) before any fault is injected: {cause}");
             }
             sleep(POLL_INTERVAL).await;

@@ -65,6 +65,8 @@ fn is_in_snapshot(object: &Value) -> bool {
             "Node" => super::recorder::is_ready(object),
             "PriorityClass" => !meta::name(object).starts_with("system-"),
             "Service" => (meta::namespace(object), meta::name(object)) != ("default", "kubernetes"),
+            // The claim of an ephemeral volume is created again for the simulated pod.
+            "PersistentVolumeClaim" => object["metadata"]["ownerReferences"][0]["kind"] != "Pod",
             "ReplicaSet" => object["spec"]["replicas"] != 0,
             "Pod" => {
                 object["status"]["phase"] == "Running" && meta::label(object, LOAD_LABEL).is_none()

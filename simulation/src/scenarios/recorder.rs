@@ -97,6 +97,27 @@ impl Recorder {
         ready
     }
 
+    /// Returns why a pod whose name starts with `prefix` is not ready.
+    pub fn unready_reason(&self, prefix: &str) -> Option<String> {
+        let pod = self
+            .pods
+            .values()
+            .find(|it| !it.is_ready && meta::name(&it.object).starts_with(prefix))?;
+        let message = |name| {
+            condition(&pod.object, name)["message"]
+                .as_str()
+                .map(String::from)
+        };
+        message("PodScheduled").or(message("Ready")).or_else(|| {
+            pod.node().is_empty().then(|| {
+                format!(
+                    "the scheduler {} is not running",
+                    pod.object["spec"]["schedulerName"]
+                )
+            })
+        })
+    }
+
     fn ready_pods<'a>(&'a self, workload: &'a str) -> impl Iterator<Item = &'a TrackedPod> {
         self.pods
             .values()
