@@ -384,6 +384,32 @@ fn a_zeroed_manifest_record_is_rejected_at_start() {
 }
 
 #[test]
+fn a_truncated_sst_found_by_a_compaction_is_reported() {
+    let store = TempDir::new().unwrap();
+    let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
+    for number in 1..20 {
+        persist(&engine, Column::State, number, 20_000).unwrap();
+    }
+    checkpoint(&engine);
+    truncate(
+        &store.path().join(largest_sst(&image_of(store.path()))),
+        |_| 150_001,
+    );
+    // An overlapping key makes the compaction rewrite the file instead of moving it.
+    persist(&engine, Column::State, 5, 100).unwrap();
+    let (done, result) = mpsc::channel();
+    engine.compact(
+        Column::State,
+        Bytes::new(),
+        u64::MAX,
+        Box::new(move |_| done.send(()).unwrap()),
+    );
+    result.recv().unwrap();
+    assert!(persist(&engine, Column::Meta, 100, 1).is_err());
+    assert!(engine.damage().is_some());
+}
+
+#[test]
 fn damage_found_by_an_upgrade_is_reported() {
     let (engine, _store) = damage_while_running("store.json", |it| truncate(it, |_| 5));
     let (done, result) = mpsc::channel();

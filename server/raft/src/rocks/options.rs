@@ -40,8 +40,6 @@ const BLOCK_CACHE_BYTES: usize = 16 << 20;
 /// Block size of SST files. A block is large enough to hold several objects. Neighboring objects are similar, so they
 /// compress well together.
 const BLOCK_BYTES: usize = 16 << 10;
-/// Compaction readahead. Without it, a compaction makes one system call per block.
-const COMPACTION_READ_BYTES: usize = 256 << 10;
 /// When the WAL exceeds this size, RocksDB flushes the column families that still have data in the oldest WAL files.
 /// Those files can then be deleted, which keeps restarts fast.
 const WAL_LIMIT_BYTES: u64 = 64 << 20;
@@ -62,7 +60,9 @@ pub(super) fn options() -> Options {
     // its info log after a failed write, which trips its own assertions and aborts the process.
     options.set_log_level(LogLevel::Fatal);
     options.set_max_open_files(256);
-    options.set_compaction_readahead_size(COMPACTION_READ_BYTES);
+    // Leave readahead to the kernel. In Debian's build of RocksDB, an assertion in the readahead buffer aborts the
+    // process when a compaction reads a truncated file.
+    options.set_compaction_readahead_size(0);
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options
