@@ -522,7 +522,7 @@ impl Engine for RocksEngine {
 
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done) {
         self.run_on_worker(done, move |inner| {
-let rocks_checkpoint = checkpoint
+            let rocks_checkpoint = checkpoint
                 .as_any()
                 .downcast_ref::<RocksCheckpoint>()
                 .and_then(|it| it.share());

@@ -19,6 +19,7 @@ pub(super) fn verify_files(database: &Path, synced: &MarkerContent) -> io::Resul
     if let Some(corruption) = wal::find_corruption(database)? {
         return Err(damaged(corruption));
     }
+    wal::verify_manifest(database)?;
     match &synced.sizes {
         // Compare the file sizes that were recorded in the `synced` file only if they refer to the current RocksDB
         // manifest. Every open starts a new manifest, so sizes recorded with another manifest predate the last recovery

@@ -30,27 +30,36 @@ const LAST: u8 = 4;
 /// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// Returns a description of the first corrupt WAL or manifest record in a database directory, if there is one.
+/// Returns a description of the first corrupt WAL record in a database directory, if there is one.
 pub(super) fn find_corruption(database: &Path) -> io::Result<Option<String>> {
-    // Opening the database reports a missing manifest.
-    let manifest = current_manifest(database).unwrap_or_default();
     for entry in std::fs::read_dir(database)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if (name.ends_with(".log") || name == manifest)
+        if name.ends_with(".log")
             && let Some(offset) = corrupt_offset(&std::fs::read(entry.path())?)
         {
-            let kind = if name == manifest {
-                "manifest"
-            } else {
-                "write-ahead log"
-            };
             return Ok(Some(format!(
-                "{kind} {name} has a corrupt record at byte {offset}, followed by intact records"
+                "write-ahead log {name} has a corrupt record at byte {offset}, followed by intact records"
             )));
         }
     }
     Ok(None)
+}
+
+/// Checks the manifest of a database that may have crashed, which can end with a torn write.
+pub(super) fn verify_manifest(database: &Path) -> io::Result<()> {
+    let name = current_manifest(database)?;
+    let offset = match std::fs::read(database.join(&name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Err(damaged(format!("db/{name} is missing")));
+        }
+        bytes => corrupt_offset(&bytes?),
+    };
+    offset.map_or(Ok(()), |offset| Err(corrupt_manifest(&name, offset)))
+}
+
+fn corrupt_manifest(name: &str, offset: usize) -> io::Error {
+    damaged(format!("{name} has a corrupt record at byte {offset}"))
 }
 
 /// Checks the manifest of a checkpoint. It contains only completed writes, so every record must be intact.
@@ -59,10 +68,7 @@ pub(super) fn verify_checkpoint_manifest(checkpoint: &Path) -> io::Result<()> {
     let (file, mut block, mut start) = (File::open(checkpoint.join(&name))?, Vec::new(), 0);
     while (&file).take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
         if let Some(offset) = first_invalid(&block) {
-            return Err(damaged(format!(
-                "{name} has a corrupt record at byte {}",
-                start + offset
-            )));
+            return Err(corrupt_manifest(&name, start + offset));
         }
         start += block.len();
         block.clear();
