@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use trireme_server::{AuditOptions, Rotation};
+use trireme_daemon::{AuditOptions, Rotation};
 
 #[derive(Args, Clone, Debug, Serialize, Deserialize)]
 pub struct Audit {

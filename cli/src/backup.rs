@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use tokio::runtime::Handle;
 use trireme_client::Error;
-use trireme_server::backup::{Backup, Bucket, Header, Restore, restore};
+use trireme_daemon::backup::{Backup, Bucket, Header, Restore, restore};
 
 use crate::connect::ClusterFlags;
 use crate::output::{Format, format_megabytes};

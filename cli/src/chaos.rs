@@ -34,7 +34,7 @@ enum Command {
         cluster: ClusterFlags,
     },
     /// Run a scenario on a live cluster, and compare the result with the simulation's prediction
-    Run(trireme_simulate_flags::Run),
+    Run(trireme_simulation_flags::Run),
 }
 
 pub async fn run(options: Options) -> Result<()> {

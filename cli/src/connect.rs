@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
 use trireme_client::{Client, ClientConfig};
-use trireme_server::KUBECONFIG_CONTEXT;
+use trireme_daemon::KUBECONFIG_CONTEXT;
 
 use crate::local_path;
 use crate::up::state::State;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
-use trireme_server::{recover, survivor};
+use trireme_daemon::{recover, survivor};
 
 #[derive(Args, Debug)]
 pub struct Options {

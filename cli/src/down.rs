@@ -105,7 +105,7 @@ pub fn remove(data: &Path) -> Result<()> {
     for machine in &machines {
         // A node that an earlier release created has no log directory of its own, and uses the host's `/var/log`.
         if !is_copy && machine.join("pods").is_dir() {
-            trireme_node::remove_pod_logs(machine)
+            trireme_agent::remove_pod_logs(machine)
                 .context("failed to remove the container logs")?;
         }
         remove_tree(machine)?;

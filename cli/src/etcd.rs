@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use trireme_server::EtcdOptions;
+use trireme_daemon::EtcdOptions;
 
 #[derive(Args, Debug)]
 pub struct EtcdFlags {

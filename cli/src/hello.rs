@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::json;
-use trireme_node::BuiltinImage;
+use trireme_agent::BuiltinImage;
 
 pub const REFERENCE: &str = "trireme.local/hello:latest";
 const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hello"));

@@ -93,7 +93,7 @@ pub fn run(options: Options) -> Result<()> {
         let root = options.cgroup_root;
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
         trireme_network::teardown::clear(&data.join("netns"))?;
-        trireme_node::remove_pod_logs(&data).context("failed to remove the container logs")?;
+        trireme_agent::remove_pod_logs(&data).context("failed to remove the container logs")?;
         remove_state(&data)?;
         println!(
             "node {name} has left this machine: its containers, network, rules and credentials were removed; run \

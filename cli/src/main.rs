@@ -35,6 +35,7 @@ mod image;
 mod import;
 mod leave;
 mod local_path;
+mod log_filter;
 mod machines;
 mod maintenance;
 mod member;
@@ -118,7 +119,7 @@ enum Command {
     /// Explain a pod's scheduling or a request's route through the mesh
     Explain(explain::Options),
     /// Simulate what failures would do to your manifests, without a cluster
-    Simulate(trireme_simulate_flags::Simulate),
+    Simulate(trireme_simulation_flags::Simulate),
     /// Allow, run and stop chaos experiments on a live cluster
     Chaos(chaos::Options),
     /// Run a local load balancer for the API servers
@@ -177,7 +178,7 @@ fn main() -> ExitCode {
     }
     // A node runs `trireme stress` for a StressChaos.
     let result = match std::env::args().nth(1).as_deref() {
-        Some("stress") => trireme_node::stress_main().map_err(Into::into),
+        Some("stress") => trireme_agent::stress_main().map_err(Into::into),
         _ => parse().and_then(|it| run(it.command)),
     };
     match result {

@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use trireme_agent::{AgentConfig, Reserved, sysctl};
 use trireme_client::{JoinToken, KnownServers, persist_servers, tcp_dialer};
+use trireme_daemon::Directory;
 use trireme_identity::{Credential, certificate_request};
 use trireme_image::{CredentialProviders, Registries};
-use trireme_node::{AgentConfig, Reserved, sysctl};
 use trireme_proto::v1::{JoinRequest, join_request};
-use trireme_server::Directory;
 
 use crate::check::host;
 use crate::hello;
@@ -308,13 +308,13 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     let executable =
         std::env::current_exe().context("failed to get the path of the current executable")?;
     (config.shim_binary, config.shim_args) = shim::program(&executable);
-    match trireme_node::proxy_image(&executable) {
+    match trireme_agent::proxy_image(&executable) {
         Ok(image) => config.builtin_images.push(image),
         // Start the node agent anyway, because only the service mesh needs the built-in proxy image.
         Err(error) => tracing::error!(%error, "failed to create the proxy image"),
     }
     config.ready = notify::ready();
-    trireme_node::run(config, shutdown)
+    trireme_agent::run(config, shutdown)
         .await
         .context("the node agent failed")
 }
@@ -412,7 +412,7 @@ async fn join(
         match trireme_client::join(servers.to_vec(), token, request, tcp_dialer()).await {
             Ok(reply) => break reply,
             Err(error) => {
-                let error = trireme_server::JoinError::from(error);
+                let error = trireme_daemon::JoinError::from(error);
                 if !error.is_transient() {
                     return Err(error.into());
                 }

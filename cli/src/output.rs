@@ -9,6 +9,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
+use crate::log_filter::with_current_crate_names;
+
 /// Initializes logging: `info` for daemons and errors only for other commands, unless `RUST_LOG` is set.
 pub fn start_logging(daemon: bool) {
     // Suppress openraft's warnings: it warns on every heartbeat to an unreachable server, and `trireme_raft` already
@@ -18,7 +20,10 @@ pub fn start_logging(daemon: bool) {
     } else {
         "error,trireme_image=warn,trireme_http=warn"
     };
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
+    let filter = std::env::var(EnvFilter::DEFAULT_ENV)
+        .ok()
+        .and_then(|filter| EnvFilter::try_new(with_current_crate_names(&filter)).ok())
+        .unwrap_or_else(|| EnvFilter::new(default));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| crate::maintenance::LogWriter)

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use trireme_server::backup::{Bucket, BucketOptions};
+use trireme_daemon::backup::{Bucket, BucketOptions};
 
 #[derive(Args, Debug)]
 pub struct S3Flags {

@@ -7,9 +7,9 @@ use anyhow::{Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use trireme_client::{Client, Error};
+use trireme_daemon::Directory;
+use trireme_daemon::secrets::root;
 use trireme_proto::v1::SecretsReply;
-use trireme_server::Directory;
-use trireme_server::secrets::root;
 
 use crate::connect::ClusterFlags;
 use crate::output::Format;

@@ -9,16 +9,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use tokio_util::sync::CancellationToken;
+use trireme_daemon::backup::Schedule;
+use trireme_daemon::{
+    HEARTBEAT_MIN_MS, NodeOptions, RestartToRepair, ServerOptions, StableEndpoint, Start, Timing,
+    is_disk_full,
+};
 use trireme_identity::CERTIFICATE_LIFETIME;
 use trireme_model::cidr::IpRange;
 use trireme_model::components::Component;
 use trireme_model::heartbeat::GRACE_PERIOD;
 use trireme_model::pod_network::{BACKEND_ANNOTATION, MTU_ANNOTATION};
-use trireme_server::backup::Schedule;
-use trireme_server::{
-    HEARTBEAT_MIN_MS, NodeOptions, RestartToRepair, ServerOptions, StableEndpoint, Start, Timing,
-    is_disk_full,
-};
 
 use crate::audit::Audit;
 use crate::check::host;
@@ -266,7 +266,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         etcd: options.etcd.into_options(),
         version: crate::version::semver(),
     };
-    let result = trireme_server::run(options, notify::ready(), shutdown.clone()).await;
+    let result = trireme_daemon::run(options, notify::ready(), shutdown.clone()).await;
     stop.cancel();
     if let Some(task) = announcing {
         task.await?;
@@ -300,7 +300,7 @@ fn restart() -> std::io::Error {
     Command::new(program).arg0(name).args(arguments).exec()
 }
 
-fn open_virtual_ip(address: Ipv4Addr, own: Option<IpAddr>) -> Result<trireme_node::VirtualIp> {
+fn open_virtual_ip(address: Ipv4Addr, own: Option<IpAddr>) -> Result<trireme_agent::VirtualIp> {
     if own.is_some_and(|it| it.is_ipv6()) {
         bail!(
             "--virtual-ip requires an IPv4 --address; with IPv6, use an external load balancer and --tls-san"
@@ -313,7 +313,7 @@ fn open_virtual_ip(address: Ipv4Addr, own: Option<IpAddr>) -> Result<trireme_nod
     {
         bail!("--virtual-ip {address} must be a unicast address that no machine has");
     }
-    trireme_node::VirtualIp::open(address)
+    trireme_agent::VirtualIp::open(address)
         .context("--virtual-ip needs root and nftables, and only one server per machine can use it")
 }
 

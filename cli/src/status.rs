@@ -243,7 +243,7 @@ async fn nodes(
                 .unwrap_or_default()
                 .to_owned(),
             reachable_servers: node["metadata"]["annotations"]
-                [trireme_node::REACHABLE_SERVERS_ANNOTATION]
+                [trireme_agent::REACHABLE_SERVERS_ANNOTATION]
                 .as_str()
                 .map(|addresses| addresses.split(',').count()),
             name,

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use trireme_client::{Client, DeleteOptions, ListOptions, certificate_sha256};
+use trireme_daemon::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions};
 use trireme_model::{kinds, meta};
-use trireme_server::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions};
 
 use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
 use crate::output::Format;

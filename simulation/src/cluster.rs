@@ -90,7 +90,7 @@ struct Outage {
 /// Runs one seed. Call it on a new thread of a process that runs nothing else.
 pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
     determinism::begin(seed);
-    trireme_server::assembly::use_single_thread();
+    trireme_daemon::assembly::use_single_thread();
     planted::ALL
         .iter()
         .filter(|it| job.bug.as_deref() == Some(it.1))

@@ -7,7 +7,7 @@
 //! converge within a bound, and a write is acknowledged within a bound after the leader's crash.
 //!
 //! The code under test is the product: the `trireme-raft` replica (openraft, log, state machine, gRPC between servers),
-//! the `trireme-api` handlers and the `trireme-server` compaction. It runs on simulated hosts and TCP ([`sim`]), and on
+//! the `trireme-api` handlers and the `trireme-daemon` compaction. It runs on simulated hosts and TCP ([`sim`]), and on
 //! a [`disk`] that loses unsynced writes in a crash, stalls and fills up. [`determinism`] replaces clocks and entropy.
 //! In addition, each simulation runs on one thread in its own process, with ASLR disabled.
 //!
@@ -112,7 +112,7 @@ struct Seeds {
 #[derive(Subcommand)]
 enum Action {
     /// Simulate what failures would do to your manifests.
-    Simulate(trireme_simulate_flags::Simulate),
+    Simulate(trireme_simulation_flags::Simulate),
     /// Run a scenario on a live cluster.
     #[command(subcommand)]
     Chaos(Chaos),
@@ -206,7 +206,7 @@ enum Action {
 
 #[derive(Subcommand)]
 enum Chaos {
-    Run(trireme_simulate_flags::Run),
+    Run(trireme_simulation_flags::Run),
 }
 
 #[derive(Subcommand)]

@@ -45,7 +45,7 @@ use trireme_check::configuration::{self, ControlPlaneOutage};
 use trireme_check::traffic::{self, RequestOutcome};
 use trireme_mesh::Mesh;
 use trireme_proxy_core::planted;
-use trireme_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 
 use crate::determinism;
 use crate::disk::Disk;

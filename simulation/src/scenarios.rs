@@ -15,7 +15,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use trireme_scenario::{Manifests, Report, Scenario};
-use trireme_simulate_flags::{Common, Output, Run, Simulate};
+use trireme_simulation_flags::{Common, Output, Run, Simulate};
 
 use rest::Rest;
 

@@ -212,7 +212,7 @@ async fn serve(server: &Server) -> anyhow::Result<Arc<Replica>> {
     let api = Api::new(api_config(server, replica.clone())?)?;
     let bootstrapping = bootstrap(api.clone(), replica.clone(), server.record.clone());
     tokio::task::spawn_local(bootstrapping);
-    tokio::task::spawn_local(trireme_server::compaction::run(
+    tokio::task::spawn_local(trireme_daemon::compaction::run(
         replica.clone(),
         server.history,
         CancellationToken::new(),

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use trireme_client::{Client, ClientConfig};
+use trireme_daemon::Directory;
 use trireme_identity::{CertificateAuthority, Validity};
-use trireme_server::Directory;
 
 use crate::balance::health;
 

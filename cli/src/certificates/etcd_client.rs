@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use trireme_daemon::ETCD_USER_PREFIX;
 use trireme_identity::{CertificateAuthority, Subject};
-use trireme_server::ETCD_USER_PREFIX;
 
 use crate::up::state::State;
 

@@ -165,7 +165,7 @@ impl BuildSandbox {
             resources.runtime.delete(&id(before)).await?;
         }
         let id = id(number);
-        let edits = trireme_node::build_step_edits(&request.devices, self.allow_devices)?;
+        let edits = trireme_agent::build_step_edits(&request.devices, self.allow_devices)?;
         let spec = resources.spec(&id, &self.hostname, request, edits);
         let log = spec.log.path.clone();
         resources.runtime.create_and_start(&spec).await.map_err(|error| {
@@ -243,7 +243,7 @@ impl SandboxResources {
         id: &str,
         hostname: &str,
         request: RunRequest,
-        edits: trireme_node::ContainerEdits,
+        edits: trireme_agent::ContainerEdits,
     ) -> ContainerSpec {
         let mount = |target: &str, path: PathBuf| RunMount {
             source: RunMountSource::Bind(path),

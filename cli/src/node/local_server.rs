@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use trireme_server::Identity;
+use trireme_daemon::Identity;
 
 use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
 

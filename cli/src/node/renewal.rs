@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_client::{KnownServers, client_config, tcp_dialer};
+use trireme_daemon::Directory;
 use trireme_identity::{Credential, ReloadableCertificate, RenewalProof, TrustStore, Validity};
-use trireme_server::Directory;
 
 /// Maximum interval between checks of the certificate. The limit ensures that a due renewal is noticed after the
 /// machine was suspended or its clock was changed.
@@ -102,7 +102,7 @@ impl Renewal {
                 && let Err(error) = self.renew(next.as_deref()).await
             {
                 failed = true;
-                trireme_node::count_renewal_errors(1);
+                trireme_agent::count_renewal_errors(1);
                 tracing::error!(
                     error = format!("{error:#}"),
                     "failed to renew the node certificate; retrying"

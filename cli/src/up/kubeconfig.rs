@@ -121,7 +121,7 @@ mod tests {
                 certificate_pem: pem.to_owned(),
                 key_pem: pem.to_owned(),
             };
-            let text = trireme_server::kubeconfig("10.0.0.1:6443", pem, &credential);
+            let text = trireme_daemon::kubeconfig("10.0.0.1:6443", pem, &credential);
             std::fs::write(&source, text).unwrap();
             read(&source).unwrap()
         };

@@ -244,8 +244,8 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
             arguments.extend(audit.arguments(name));
         }
         if machine.role == Role::Node {
-            let logs = machine.data.join(trireme_node::PRIVATE_LOG_DIR);
-            trireme_server::Directory::open(&machine.data)?;
+            let logs = machine.data.join(trireme_agent::PRIVATE_LOG_DIR);
+            trireme_daemon::Directory::open(&machine.data)?;
             std::fs::create_dir_all(&logs)
                 .with_context(|| format!("failed to create {}", logs.display()))?;
         }

@@ -3,7 +3,7 @@
 //! **Inputs:** the Pod object, a [`PodRuntime`] (the state of its volumes, sandbox, images, containers and probes) and
 //! the current time. **Output:** a [`PodPlan`] with the actions to start, the status to report and the next wake-up
 //! time. [`PodRuntime::begin`] records a started action, and [`PodRuntime::observe`] applies a [`Report`] of what
-//! happened. The agent (`trireme-node`) is the only caller, with one task per pod.
+//! happened. The agent (`trireme-agent`) is the only caller, with one task per pod.
 //!
 //! **Invariants**
 //! - A container never has two live instances. A new one starts only when none is starting, running or stopping.

@@ -15,7 +15,7 @@ use trireme_proxy_core::config::{ExternalService, HttpProtocol, Priority, Scheme
 use trireme_proxy_core::exchange::ResponseHead;
 use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::head::RequestHead;
-use trireme_xds::pb::envoy::config::core::v3::HeaderValue as Header;
+use trireme_proxy_xds::pb::envoy::config::core::v3::HeaderValue as Header;
 
 use crate::attempt::{Attempt, Failure, Progress};
 use crate::body::Body;

@@ -19,11 +19,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_atomic_file::ServersFile;
 use trireme_proxy_core::config::Snapshot;
-use trireme_xds::node::NodeMetadata;
-use trireme_xds::pb::envoy::config::core::v3::node::UserAgentVersionType;
-use trireme_xds::pb::envoy::config::core::v3::{Locality, Node};
-use trireme_xds::pb::envoy::service::discovery::v3::DiscoveryResponse;
-use trireme_xds::{NodeId, NodeType, parse};
+use trireme_proxy_xds::node::NodeMetadata;
+use trireme_proxy_xds::pb::envoy::config::core::v3::node::UserAgentVersionType;
+use trireme_proxy_xds::pb::envoy::config::core::v3::{Locality, Node};
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::DiscoveryResponse;
+use trireme_proxy_xds::{NodeId, NodeType, parse};
 
 use crate::app_metrics::AppMetrics;
 use crate::graceful_shutdown::Drain;
@@ -309,7 +309,7 @@ pub(crate) fn identity(
             user_agent_version_type: Some(UserAgentVersionType::UserAgentVersion(
                 env!("CARGO_PKG_VERSION").to_owned(),
             )),
-            ..trireme_xds::node::node(&id, &metadata, &cluster, locality)
+            ..trireme_proxy_xds::node::node(&id, &metadata, &cluster, locality)
         },
         peer,
         address,

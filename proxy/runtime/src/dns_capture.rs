@@ -11,7 +11,7 @@ use hickory_proto::op::{Message, MessageType, Metadata, OpCode};
 use hickory_proto::rr::{DNSClass, RData, Record, RecordType};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
-use trireme_xds::metadata::{DNS_CAPTURE_PORT, DNS_LISTENER};
+use trireme_proxy_xds::metadata::{DNS_CAPTURE_PORT, DNS_LISTENER};
 
 use crate::shared::Shared;
 

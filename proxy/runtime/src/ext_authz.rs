@@ -19,13 +19,15 @@ use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::route::matches_string;
-use trireme_xds::pb::envoy::config::core::v3 as core;
-use trireme_xds::pb::envoy::service::auth::v3::attribute_context::{HttpRequest, Peer, Request};
-use trireme_xds::pb::envoy::service::auth::v3::check_response::HttpResponse;
-use trireme_xds::pb::envoy::service::auth::v3::{
+use trireme_proxy_xds::pb::envoy::config::core::v3 as core;
+use trireme_proxy_xds::pb::envoy::service::auth::v3::attribute_context::{
+    HttpRequest, Peer, Request,
+};
+use trireme_proxy_xds::pb::envoy::service::auth::v3::check_response::HttpResponse;
+use trireme_proxy_xds::pb::envoy::service::auth::v3::{
     AttributeContext, CheckRequest, CheckResponse, DeniedHttpResponse, OkHttpResponse,
 };
-use trireme_xds::pb::google::protobuf::Timestamp;
+use trireme_proxy_xds::pb::google::protobuf::Timestamp;
 
 use crate::callout::{self, CallError, CallResponse};
 use crate::listener::Downstream;

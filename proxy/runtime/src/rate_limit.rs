@@ -6,12 +6,12 @@ use trireme_proxy_core::config::ExternalService;
 use trireme_proxy_core::exchange::{RateLimitQuery, RateLimitVerdict};
 use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::headers::Headers;
-use trireme_xds::pb::envoy::config::core::v3::HeaderValue as Header;
-use trireme_xds::pb::envoy::extensions::common::ratelimit::v3::{
+use trireme_proxy_xds::pb::envoy::config::core::v3::HeaderValue as Header;
+use trireme_proxy_xds::pb::envoy::extensions::common::ratelimit::v3::{
     RateLimitDescriptor, rate_limit_descriptor::Entry,
 };
-use trireme_xds::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
-use trireme_xds::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
+use trireme_proxy_xds::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
+use trireme_proxy_xds::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
 
 use crate::callout;
 use crate::net::Local;

@@ -14,7 +14,7 @@ use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Cluster, Endpoints, Snapshot, Update};
 use trireme_proxy_core::fault::ActiveFaults;
 use trireme_proxy_core::upstream::LiveConfig;
-use trireme_xds::Kind;
+use trireme_proxy_xds::Kind;
 
 use crate::telemetry::istio::{Labels, Metrics, Peer, Series};
 use crate::telemetry::reporting::Reports;

@@ -20,7 +20,7 @@ use trireme_proxy_core::config::{Cluster, DownstreamTls, Priority, UpstreamBind,
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::upstream::{self, ClusterState, Host, LiveConfig};
-use trireme_xds::metadata::IDENTITY;
+use trireme_proxy_xds::metadata::IDENTITY;
 
 use crate::fast_hash::FastHashBuilder;
 use crate::graceful_shutdown::Drain;

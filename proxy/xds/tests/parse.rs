@@ -7,25 +7,25 @@ use trireme_proxy_core::config::{
     self, ClusterKind, ClusterSpecifier, EndpointHealth, FaultAbort, FaultDelay, Filter, Fraction,
     HttpFilter, HttpProtocol, LbPolicy, LocalityLb, PathMatch, RetryOn, RouteAction, RouteSource,
 };
-use trireme_xds::metadata::{self, ENVOY_LB};
-use trireme_xds::pb::envoy::config::cluster::v3 as cluster;
-use trireme_xds::pb::envoy::config::cluster::v3::cluster as of_cluster;
-use trireme_xds::pb::envoy::config::core::v3 as core;
-use trireme_xds::pb::envoy::config::endpoint::v3 as endpoint;
-use trireme_xds::pb::envoy::config::listener::v3 as listener;
-use trireme_xds::pb::envoy::config::route::v3 as route;
-use trireme_xds::pb::envoy::extensions::filters::common::fault::v3 as common_fault;
-use trireme_xds::pb::envoy::extensions::filters::http::fault::v3 as fault;
-use trireme_xds::pb::envoy::extensions::filters::http::router::v3::Router;
-use trireme_xds::pb::envoy::extensions::filters::listener::http_inspector::v3::HttpInspector;
-use trireme_xds::pb::envoy::extensions::filters::listener::tls_inspector::v3::TlsInspector;
-use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
-use trireme_xds::pb::envoy::extensions::filters::network::tcp_proxy::v3 as tcp;
-use trireme_xds::pb::envoy::extensions::upstreams::http::v3 as upstream;
-use trireme_xds::pb::envoy::r#type::matcher::v3 as matcher;
-use trireme_xds::pb::envoy::r#type::v3 as types;
-use trireme_xds::pb::google::protobuf::{self as google, Any, UInt32Value};
-use trireme_xds::{Kind, pack, parse};
+use trireme_proxy_xds::metadata::{self, ENVOY_LB};
+use trireme_proxy_xds::pb::envoy::config::cluster::v3 as cluster;
+use trireme_proxy_xds::pb::envoy::config::cluster::v3::cluster as of_cluster;
+use trireme_proxy_xds::pb::envoy::config::core::v3 as core;
+use trireme_proxy_xds::pb::envoy::config::endpoint::v3 as endpoint;
+use trireme_proxy_xds::pb::envoy::config::listener::v3 as listener;
+use trireme_proxy_xds::pb::envoy::config::route::v3 as route;
+use trireme_proxy_xds::pb::envoy::extensions::filters::common::fault::v3 as common_fault;
+use trireme_proxy_xds::pb::envoy::extensions::filters::http::fault::v3 as fault;
+use trireme_proxy_xds::pb::envoy::extensions::filters::http::router::v3::Router;
+use trireme_proxy_xds::pb::envoy::extensions::filters::listener::http_inspector::v3::HttpInspector;
+use trireme_proxy_xds::pb::envoy::extensions::filters::listener::tls_inspector::v3::TlsInspector;
+use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
+use trireme_proxy_xds::pb::envoy::extensions::filters::network::tcp_proxy::v3 as tcp;
+use trireme_proxy_xds::pb::envoy::extensions::upstreams::http::v3 as upstream;
+use trireme_proxy_xds::pb::envoy::r#type::matcher::v3 as matcher;
+use trireme_proxy_xds::pb::envoy::r#type::v3 as types;
+use trireme_proxy_xds::pb::google::protobuf::{self as google, Any, UInt32Value};
+use trireme_proxy_xds::{Kind, pack, parse};
 
 fn number(value: u32) -> Option<UInt32Value> {
     Some(UInt32Value { value })

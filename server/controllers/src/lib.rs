@@ -2,7 +2,7 @@
 //!
 //! **Input:** a [`View`] of the cluster, a key to reconcile, and a random seed. The view holds typed objects and
 //! indexes, which watches keep up to date, and the current time. **Output:** a [`Plan`] of [`Intent`]s, each with an
-//! action, its preconditions (UID and resource version), a reason and an event to record. `trireme-server` executes the
+//! action, its preconditions (UID and resource version), a reason and an event to record. `trireme-daemon` executes the
 //! intents through the API, like any other client.
 //!
 //! Invariants:

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use trireme_api::{Api, ApiConfig, ConfigError};
-use trireme_xds_server::{Ads, MeshSource, Registry};
+use trireme_server_xds::{Ads, MeshSource, Registry};
 
 pub use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
 pub use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};

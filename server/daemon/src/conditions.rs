@@ -12,7 +12,7 @@ use trireme_client::EventRecorder;
 use trireme_controllers::EventRecord;
 use trireme_mesh::conditions::{CONTROLLER, plan, warnings};
 use trireme_model::kinds::Kinds;
-use trireme_xds_server::MeshSource;
+use trireme_server_xds::MeshSource;
 
 use crate::event;
 use crate::execute::Executor;

@@ -9,7 +9,7 @@ use trireme_mesh::explain::{Explanation, Request, route};
 use trireme_mesh::{Mesh, Workload};
 use trireme_proto::v1::{ExplainRouteReply, ExplainRouteRequest};
 use trireme_proxy_core::head::RequestHead;
-use trireme_xds_server::MeshSource;
+use trireme_server_xds::MeshSource;
 
 use crate::mesh::read_off_runtime;
 

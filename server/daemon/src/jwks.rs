@@ -15,7 +15,7 @@ use trireme_client::Client;
 use trireme_mesh::jwks::{self, CachedJwks, SECRET_TYPE};
 use trireme_model::istio::mesh_config::NAMESPACE;
 use trireme_model::kinds::SECRET;
-use trireme_xds_server::MeshSource;
+use trireme_server_xds::MeshSource;
 
 /// Maximum refresh interval, which bounds how long a revoked key is trusted. A shorter cache lifetime in the issuer's
 /// response takes precedence.

@@ -11,7 +11,7 @@ use trireme_dashboard::SharedView;
 use trireme_identity::CertificateAuthority;
 use trireme_model::components::Component;
 use trireme_raft::Replica;
-use trireme_xds_server::MeshSource;
+use trireme_server_xds::MeshSource;
 
 use crate::backoff::{INITIAL_BACKOFF, sleep_with_backoff};
 use crate::control_loop::{ControlLoop, Standby};

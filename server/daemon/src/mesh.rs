@@ -14,12 +14,12 @@ use trireme_model::istio::host_ownership::{CLAIMING_KINDS, CREATE_REVISION_ANNOT
 use trireme_model::kinds::{DEPLOYMENT, Kind, POD};
 use trireme_model::meta::Skip;
 use trireme_model::{Value, meta};
+use trireme_proxy_xds::NodeId;
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_raft::Replica;
+use trireme_server_xds::mesh::{IdentifyFn, Principal};
+use trireme_server_xds::{Admit, MeshSource};
 use trireme_state::{EventKind, KeyValue, RangeRequest, Revision};
-use trireme_xds::NodeId;
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds_server::mesh::{IdentifyFn, Principal};
-use trireme_xds_server::{Admit, MeshSource};
 
 use crate::execute::TimeSlice;
 use crate::stored::{self, object};
@@ -334,7 +334,7 @@ fn check(
         .id
         .parse()
         .map_err(|error| Status::invalid_argument(format!("{error}")))?;
-    let metadata = trireme_xds::node::metadata(node);
+    let metadata = trireme_proxy_xds::node::metadata(node);
     let claimed = |claimed: &str, actual: &str| claimed.is_empty() || claimed == actual;
     if id.namespace != namespace || !claimed(&metadata.namespace, namespace) {
         return denied(format!("the token belongs to namespace {namespace:?}"));
@@ -362,7 +362,7 @@ fn check(
 
 #[cfg(test)]
 mod tests {
-    use trireme_xds::node::NodeMetadata;
+    use trireme_proxy_xds::node::NodeMetadata;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use trireme_proto::v1::{
     MeshStatusRequest, MeshWorkload,
 };
 use trireme_raft::Replica;
-use trireme_xds_server::{MeshSource, Registry, WorkloadStatus};
+use trireme_server_xds::{MeshSource, Registry, WorkloadStatus};
 
 use crate::peers::Peers;
 

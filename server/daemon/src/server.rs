@@ -20,8 +20,8 @@ use trireme_proto::v1::heartbeats_server::HeartbeatsServer;
 use trireme_proto::v1::mesh_server::MeshServer;
 use trireme_raft::fault_point::FaultPoint;
 use trireme_raft::{Failure, Replica, Timing};
+use trireme_server_xds::{MeshSource, Registry};
 use trireme_state::RangeRequest;
-use trireme_xds_server::{MeshSource, Registry};
 
 use crate::assembly::{Assembly, AssemblyInputs, assemble};
 use crate::audit::{AuditBackend, AuditOptions};

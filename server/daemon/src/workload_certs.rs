@@ -1,7 +1,7 @@
 //! Issues the mTLS certificates of mesh workloads.
 
 use trireme_identity::{AuthorityError, CertificateAuthority};
-use trireme_xds_server::mesh::CertificateRequest;
+use trireme_server_xds::mesh::CertificateRequest;
 
 /// Issues a mesh workload's certificate. Returns the certificate chain and a newly generated private key, both in PEM
 /// format. The returned key is empty if the workload sent a CSR.

@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::hmac;
-use trireme_etcd_proto::{self as pb, Request};
+use trireme_proto_etcd::{self as pb, Request};
 use trireme_state::etcd::{Code, Error};
 
 use crate::server::{Answer, Session};

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use trireme_etcd_proto::compare::Operand;
-use trireme_etcd_proto::{self as pb, Operation, Request, SortOrder};
+use trireme_proto_etcd::compare::Operand;
+use trireme_proto_etcd::{self as pb, Operation, Request, SortOrder};
 use trireme_state::Revision;
 use trireme_state::etcd::{self, Code, Error};
 

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use http::StatusCode;
 use http_body::Frame;
 use serde_json::{Value, json};
-use trireme_etcd_proto::json::{take_message, write_message};
+use trireme_proto_etcd::json::{take_message, write_message};
 use trireme_proxy::{Body, Response};
 use trireme_state::etcd::{Code, Error};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use tokio::time::{Instant, sleep};
-use trireme_etcd_proto::{self as pb, Request};
+use trireme_proto_etcd::{self as pb, Request};
 use trireme_state::etcd::Error;
 
 use crate::server::{Answer, Session};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
-use trireme_etcd_proto::{Operation, Request, TxnRequest};
+use trireme_proto_etcd::{Operation, Request, TxnRequest};
 use trireme_state::etcd::Error;
 
 use crate::{Result, locked};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost::Message;
 use tokio::time::{Instant, sleep};
-use trireme_etcd_proto::{self as pb, Request};
+use trireme_proto_etcd::{self as pb, Request};
 use trireme_state::etcd::{CLUSTER_VERSION, Error};
 
 use crate::server::{Answer, Session};

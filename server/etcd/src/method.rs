@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use trireme_etcd_proto::{self as pb, Request};
+use trireme_proto_etcd::{self as pb, Request};
 
 use crate::grpc::decode;
 use crate::server::{Answer, Session};

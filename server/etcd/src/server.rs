@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use trireme_etcd_proto::{self as pb, Request};
+use trireme_proto_etcd::{self as pb, Request};
 use trireme_raft::{Leadership, ReadError, Replica};
 use trireme_state::etcd::{self, Error, Space, Store};
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
 use ring::digest;
-use trireme_etcd_proto as pb;
+use trireme_proto_etcd as pb;
 use trireme_state::etcd::{Error, Store};
 
 use crate::bbolt::{self, Layout, Writer};

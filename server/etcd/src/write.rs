@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use prost::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use trireme_etcd_proto as pb;
+use trireme_proto_etcd as pb;
 use trireme_raft::{Batcher, ProposeError};
 use trireme_state::etcd::{Code, Error};
 use trireme_state::{Command, Reply};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use trireme_model::istio::StringMatch;
 use trireme_model::istio::expression::{self, LogCondition};
-use trireme_xds::metadata::{Fields, string};
+use trireme_proxy_xds::metadata::{Fields, string};
 
 use crate::mesh_config::{BUILT_IN_ACCESS_LOG, MeshConfig};
 use crate::proto::{accesslog, core, escape_regex, extensions, inline, path_header, route};
@@ -134,7 +134,7 @@ fn to_file(path: &str, format: Format) -> accesslog::AccessLog {
     accesslog::AccessLog {
         name: "envoy.access_loggers.file".to_owned(),
         config_type: Some(accesslog::access_log::ConfigType::TypedConfig(
-            trireme_xds::pack(&config),
+            trireme_proxy_xds::pack(&config),
         )),
         ..accesslog::AccessLog::default()
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use trireme_model::istio::{LocalityLbSetting, TrafficPolicy};
-use trireme_xds::metadata;
+use trireme_proxy_xds::metadata;
 
 use crate::endpoint::Endpoint;
 use crate::locality::Locality;

@@ -5,7 +5,7 @@ mod outbound;
 mod policy;
 pub mod transport;
 
-use trireme_xds::metadata;
+use trireme_proxy_xds::metadata;
 
 use crate::mesh_config::MeshConfig;
 use crate::proto::{cluster as pb, core, duration, upstream};
@@ -94,7 +94,7 @@ impl ClusterBuilder {
             });
             self.cluster
                 .typed_extension_protocol_options
-                .insert(HTTP_OPTIONS.to_owned(), trireme_xds::pack(&http));
+                .insert(HTTP_OPTIONS.to_owned(), trireme_proxy_xds::pack(&http));
         }
         self.cluster
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use trireme_model::istio::WorkloadEntrySpec;
-use trireme_xds::metadata;
+use trireme_proxy_xds::metadata;
 
 use crate::locality::{LOCALITY_LABEL, Locality};
 use crate::mtls;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::route::{self as decide, Lookup, MatchedRoute};
-use trireme_xds::parse;
+use trireme_proxy_xds::parse;
 
 use crate::Kind;
 use crate::mesh::Mesh;
@@ -135,7 +135,7 @@ fn through_routes(
     let generated = mesh.generate(workload, Kind::Route, &names);
     let message: Option<pb::RouteConfiguration> = generated
         .first()
-        .and_then(|it| trireme_xds::unpack(&it.body).ok());
+        .and_then(|it| trireme_proxy_xds::unpack(&it.body).ok());
     let Some(message) = message else {
         return explanation
             .with_outcome(format!("404: the proxy has no route configuration {name}"));

@@ -201,7 +201,7 @@ pub fn validate_patch(patch: &ConfigPatch) -> validate::ValidationResult {
         }
         ApplyTo::NetworkFilter => Ok(()),
         ApplyTo::Cluster => rate_limit::cluster(value).map_or(Ok(()), |it| {
-            validate::summarize(trireme_xds::parse::cluster(&it))
+            validate::summarize(trireme_proxy_xds::parse::cluster(&it))
         }),
         _ => {
             let inner = rate_limit::field(value, "route").and_then(|it| it.as_object());
@@ -253,7 +253,7 @@ pub fn clusters(view: &View, workload: &Workload) -> Vec<Resource> {
             && found.iter().all(|existing| existing.name != cluster.name)
         {
             let reference = reference("EnvoyFilter", &ObjectKey::of(&object.metadata));
-            trireme_xds::metadata::set_object(&mut cluster.metadata, &reference);
+            trireme_proxy_xds::metadata::set_object(&mut cluster.metadata, &reference);
             found.push(Resource::new(cluster.name.clone(), &cluster));
         }
     }

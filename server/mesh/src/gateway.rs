@@ -379,7 +379,7 @@ pub fn listeners(
         if let [only] = servers.as_slice()
             && let Some(reference) = &only.reference
         {
-            trireme_xds::metadata::set_object(&mut metadata, reference);
+            trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
         }
         let candidates: Vec<(Receiver, Chain)> = servers
             .iter()
@@ -422,7 +422,7 @@ fn chains_of(
     };
     let mut metadata = None;
     if let Some(reference) = &server.reference {
-        trireme_xds::metadata::set_object(&mut metadata, reference);
+        trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
     }
     let names: Vec<String> = server.hosts.iter().map(|(_, host)| host.clone()).collect();
     let with_manager = |stat_prefix: String| {
@@ -488,7 +488,7 @@ fn chains_of(
         return Vec::new();
     };
     let mut metadata = None;
-    trireme_xds::metadata::set_object(&mut metadata, &routing.reference);
+    trireme_proxy_xds::metadata::set_object(&mut metadata, &routing.reference);
     let chain = Chain {
         server_names: match transport_socket.is_some() {
             true => names,
@@ -558,7 +558,7 @@ fn sni_chains(
                 }
                 let prefix = format!("{}.{}", routing.key.name, routing.key.namespace);
                 let mut metadata = None;
-                trireme_xds::metadata::set_object(&mut metadata, &routing.reference);
+                trireme_proxy_xds::metadata::set_object(&mut metadata, &routing.reference);
                 let chain = Chain {
                     server_names,
                     filters: network_filters(

@@ -58,7 +58,7 @@ pub fn listeners(scope: &Scope) -> Vec<Resource> {
             )),
             ..hcm::HttpConnectionManager::default()
         };
-        let api = trireme_xds::pack(&manager);
+        let api = trireme_proxy_xds::pack(&manager);
         let mut names = vec![service.host.clone()];
         names.extend(host::aliases(&service.host, &scope.key.namespace));
         for name in names {

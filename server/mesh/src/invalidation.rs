@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use trireme_controllers::ObjectKey;
-use trireme_xds::Kind;
+use trireme_proxy_xds::Kind;
 
 use crate::scope_cache::ScopeVersion;
 

@@ -70,7 +70,7 @@ pub use resource::{Resource, Subscription};
 pub use scope::Scope;
 pub use scope_cache::ScopeVersion;
 pub use trireme_controllers::{Change, ObjectKey};
-pub use trireme_xds::Kind;
+pub use trireme_proxy_xds::Kind;
 pub use view::{
     CA_IN_USE_ANNOTATION, MeshError, PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET, SigningCa, View,
 };
@@ -80,5 +80,5 @@ pub use workload::{Role, Workload};
 /// metadata to identify the object that they came from.
 pub(crate) fn reference(kind: &str, key: &ObjectKey) -> String {
     let group = trireme_model::istio::GROUP;
-    trireme_xds::metadata::object_reference(group, "v1", kind, &key.namespace, &key.name)
+    trireme_proxy_xds::metadata::object_reference(group, "v1", kind, &key.namespace, &key.name)
 }

@@ -86,7 +86,7 @@ fn listener_filter<M: prost::Message + prost::Name>(name: &str, config: &M) -> p
     pb::ListenerFilter {
         name: name.to_owned(),
         config_type: Some(pb::listener_filter::ConfigType::TypedConfig(
-            trireme_xds::pack(config),
+            trireme_proxy_xds::pack(config),
         )),
         ..pb::ListenerFilter::default()
     }

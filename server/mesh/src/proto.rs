@@ -1,21 +1,21 @@
 //! Short aliases for Envoy's protobuf modules, and constructors for common small messages.
 
-pub use trireme_xds::pb::envoy::config::accesslog::v3 as accesslog;
-pub use trireme_xds::pb::envoy::config::cluster::v3 as cluster;
-pub use trireme_xds::pb::envoy::config::common::matcher::v3 as predicate;
-pub use trireme_xds::pb::envoy::config::core::v3 as core;
-pub use trireme_xds::pb::envoy::config::endpoint::v3 as endpoint;
-pub use trireme_xds::pb::envoy::config::listener::v3 as listener;
-pub use trireme_xds::pb::envoy::config::rbac::v3 as rbac;
-pub use trireme_xds::pb::envoy::config::route::v3 as route;
-pub use trireme_xds::pb::envoy::extensions;
-pub use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
-pub use trireme_xds::pb::envoy::extensions::filters::network::tcp_proxy::v3::TcpProxy;
-pub use trireme_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
-pub use trireme_xds::pb::envoy::extensions::upstreams::http::v3 as upstream;
-pub use trireme_xds::pb::envoy::r#type::matcher::v3 as matcher;
-pub use trireme_xds::pb::envoy::r#type::v3 as kind;
-pub use trireme_xds::pb::google::protobuf;
+pub use trireme_proxy_xds::pb::envoy::config::accesslog::v3 as accesslog;
+pub use trireme_proxy_xds::pb::envoy::config::cluster::v3 as cluster;
+pub use trireme_proxy_xds::pb::envoy::config::common::matcher::v3 as predicate;
+pub use trireme_proxy_xds::pb::envoy::config::core::v3 as core;
+pub use trireme_proxy_xds::pb::envoy::config::endpoint::v3 as endpoint;
+pub use trireme_proxy_xds::pb::envoy::config::listener::v3 as listener;
+pub use trireme_proxy_xds::pb::envoy::config::rbac::v3 as rbac;
+pub use trireme_proxy_xds::pb::envoy::config::route::v3 as route;
+pub use trireme_proxy_xds::pb::envoy::extensions;
+pub use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
+pub use trireme_proxy_xds::pb::envoy::extensions::filters::network::tcp_proxy::v3::TcpProxy;
+pub use trireme_proxy_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
+pub use trireme_proxy_xds::pb::envoy::extensions::upstreams::http::v3 as upstream;
+pub use trireme_proxy_xds::pb::envoy::r#type::matcher::v3 as matcher;
+pub use trireme_proxy_xds::pb::envoy::r#type::v3 as kind;
+pub use trireme_proxy_xds::pb::google::protobuf;
 
 use trireme_model::istio::{Percent, StringMatch};
 
@@ -129,7 +129,7 @@ pub fn network_filter<M: prost::Message + prost::Name>(name: &str, config: &M) -
     listener::Filter {
         name: name.to_owned(),
         config_type: Some(listener::filter::ConfigType::TypedConfig(
-            trireme_xds::pack(config),
+            trireme_proxy_xds::pack(config),
         )),
     }
 }
@@ -139,7 +139,7 @@ pub fn http_filter<M: prost::Message + prost::Name>(name: &str, config: &M) -> h
     hcm::HttpFilter {
         name: name.to_owned(),
         config_type: Some(hcm::http_filter::ConfigType::TypedConfig(
-            trireme_xds::pack(config),
+            trireme_proxy_xds::pack(config),
         )),
         ..hcm::HttpFilter::default()
     }
@@ -223,9 +223,9 @@ pub fn edit<M: prost::Message + prost::Name + Default>(
     change: impl FnOnce(&mut M),
 ) {
     if let Some(listener::filter::ConfigType::TypedConfig(any)) = &mut filter.config_type
-        && let Ok(mut config) = trireme_xds::unpack::<M>(any)
+        && let Ok(mut config) = trireme_proxy_xds::unpack::<M>(any)
     {
         change(&mut config);
-        *any = trireme_xds::pack(&config);
+        *any = trireme_proxy_xds::pack(&config);
     }
 }

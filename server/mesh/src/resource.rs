@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::{Message, Name};
-use trireme_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::pb::google::protobuf::Any;
 
 /// An encoded xDS resource. The version is a digest of the encoding, so resources with the same name and version are
 /// identical on every server.
@@ -17,7 +17,7 @@ pub struct Resource {
 
 impl Resource {
     pub fn new<M: Message + Name>(name: impl Into<String>, message: &M) -> Resource {
-        let body = trireme_xds::pack(message);
+        let body = trireme_proxy_xds::pack(message);
         Resource {
             name: name.into(),
             version: twox_hash::XxHash64::oneshot(0, &body.value),

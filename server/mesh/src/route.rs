@@ -136,7 +136,7 @@ fn virtual_hosts(
             }
             let mut metadata = None;
             if let Some(reference) = &group.reference {
-                trireme_xds::metadata::set_object(&mut metadata, reference);
+                trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
             }
             hosts.push(pb::VirtualHost {
                 name: format!("{host}:{port}"),
@@ -381,7 +381,7 @@ fn catch_all(scope: &Scope, port: u32) -> pb::VirtualHost {
     {
         let key = crate::ObjectKey::of(&sidecar.metadata);
         let reference = crate::reference("Sidecar", &key);
-        trireme_xds::metadata::set_object(&mut metadata, &reference);
+        trireme_proxy_xds::metadata::set_object(&mut metadata, &reference);
     }
     pb::VirtualHost {
         name: name.to_owned(),

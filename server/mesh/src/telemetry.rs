@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use trireme_model::istio::{
     TagOperation, TagOverride, Targeted, Telemetry, TelemetrySpec, WorkloadMode,
 };
-use trireme_xds::pb::stats;
+use trireme_proxy_xds::pb::stats;
 
 use crate::access_log;
 use crate::listener::ListenerClass;
@@ -106,7 +106,7 @@ impl Settings {
                     ..stats::PluginConfig::default()
                 };
                 let metadata = &mut chain.metadata.get_or_insert_default().typed_filter_metadata;
-                metadata.insert(STATS.to_owned(), trireme_xds::pack(&config));
+                metadata.insert(STATS.to_owned(), trireme_proxy_xds::pack(&config));
             }
         }
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
-use trireme_xds::parse;
+use trireme_proxy_xds::parse;
 
 use crate::authorization::{Rules, match_all};
 use crate::cluster::BLACK_HOLE;
@@ -226,14 +226,14 @@ fn repair_manager(manager: &mut Manager) {
         let Some(hcm::http_filter::ConfigType::TypedConfig(any)) = &mut filter.config_type else {
             return true;
         };
-        match trireme_xds::unpack::<Rbac>(any) {
+        match trireme_proxy_xds::unpack::<Rbac>(any) {
             Ok(mut config) => {
                 config
                     .rules
                     .iter_mut()
                     .chain(&mut config.shadow_rules)
                     .for_each(repair_rbac);
-                *any = trireme_xds::pack(&config);
+                *any = trireme_proxy_xds::pack(&config);
             }
             Err(_) if is_rate_limit(&any.type_url) => return false,
             Err(_) => {

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use trireme_controllers::ObjectKey;
-use trireme_xds::node::NodeIdError;
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::{NodeId, NodeType};
+use trireme_proxy_xds::node::NodeIdError;
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::{NodeId, NodeType};
 
 use crate::locality::Locality;
 
@@ -66,7 +66,7 @@ impl Workload {
     /// SERVICE_ACCOUNT, NODE_NAME, CLUSTER_ID, WORKLOAD_NAME and GENERATOR.
     pub fn from_node(node: &Node) -> Result<Workload, NodeIdError> {
         let id: NodeId = node.id.parse()?;
-        let metadata = trireme_xds::node::metadata(node);
+        let metadata = trireme_proxy_xds::node::metadata(node);
         let or = |reported: String, default: &str| match reported.is_empty() {
             true => default.to_owned(),
             false => reported,

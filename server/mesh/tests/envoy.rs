@@ -9,13 +9,13 @@ use std::process::Command;
 use prost::Message;
 use support::{all_resources, mesh, workload};
 use trireme_mesh::{Kind, Mesh, Role, Workload};
-use trireme_xds::pb::envoy::config::bootstrap::v3::{Bootstrap, bootstrap};
-use trireme_xds::pb::envoy::config::cluster::v3::{Cluster, cluster};
-use trireme_xds::pb::envoy::config::endpoint::v3::ClusterLoadAssignment;
-use trireme_xds::pb::envoy::config::listener::v3::{Listener, filter::ConfigType};
-use trireme_xds::pb::envoy::config::route::v3::RouteConfiguration;
-use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
-use trireme_xds::{pack, unpack};
+use trireme_proxy_xds::pb::envoy::config::bootstrap::v3::{Bootstrap, bootstrap};
+use trireme_proxy_xds::pb::envoy::config::cluster::v3::{Cluster, cluster};
+use trireme_proxy_xds::pb::envoy::config::endpoint::v3::ClusterLoadAssignment;
+use trireme_proxy_xds::pb::envoy::config::listener::v3::{Listener, filter::ConfigType};
+use trireme_proxy_xds::pb::envoy::config::route::v3::RouteConfiguration;
+use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
+use trireme_proxy_xds::{pack, unpack};
 
 /// Builds a static Envoy bootstrap from the xDS resources that are generated for `client`. Route configurations are
 /// inlined in their listeners, and endpoints are inlined in their clusters.

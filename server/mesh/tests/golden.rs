@@ -12,10 +12,10 @@ use std::path::Path;
 use serde_json::json;
 use support::{all_resources, mesh, render::render, workload};
 use trireme_mesh::{Kind, Mesh};
-use trireme_xds::pb::envoy::config::cluster::v3::Cluster;
-use trireme_xds::pb::envoy::config::core::v3::address::Address;
-use trireme_xds::pb::envoy::config::listener::v3::Listener;
-use trireme_xds::unpack;
+use trireme_proxy_xds::pb::envoy::config::cluster::v3::Cluster;
+use trireme_proxy_xds::pb::envoy::config::core::v3::address::Address;
+use trireme_proxy_xds::pb::envoy::config::listener::v3::Listener;
+use trireme_proxy_xds::unpack;
 
 fn render_case(text: &str, yaml: &str) -> String {
     let mesh = mesh(yaml);

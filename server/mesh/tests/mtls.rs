@@ -8,7 +8,7 @@ use support::{KINDS, apply, documents, mesh, workload};
 use trireme_mesh::mtls::{Mode, mode};
 use trireme_mesh::{Kind, Mesh, Subscription};
 use trireme_proxy_core::config::{Filter, FilterChain};
-use trireme_xds::parse::{self, Parsed};
+use trireme_proxy_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("golden/base.yaml");
 /// A mesh CA Secret with dummy content. These tests never parse the certificate or key.

@@ -4,7 +4,7 @@ mod support;
 
 use support::{apply, delete, documents, mesh, workload};
 use trireme_mesh::{Kind, Mesh, Subscription, Types};
-use trireme_xds::parse;
+use trireme_proxy_xds::parse;
 
 const OBJECTS: &str = "
 kind: Gateway

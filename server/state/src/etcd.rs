@@ -28,7 +28,7 @@ mod validation;
 use bytes::Bytes;
 use pb::Request;
 use prost::Message;
-pub use trireme_etcd_proto as pb;
+pub use trireme_proto_etcd as pb;
 
 pub(crate) use compaction::bump_revision;
 pub use error::{Code, Error};

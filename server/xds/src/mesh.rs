@@ -18,8 +18,8 @@ use trireme_mesh::{
     Types, Workload as MeshWorkload,
 };
 use trireme_model::kinds::Kind as ObjectKind;
-use trireme_xds::Kind;
-use trireme_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::Kind;
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 
 use crate::source::{ChangeLog, Resource, Resources, Source, SourceError, View, Workload};
 
@@ -278,7 +278,7 @@ impl MeshSource {
                 logs: BTreeMap::new(),
                 previous_clusters: Arc::default(),
                 previous_listeners: Arc::default(),
-                csr: trireme_xds::node::certificate_request(node).map(str::to_owned),
+                csr: trireme_proxy_xds::node::certificate_request(node).map(str::to_owned),
                 certificate: None,
             }),
         }))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use trireme_xds::Kind;
+use trireme_proxy_xds::Kind;
 
 use crate::session::Protocol;
 

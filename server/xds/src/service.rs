@@ -10,11 +10,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Request, Status, Streaming};
-use trireme_xds::Kind;
-use trireme_xds::node::certificate_request;
-use trireme_xds::pb::envoy::config::core::v3::{Node, node::UserAgentVersionType};
-use trireme_xds::pb::envoy::service::discovery::v3 as discovery;
-use trireme_xds::pb::envoy::service::discovery::v3::aggregated_discovery_service_server::{
+use trireme_proxy_xds::Kind;
+use trireme_proxy_xds::node::certificate_request;
+use trireme_proxy_xds::pb::envoy::config::core::v3::{Node, node::UserAgentVersionType};
+use trireme_proxy_xds::pb::envoy::service::discovery::v3 as discovery;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::aggregated_discovery_service_server::{
     AggregatedDiscoveryService, AggregatedDiscoveryServiceServer,
 };
 

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use trireme_xds::Kind;
-use trireme_xds::pb::envoy::config::core::v3::ControlPlane;
-use trireme_xds::pb::envoy::service::discovery::v3 as discovery;
-use trireme_xds::pb::google::protobuf::Any;
-use trireme_xds::pb::google::rpc;
+use trireme_proxy_xds::Kind;
+use trireme_proxy_xds::pb::envoy::config::core::v3::ControlPlane;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3 as discovery;
+use trireme_proxy_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::pb::google::rpc;
 
 use crate::registry::{KindState, KindStatus};
 use crate::source::{Resource, View};

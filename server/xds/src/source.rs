@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use prost::{Message, Name};
 use tokio::sync::watch;
 use tonic::Extensions;
-use trireme_xds::pb::envoy::config::cluster::v3::Cluster;
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::pb::google::protobuf::Any;
-use trireme_xds::{Kind, pack, unpack};
+use trireme_proxy_xds::pb::envoy::config::cluster::v3::Cluster;
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::{Kind, pack, unpack};
 use twox_hash::XxHash64;
 
 /// An encoded xDS resource.

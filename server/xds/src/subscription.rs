@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use trireme_xds::Kind;
+use trireme_proxy_xds::Kind;
 use twox_hash::XxHash64;
 
 use crate::source::{Resource, Resources, View};

@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use trireme_mesh::{Change, Mesh, ObjectKey, Subscription};
 use trireme_model::kinds;
 use trireme_proxy_core::config::{ClusterKind, Filter, RouteSource};
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::{Kind, parse};
-use trireme_xds_server::session::Protocol;
-use trireme_xds_server::{MeshSource, Resource, Source, Workload};
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::{Kind, parse};
+use trireme_server_xds::session::Protocol;
+use trireme_server_xds::{MeshSource, Resource, Source, Workload};
 
 fn kind(name: &str) -> &'static kinds::Kind {
     let mut watched = Mesh::watched().iter().copied();

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use tonic::Extensions;
 use trireme_mesh::{Change, ObjectKey};
 use trireme_model::kinds;
-use trireme_xds::Kind;
-use trireme_xds::node::NodeMetadata;
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds_server::mesh::Principal;
-use trireme_xds_server::{MeshSource, Source, SourceError, Workload};
+use trireme_proxy_xds::Kind;
+use trireme_proxy_xds::node::NodeMetadata;
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_server_xds::mesh::Principal;
+use trireme_server_xds::{MeshSource, Source, SourceError, Workload};
 
 const SERVER_KEY: &str = "kubernetes://server";
 const CLIENT_KEY: &str = "kubernetes://client";

@@ -5,11 +5,13 @@ mod client;
 
 use client::{Client, World};
 use proptest::prelude::*;
-use trireme_xds::Kind;
-use trireme_xds::pb::envoy::service::discovery::v3::{DeltaDiscoveryRequest, DiscoveryRequest};
-use trireme_xds::pb::google::rpc;
-use trireme_xds_server::KindState;
-use trireme_xds_server::session::{Protocol, Response, Session, SessionError};
+use trireme_proxy_xds::Kind;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
+    DeltaDiscoveryRequest, DiscoveryRequest,
+};
+use trireme_proxy_xds::pb::google::rpc;
+use trireme_server_xds::KindState;
+use trireme_server_xds::session::{Protocol, Response, Session, SessionError};
 
 const BOTH: [Protocol; 2] = [Protocol::StateOfTheWorld, Protocol::Delta];
 

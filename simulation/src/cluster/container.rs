@@ -11,9 +11,9 @@ use tokio::task::LocalSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use trireme_agent::portable::{ContainerState, Exit};
 use trireme_client::now;
 use trireme_model::ambient::PROXY_CONTAINER;
-use trireme_node::portable::{ContainerState, Exit};
 use trireme_node_lifecycle::{ContainerClass, containers};
 
 use super::network::Sandbox;

@@ -14,10 +14,10 @@ use k8s_openapi::api::core::v1::{Pod, ServiceSpec};
 use rand::seq::IndexedRandom;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
+use trireme_agent::portable::{self, NodeTopology, select_endpoints};
 use trireme_client::Change;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
-use trireme_node::portable::{self, NodeTopology, select_endpoints};
 use trireme_proxy::net::{Accepted, Stream};
 
 use super::node::{self, Node};

@@ -10,11 +10,11 @@ use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_local;
 use tokio_util::sync::CancellationToken;
+use trireme_agent::portable::{self, Heartbeat};
 use trireme_client::{Change, Client, Informer, InformerOptions, PatchType};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 use trireme_model::typed::Typed;
-use trireme_node::portable::{self, Heartbeat};
 
 use super::network::{self, Services};
 use super::pod::SimulatedNode;

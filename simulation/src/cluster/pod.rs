@@ -14,11 +14,11 @@ use send_wrapper::SendWrapper;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use trireme_client::now;
-use trireme_model::ambient::{self, PROXY_CONTAINER};
-use trireme_node::portable::{
+use trireme_agent::portable::{
     self, Addresses, ContainerState, NodeBackend, PodBackend, PodEvent, PodState, RecoveredPod,
 };
+use trireme_client::now;
+use trireme_model::ambient::{self, PROXY_CONTAINER};
 use trireme_node_lifecycle::{
     Action, ImageOutcome, Outcome, PodRuntime, ProbeOutcome, Report, SandboxState,
 };

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use trireme_scenario::{Manifests, Scenario, Source};
-use trireme_simulate_flags::Output;
+use trireme_simulation_flags::Output;
 
 use crate::scenarios::{self, Job, seeds};
 

@@ -15,14 +15,14 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::{Identity, MASTERS, Port};
 use trireme_client::v1::heartbeats_server::HeartbeatsServer;
 use trireme_client::{Client, ClientConfig, Dialer};
+use trireme_daemon::NodeOptions;
+use trireme_daemon::assembly::{
+    self, AssemblyInputs, HeartbeatEndpoint, HeartbeatService, LeaderInputs, Peers,
+};
 use trireme_identity::CertificateAuthority;
 use trireme_model::components::Component;
 use trireme_raft::{Replica, Timing};
-use trireme_server::NodeOptions;
-use trireme_server::assembly::{
-    self, AssemblyInputs, HeartbeatEndpoint, HeartbeatService, LeaderInputs, Peers,
-};
-use trireme_xds_server::{MeshSource, Registry};
+use trireme_server_xds::{MeshSource, Registry};
 
 use super::{NODE_GRACE_PERIOD, SERVERS, World, node, stats, workload};
 use crate::logic::action::node_address;
@@ -156,7 +156,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         true,
         vec![Component::IngressGateway, Component::EgressGateway],
     );
-    let identity = trireme_server::Identity {
+    let identity = trireme_daemon::Identity {
         id: server.machine,
         name: member.name.clone(),
         api_address: member.api_address,

@@ -15,8 +15,8 @@ use trireme_proxy::net::{
     Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream,
 };
 use trireme_proxy::{Drain, Shared, Worker, xds};
-use trireme_xds::node::NodeMetadata;
-use trireme_xds::{NodeId, NodeType};
+use trireme_proxy_xds::node::NodeMetadata;
+use trireme_proxy_xds::{NodeId, NodeType};
 
 use super::network::{APPLICATION, Sandbox};
 use super::server::{self, XDS_PORT};
@@ -111,7 +111,7 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
         ca_file: None,
         server_name: None,
         token: None,
-        node: trireme_xds::node::node(&id, &metadata, "simulation", None),
+        node: trireme_proxy_xds::node::node(&id, &metadata, "simulation", None),
     };
     tokio::task::spawn_local(xds::run(shared.clone(), net.clone(), options));
     let drain = Drain::new();

@@ -11,10 +11,10 @@ use trireme_mesh::{Change, Mesh, Resource, Subscription};
 use trireme_model::{kinds, meta};
 use trireme_proxy::xds::ResourceStore;
 use trireme_proxy_core::config::Snapshot;
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::{Kind, parse};
 use trireme_raft::Replica;
 use trireme_state::{KeyValue, RangeRequest};
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::{Kind, parse};
 
 /// Returns the keys that a replica stores under a prefix that ends with a slash.
 fn read_prefix(replica: &Replica, prefix: &str) -> anyhow::Result<Vec<KeyValue>> {

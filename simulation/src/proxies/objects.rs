@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 use trireme_check::configuration::Version;
-use trireme_xds::NodeType;
+use trireme_proxy_xds::NodeType;
 
 use super::plan::{
     Balancing, CONNECT_TIMEOUT_MS, PER_TRY_TIMEOUT_MS, Plan, ROUTE_TIMEOUT_MS, color_of,

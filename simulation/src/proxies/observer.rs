@@ -11,11 +11,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 use trireme_check::configuration::Client;
 use trireme_proxy::xds::ResourceStore;
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::pb::envoy::service::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
-use trireme_xds::pb::envoy::service::discovery::v3::{DeltaDiscoveryRequest, DiscoveryRequest};
-use trireme_xds::pb::google::protobuf::Any;
-use trireme_xds::{Kind, parse};
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
+    DeltaDiscoveryRequest, DiscoveryRequest,
+};
+use trireme_proxy_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::{Kind, parse};
 use twox_hash::XxHash64;
 
 use super::plan::SERVERS;
@@ -229,30 +231,30 @@ async fn stream_resources(
 /// Returns the name that is encoded in a resource. A state-of-the-world response does not list resource names
 /// separately.
 fn name_in(kind: Kind, any: &Any) -> Option<String> {
-    use trireme_xds::pb::envoy::config;
-    use trireme_xds::pb::envoy::extensions::transport_sockets::tls::v3::Secret;
+    use trireme_proxy_xds::pb::envoy::config;
+    use trireme_proxy_xds::pb::envoy::extensions::transport_sockets::tls::v3::Secret;
     let name = match kind {
         Kind::Cluster => {
-            trireme_xds::unpack::<config::cluster::v3::Cluster>(any)
+            trireme_proxy_xds::unpack::<config::cluster::v3::Cluster>(any)
                 .ok()?
                 .name
         }
         Kind::Endpoint => {
-            trireme_xds::unpack::<config::endpoint::v3::ClusterLoadAssignment>(any)
+            trireme_proxy_xds::unpack::<config::endpoint::v3::ClusterLoadAssignment>(any)
                 .ok()?
                 .cluster_name
         }
         Kind::Listener => {
-            trireme_xds::unpack::<config::listener::v3::Listener>(any)
+            trireme_proxy_xds::unpack::<config::listener::v3::Listener>(any)
                 .ok()?
                 .name
         }
         Kind::Route => {
-            trireme_xds::unpack::<config::route::v3::RouteConfiguration>(any)
+            trireme_proxy_xds::unpack::<config::route::v3::RouteConfiguration>(any)
                 .ok()?
                 .name
         }
-        Kind::Secret => trireme_xds::unpack::<Secret>(any).ok()?.name,
+        Kind::Secret => trireme_proxy_xds::unpack::<Secret>(any).ok()?.name,
     };
     Some(name)
 }
@@ -335,7 +337,7 @@ impl Subscriptions {
             initial_resource_versions: versions
                 .filter(|(name, _)| is_reported(name))
                 .map(|(name, digest)| {
-                    let version = trireme_xds_server::session::version(*digest);
+                    let version = trireme_server_xds::session::version(*digest);
                     (name.clone(), version)
                 })
                 .collect(),

@@ -6,8 +6,8 @@ use std::time::Duration;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use trireme_check::traffic::{Bounds, BreakerCounts};
+use trireme_proxy_xds::NodeType;
 use trireme_raft::Timing;
-use trireme_xds::NodeType;
 
 use super::objects::{BLUE, CLUSTERS, GREEN};
 use crate::disk::DiskProfile;

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use trireme_proxy::telemetry::istio::Peer;
 use trireme_proxy::{Drain, Shared, Worker, xds};
-use trireme_xds::node::NodeMetadata;
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::{NodeId, NodeType};
+use trireme_proxy_xds::node::NodeMetadata;
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::{NodeId, NodeType};
 
 use super::net::{Ports, SimulatedNet};
 use super::objects::{NAMESPACE, PORT, SERVICE_ADDRESS};
@@ -53,7 +53,7 @@ pub fn node_of(pod: &str, account: &str, role: NodeType, address: std::net::IpAd
         workload_name: pod.to_owned(),
         generator: String::new(),
     };
-    trireme_xds::node::node(&id, &metadata, "simulation", None)
+    trireme_proxy_xds::node::node(&id, &metadata, "simulation", None)
 }
 
 /// A running proxy process, as inspected by the simulation.

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use trireme_api::{Identity, MASTERS, Port};
+use trireme_daemon::assembly::{AssemblyInputs, assemble};
 use trireme_raft::Replica;
-use trireme_server::assembly::{AssemblyInputs, assemble};
-use trireme_xds_server::{MeshSource, Registry};
+use trireme_server_xds::{MeshSource, Registry};
 
 use super::objects::NAMESPACE;
 use super::writer;

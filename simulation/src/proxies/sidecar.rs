@@ -20,7 +20,7 @@ use trireme_proxy::net::{
 };
 use trireme_proxy::telemetry::istio::Peer;
 use trireme_proxy::{Drain, Shared, Worker, xds};
-use trireme_xds::NodeType;
+use trireme_proxy_xds::NodeType;
 
 use super::net::{Ports, SimulatedNet};
 use super::objects::{NAMESPACE, PORT, SERVICE_ADDRESS, host};

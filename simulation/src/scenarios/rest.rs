@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
-use trireme_simulate_flags::Common;
+use trireme_simulation_flags::Common;
 
 pub const FIELD_MANAGER: &str = "trireme-chaos";
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -19,8 +19,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service;
-use trireme_xds::Kind;
-use trireme_xds_server::{Ads, Registry, Resource, StaticSource};
+use trireme_proxy_xds::Kind;
+use trireme_server_xds::{Ads, Registry, Resource, StaticSource};
 
 use crate::client::{self, Request};
 use crate::config::Resources;

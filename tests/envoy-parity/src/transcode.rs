@@ -10,8 +10,8 @@ use prost_reflect::{
     Value,
 };
 use serde_json::Value as Json;
-use trireme_xds::pb::DESCRIPTORS;
-use trireme_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::pb::DESCRIPTORS;
+use trireme_proxy_xds::pb::google::protobuf::Any;
 
 fn pool() -> Result<&'static DescriptorPool> {
     static POOL: OnceLock<Option<DescriptorPool>> = OnceLock::new();

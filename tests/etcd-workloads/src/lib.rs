@@ -21,7 +21,7 @@ use trireme_check::{append, fencing};
 pub use client::{Client, get, put};
 use pb::Operation;
 use pb::compare::Operand;
-pub use trireme_etcd_proto as pb;
+pub use trireme_proto_etcd as pb;
 
 const TTL_S: i64 = 2;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,4 +8,4 @@ static NAME: LazyLock<String> = LazyLock::new(|| {
     std::env::var("TRIREME_PROPERTY").expect("TRIREME_PROPERTY must name a property in tests/fuzz/properties")
 });
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| trireme_fuzz::check(&NAME, bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| trireme_fuzz_properties::check(&NAME, bytes));

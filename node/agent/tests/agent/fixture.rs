@@ -10,10 +10,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trireme_agent::{AgentConfig, BuiltinImage};
 use trireme_container::{Cgroup, Runtime, RuntimeConfig};
 use trireme_identity::{Credential, ReloadableCertificate, TrustStore};
 use trireme_model::kinds;
-use trireme_node::{AgentConfig, BuiltinImage};
 
 pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 pub const NODE: &str = "node-1";
@@ -106,7 +106,7 @@ pub fn agent(directory: &Path) {
         identity,
         trust,
     );
-    std::fs::create_dir_all(config.data.join(trireme_node::PRIVATE_LOG_DIR)).unwrap();
+    std::fs::create_dir_all(config.data.join(trireme_agent::PRIVATE_LOG_DIR)).unwrap();
     config.servers = vec![read("server")];
     config.cgroup_root = read("cgroup");
     config.builtin_images = vec![BuiltinImage {
@@ -132,7 +132,7 @@ pub fn agent(directory: &Path) {
         .build()
         .unwrap();
     runtime
-        .block_on(trireme_node::run(config, CancellationToken::new()))
+        .block_on(trireme_agent::run(config, CancellationToken::new()))
         .unwrap();
 }
 

@@ -1,6 +1,6 @@
 //! The proxy's configuration: the resources from the control plane, parsed, validated and immutable.
 //!
-//! `trireme-xds` builds these types from Envoy's messages. The names follow Envoy's fields, so Envoy's API reference
+//! `trireme-proxy-xds` builds these types from Envoy's messages. The names follow Envoy's fields, so Envoy's API reference
 //! also documents the fields here. Everything is shared through `Arc`: a new [`Snapshot`] shares unchanged resources
 //! with the previous snapshot.
 

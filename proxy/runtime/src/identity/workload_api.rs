@@ -13,7 +13,7 @@ use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
-use trireme_xds::pb::spiffe::workload::{X509BundlesResponse, X509Svid, X509SvidResponse};
+use trireme_proxy_xds::pb::spiffe::workload::{X509BundlesResponse, X509Svid, X509SvidResponse};
 
 use super::Identity;
 use crate::body::{Body, Response};

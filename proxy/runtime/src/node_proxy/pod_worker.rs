@@ -22,7 +22,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
-use trireme_xds::NodeType;
+use trireme_proxy_xds::NodeType;
 
 use super::States;
 use crate::admin::{self, Scope};

@@ -13,8 +13,8 @@ use tokio::sync::Notify;
 use trireme_proxy_core::config::PathMatch;
 use trireme_proxy_core::exchange::{Exchange, Outcome};
 use trireme_proxy_core::span::SpanIds;
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::report::{
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::report::{
     Call, Counts, Ejected, Flow, FlowKey, MAX_CALLS, MAX_FLOWS, PATH, Party, REPORT_INTERVAL,
     Report, ReportSubscription, Totals, truncated,
 };

@@ -12,14 +12,16 @@ use prost::Message as _;
 use trireme_proxy_core::config::{Collector, TagSource, Tracing};
 use trireme_proxy_core::exchange::Exchange;
 use trireme_proxy_core::format::{Operator, StreamInfo};
-use trireme_xds::pb::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
-use trireme_xds::pb::opentelemetry::proto::common::v1::{
+use trireme_proxy_xds::pb::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
+use trireme_proxy_xds::pb::opentelemetry::proto::common::v1::{
     AnyValue, InstrumentationScope, KeyValue, any_value,
 };
-use trireme_xds::pb::opentelemetry::proto::resource::v1::Resource;
-use trireme_xds::pb::opentelemetry::proto::trace::v1::span::SpanKind;
-use trireme_xds::pb::opentelemetry::proto::trace::v1::status::StatusCode;
-use trireme_xds::pb::opentelemetry::proto::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
+use trireme_proxy_xds::pb::opentelemetry::proto::resource::v1::Resource;
+use trireme_proxy_xds::pb::opentelemetry::proto::trace::v1::span::SpanKind;
+use trireme_proxy_xds::pb::opentelemetry::proto::trace::v1::status::StatusCode;
+use trireme_proxy_xds::pb::opentelemetry::proto::trace::v1::{
+    ResourceSpans, ScopeSpans, Span, Status,
+};
 
 use super::istio::{Labels, Peer, Reporter};
 use crate::callout::{self, CallError};

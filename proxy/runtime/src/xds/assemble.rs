@@ -9,8 +9,8 @@ use trireme_proxy_core::config::{
     Cluster, ClusterKind, Endpoints, Filter, Listener, RouteConfiguration, RouteSource,
     SecretSource, Snapshot, Update,
 };
-use trireme_xds::Kind;
-use trireme_xds::parse::{Parsed, SecretContent};
+use trireme_proxy_xds::Kind;
+use trireme_proxy_xds::parse::{Parsed, SecretContent};
 
 use crate::tls::{Secret, Secrets};
 

@@ -17,12 +17,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_proxy_core::config::{SecretSource, UpstreamTls, ValidationContext};
 use trireme_proxy_core::planted::{self, Bug};
-use trireme_xds::parse::{Parsed, SecretContent};
-use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::pb::envoy::service::discovery::v3::{
+use trireme_proxy_xds::parse::{Parsed, SecretContent};
+use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
     DeltaDiscoveryRequest, DeltaDiscoveryResponse,
 };
-use trireme_xds::{Kind, node, parse, pb};
+use trireme_proxy_xds::{Kind, node, parse, pb};
 
 use super::assemble::ResourceStore;
 use super::grpc::{self, Requests, Responses, StreamError};

@@ -15,18 +15,18 @@ use tokio::sync::mpsc;
 use trireme_proxy::net::{Net, System};
 use trireme_proxy::telemetry::istio::Peer;
 use trireme_proxy::{Drain, Shared, Worker, spawn_background, xds};
-use trireme_xds::pb::envoy::config::cluster::v3 as cluster;
-use trireme_xds::pb::envoy::config::core::v3 as core;
-use trireme_xds::pb::envoy::config::endpoint::v3 as endpoint;
-use trireme_xds::pb::envoy::config::listener::v3 as listener;
-use trireme_xds::pb::envoy::config::route::v3 as route;
-use trireme_xds::pb::envoy::extensions::filters::http::router::v3::Router;
-use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as manager;
-use trireme_xds::pb::envoy::service::discovery::v3::{
+use trireme_proxy_xds::pb::envoy::config::cluster::v3 as cluster;
+use trireme_proxy_xds::pb::envoy::config::core::v3 as core;
+use trireme_proxy_xds::pb::envoy::config::endpoint::v3 as endpoint;
+use trireme_proxy_xds::pb::envoy::config::listener::v3 as listener;
+use trireme_proxy_xds::pb::envoy::config::route::v3 as route;
+use trireme_proxy_xds::pb::envoy::extensions::filters::http::router::v3::Router;
+use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as manager;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
     DeltaDiscoveryRequest, DeltaDiscoveryResponse, Resource,
 };
-use trireme_xds::pb::google::protobuf::Any;
-use trireme_xds::{Kind, pack};
+use trireme_proxy_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::{Kind, pack};
 
 use super::support::{LocalExecutor, get, ok, reserve_address, responding, run};
 

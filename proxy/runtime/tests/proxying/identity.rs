@@ -12,10 +12,10 @@ use trireme_proxy::Shared;
 use trireme_proxy::identity::{
     Identity, ROOT_CA_SECRET, WORKLOAD_SECRET, workload_api, write_files,
 };
-use trireme_xds::pb::envoy::config::core::v3::{DataSource, data_source::Specifier};
-use trireme_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
-use trireme_xds::pb::spiffe::workload::{X509BundlesResponse, X509SvidResponse};
-use trireme_xds::{Kind, node, pack};
+use trireme_proxy_xds::pb::envoy::config::core::v3::{DataSource, data_source::Specifier};
+use trireme_proxy_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
+use trireme_proxy_xds::pb::spiffe::workload::{X509BundlesResponse, X509SvidResponse};
+use trireme_proxy_xds::{Kind, node, pack};
 
 use super::discovery::{ControlPlane, start_proxy};
 use super::support::run;

@@ -108,7 +108,7 @@ fn path(value: &str) -> Rule {
         };
         return Rule::UriTemplate(core::TypedExtensionConfig {
             name: "uri-template".to_owned(),
-            typed_config: Some(trireme_xds::pack(&template)),
+            typed_config: Some(trireme_proxy_xds::pack(&template)),
         });
     }
     Rule::UrlPath(matcher::PathMatcher {

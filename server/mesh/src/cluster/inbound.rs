@@ -85,7 +85,7 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
     };
     policy::apply(&mut builder, &view.mesh, &policy);
     if let Some(reference) = &port.reference {
-        trireme_xds::metadata::set_object(&mut builder.cluster.metadata, reference);
+        trireme_proxy_xds::metadata::set_object(&mut builder.cluster.metadata, reference);
     }
     builder.finish()
 }

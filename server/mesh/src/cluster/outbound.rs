@@ -1,7 +1,7 @@
 //! Outbound clusters for the services and subsets that are visible to a workload.
 
 use trireme_model::istio::{SimpleLb, Subset, TrafficPolicy};
-use trireme_xds::metadata;
+use trireme_proxy_xds::metadata;
 
 use super::{BLACK_HOLE, ClusterBuilder, PASSTHROUGH, name, policy, service_reference, transport};
 use crate::assignment::{self, Client};

@@ -3,7 +3,7 @@
 
 use trireme_model::istio::{ClientTlsMode, ClientTlsSettings, ProxyProtocolVersion, TrafficPolicy};
 
-use trireme_xds::metadata::{self, Fields};
+use trireme_proxy_xds::metadata::{self, Fields};
 
 use super::ClusterBuilder;
 use crate::mtls;
@@ -179,7 +179,7 @@ pub fn socket<M: prost::Message + prost::Name>(name: &str, config: &M) -> core::
     core::TransportSocket {
         name: name.to_owned(),
         config_type: Some(core::transport_socket::ConfigType::TypedConfig(
-            trireme_xds::pack(config),
+            trireme_proxy_xds::pack(config),
         )),
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use trireme_model::istio::{
     AuthorizationAction, AuthorizationPolicy, DestinationRule, ServerTlsSettings, VirtualService,
 };
-use trireme_xds::parse;
+use trireme_proxy_xds::parse;
 
 use super::policies::each;
 use super::{Finding, Findings};

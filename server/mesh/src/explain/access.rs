@@ -11,7 +11,7 @@ use trireme_proxy_core::exchange::PeerCertificate;
 use trireme_proxy_core::jwt;
 use trireme_proxy_core::metadata::Metadata;
 use trireme_proxy_core::rbac::{self, RbacContext};
-use trireme_xds::parse::{self, Parsed};
+use trireme_proxy_xds::parse::{self, Parsed};
 
 use super::{Explanation, Request};
 use crate::authentication::origins::WorkloadPort;

@@ -1,7 +1,7 @@
 //! Explains a route's destination: fault injection, route policies, clusters and endpoints.
 
 use trireme_proxy_core::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction};
-use trireme_xds::metadata;
+use trireme_proxy_xds::metadata;
 
 use super::{Explanation, format_duration};
 use crate::Kind;
@@ -135,7 +135,7 @@ pub fn clusters(
 fn generated_cluster(mesh: &Mesh, workload: &Workload, name: &str) -> Option<pb::Cluster> {
     let names = Subscription::Names([name.to_owned()].into());
     let generated = mesh.generate(workload, Kind::Cluster, &names);
-    trireme_xds::unpack(&generated.first()?.body).ok()
+    trireme_proxy_xds::unpack(&generated.first()?.body).ok()
 }
 
 pub fn cluster(
@@ -231,7 +231,7 @@ fn assignment(
         Kind::Endpoint,
         &Subscription::Names([name].into()),
     );
-    trireme_xds::unpack(&generated.first()?.body).ok()
+    trireme_proxy_xds::unpack(&generated.first()?.body).ok()
 }
 
 fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String {

@@ -82,7 +82,7 @@ pub fn find(
     ];
     let found = listener_name.iter().find_map(|listener_name| {
         let resource = listeners.iter().find(|it| it.name == *listener_name)?;
-        trireme_xds::unpack::<pb::Listener>(&resource.body).ok()
+        trireme_proxy_xds::unpack::<pb::Listener>(&resource.body).ok()
     });
     let Some(listener) = found else {
         return Entry::Unhandled("the proxy has no matching listener".to_owned());
@@ -215,7 +215,7 @@ fn at_gateway(
     let listeners = mesh.generate(workload, Kind::Listener, &Subscription::All);
     let listener_name = name(&bind, port);
     let found = listeners.iter().find(|it| it.name == listener_name);
-    match found.and_then(|it| trireme_xds::unpack::<pb::Listener>(&it.body).ok()) {
+    match found.and_then(|it| trireme_proxy_xds::unpack::<pb::Listener>(&it.body).ok()) {
         Some(listener) => select_chain(&listener, request, explanation),
         None => Entry::Unhandled("the port is closed because no routes are bound to it".to_owned()),
     }
@@ -263,8 +263,8 @@ fn select_chain(
             listener.name
         ));
     };
-    let object = trireme_xds::metadata::object(chain.metadata.as_ref());
-    let object = object.or_else(|| trireme_xds::metadata::object(listener.metadata.as_ref()));
+    let object = trireme_proxy_xds::metadata::object(chain.metadata.as_ref());
+    let object = object.or_else(|| trireme_proxy_xds::metadata::object(listener.metadata.as_ref()));
     let any = chain.filters.last().and_then(|it| match &it.config_type {
         Some(pb::filter::ConfigType::TypedConfig(any)) => Some(any),
         _ => None,
@@ -272,7 +272,7 @@ fn select_chain(
     let Some(any) = any else {
         return Entry::Unhandled(format!("listener {} has no filter", listener.name));
     };
-    if let Ok(manager) = trireme_xds::unpack::<hcm::HttpConnectionManager>(any) {
+    if let Ok(manager) = trireme_proxy_xds::unpack::<hcm::HttpConnectionManager>(any) {
         let routes = match manager.route_specifier {
             Some(hcm::http_connection_manager::RouteSpecifier::Rds(rds)) => rds.route_config_name,
             _ => String::new(),
@@ -285,7 +285,7 @@ fn select_chain(
         return Entry::Routes(routes);
     }
     use crate::proto::extensions::filters::network::tcp_proxy::v3 as tcp;
-    let Ok(proxy) = trireme_xds::unpack::<tcp::TcpProxy>(any) else {
+    let Ok(proxy) = trireme_proxy_xds::unpack::<tcp::TcpProxy>(any) else {
         return Entry::Unhandled(format!(
             "listener {} uses an unrecognized network filter",
             listener.name

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use trireme_model::istio::Duration;
-use trireme_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::pb::google::protobuf::Any;
 
 use super::Fields;
 use crate::proto::{
@@ -105,16 +105,20 @@ pub fn overrides(value: &Fields) -> Vec<(String, Any)> {
         .filter_map(|config| {
             let (url, config) = typed(config)?;
             match url.rsplit('.').next()? {
-                "LocalRateLimit" => {
-                    Some((LOCAL_FILTER.to_owned(), trireme_xds::pack(&local(&config))))
-                }
+                "LocalRateLimit" => Some((
+                    LOCAL_FILTER.to_owned(),
+                    trireme_proxy_xds::pack(&local(&config)),
+                )),
                 "RateLimitPerRoute" => {
                     let per_route = RateLimitPerRoute {
                         domain: text(&config, "domain"),
                         rate_limits: rate_limits(&config),
                         ..RateLimitPerRoute::default()
                     };
-                    Some((GLOBAL_FILTER.to_owned(), trireme_xds::pack(&per_route)))
+                    Some((
+                        GLOBAL_FILTER.to_owned(),
+                        trireme_proxy_xds::pack(&per_route),
+                    ))
                 }
                 _ => None,
             }
@@ -163,7 +167,7 @@ fn global(config: &Fields) -> RateLimit {
     let service = inner(config, "rate_limit_service").map(|service| {
         let grpc = inner(service, "grpc_service");
         let envoy = grpc.and_then(|it| inner(it, "envoy_grpc"));
-        trireme_xds::pb::envoy::config::ratelimit::v3::RateLimitServiceConfig {
+        trireme_proxy_xds::pb::envoy::config::ratelimit::v3::RateLimitServiceConfig {
             grpc_service: Some(core::GrpcService {
                 timeout: grpc
                     .and_then(|it| duration_field(it, "timeout"))
@@ -440,7 +444,7 @@ pub fn cluster(value: &Fields) -> Option<cluster::Cluster> {
     };
     generated.typed_extension_protocol_options.insert(
         "envoy.extensions.upstreams.http.v3.HttpProtocolOptions".to_owned(),
-        trireme_xds::pack(&http2),
+        trireme_proxy_xds::pack(&http2),
     );
     Some(generated)
 }

@@ -83,7 +83,7 @@ impl Ingress<'_> {
     fn reference(&self) -> String {
         let ObjectKey { namespace, name } = self.key;
         let group = "networking.k8s.io";
-        trireme_xds::metadata::object_reference(group, "v1", "Ingress", namespace, name)
+        trireme_proxy_xds::metadata::object_reference(group, "v1", "Ingress", namespace, name)
     }
 
     fn rules(&self) -> impl Iterator<Item = &networking::IngressRule> {

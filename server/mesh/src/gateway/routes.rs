@@ -82,7 +82,7 @@ pub fn routes(
                 if added.insert((routing.key.to_string(), host)) {
                     if vhost.metadata.is_none() {
                         let metadata = &mut vhost.metadata;
-                        trireme_xds::metadata::set_object(metadata, &routing.reference);
+                        trireme_proxy_xds::metadata::set_object(metadata, &routing.reference);
                     }
                     vhost.routes.extend(routes.iter().cloned());
                 }
@@ -97,7 +97,10 @@ pub fn routes(
                 let vhost = vhost.or_insert_with(|| {
                     let mut redirect_only = virtual_host(host, server.number);
                     if let Some(reference) = &server.reference {
-                        trireme_xds::metadata::set_object(&mut redirect_only.metadata, reference);
+                        trireme_proxy_xds::metadata::set_object(
+                            &mut redirect_only.metadata,
+                            reference,
+                        );
                     }
                     redirect_only
                 });

@@ -213,7 +213,7 @@ fn bound_listener(view: &View, workload: &Workload, port: &InboundPort) -> pb::L
 fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chain> {
     let mut metadata = None;
     if let Some(reference) = &port.reference {
-        trireme_xds::metadata::set_object(&mut metadata, reference);
+        trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
     }
     let is_http = port.protocol.treatment() == Treatment::Http;
     let transport_socket = match &port.tls {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use trireme_xds::metadata::{DNS_CAPTURE_PORT, DNS_LISTENER, set_dns_names};
+use trireme_proxy_xds::metadata::{DNS_CAPTURE_PORT, DNS_LISTENER, set_dns_names};
 
 use super::service_port::{ServicePort, tcp_chains};
 use super::tcp::single;

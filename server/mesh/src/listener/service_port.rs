@@ -212,6 +212,6 @@ fn stat_prefix(routing: &Routing) -> String {
 
 fn source_metadata(reference: &str) -> Option<core::Metadata> {
     let mut metadata = None;
-    trireme_xds::metadata::set_object(&mut metadata, reference);
+    trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
     metadata
 }

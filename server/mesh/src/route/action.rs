@@ -120,7 +120,7 @@ pub fn translate(
         stat_prefix: matched.map(|it| it.stat_prefix.clone()).unwrap_or_default(),
         ..pb::Route::default()
     };
-    trireme_xds::metadata::set_object(&mut route.metadata, reference);
+    trireme_proxy_xds::metadata::set_object(&mut route.metadata, reference);
     let mut authority = None;
     if let Some(headers) = &http.headers {
         let changes = HeaderChanges::of(headers);
@@ -143,13 +143,13 @@ pub fn translate(
         ..pb::Decorator::default()
     });
     if let Some(fault) = http.fault.as_ref().and_then(policy::fault) {
-        let config = trireme_xds::pack(&fault);
+        let config = trireme_proxy_xds::pack(&fault);
         route
             .typed_per_filter_config
             .insert(policy::FAULT_FILTER.to_owned(), config);
     }
     if let Some(cors) = &http.cors_policy {
-        let config = trireme_xds::pack(&policy::cors(cors));
+        let config = trireme_proxy_xds::pack(&policy::cors(cors));
         route
             .typed_per_filter_config
             .insert(policy::CORS_FILTER.to_owned(), config);
@@ -375,7 +375,7 @@ pub fn default_route(context: &Context<'_>, service: &Service, port: &Port) -> p
     );
     let mut metadata = None;
     if let Some(reference) = cluster::service_reference(service) {
-        trireme_xds::metadata::set_object(&mut metadata, &reference);
+        trireme_proxy_xds::metadata::set_object(&mut metadata, &reference);
     }
     pb::Route {
         name: "default".to_owned(),

@@ -72,7 +72,7 @@ pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolic
         };
         policy.retry_priority = Some(RetryPriority {
             name: "envoy.retry_priorities.previous_priorities".to_owned(),
-            config_type: Some(ConfigType::TypedConfig(trireme_xds::pack(&config))),
+            config_type: Some(ConfigType::TypedConfig(trireme_proxy_xds::pack(&config))),
         });
     }
     policy.retry_back_off = retries.backoff.map(|base| pb::retry_policy::RetryBackOff {
@@ -87,7 +87,7 @@ fn previous_hosts() -> pb::retry_policy::RetryHostPredicate {
     use pb::retry_policy::{RetryHostPredicate, retry_host_predicate::ConfigType};
     RetryHostPredicate {
         name: "envoy.retry_host_predicates.previous_hosts".to_owned(),
-        config_type: Some(ConfigType::TypedConfig(trireme_xds::pack(
+        config_type: Some(ConfigType::TypedConfig(trireme_proxy_xds::pack(
             &PreviousHostsPredicate::default(),
         ))),
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use trireme_model::istio::{CustomTag, Duration, TelemetrySpec};
-use trireme_xds::pb::envoy::config::trace::v3 as trace;
-use trireme_xds::pb::envoy::r#type::tracing::v3 as tags;
+use trireme_proxy_xds::pb::envoy::config::trace::v3 as trace;
+use trireme_proxy_xds::pb::envoy::r#type::tracing::v3 as tags;
 
 use super::mode_applies;
 use crate::listener::ListenerClass;
@@ -116,7 +116,7 @@ fn exporter(
     trace::tracing::Http {
         name: "envoy.tracers.opentelemetry".to_owned(),
         config_type: Some(trace::tracing::http::ConfigType::TypedConfig(
-            trireme_xds::pack(&config),
+            trireme_proxy_xds::pack(&config),
         )),
     }
 }

@@ -8,7 +8,7 @@ use trireme_proxy_core::config::{Filter, FilterChain, HttpFilter, NetworkAuthzFi
 use trireme_proxy_core::exchange::PeerCertificate;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::rbac::{RbacContext, denial_details};
-use trireme_xds::parse::{self, Parsed};
+use trireme_proxy_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("../golden/base.yaml");
 

@@ -1,7 +1,7 @@
 //! Tests of which HTTP version a proxy uses for upstream connections to a Service port that declares no protocol.
 
 use trireme_proxy_core::config::HttpProtocol;
-use trireme_xds::parse::{self, Parsed};
+use trireme_proxy_xds::parse::{self, Parsed};
 
 use crate::scenarios::workload;
 use crate::{cluster, support};

@@ -72,11 +72,13 @@ pub fn run_scenario(text: &str) -> Vec<String> {
     let mut failures = Vec::new();
     for name in ["web", "shop", "gate"] {
         let all = support::all_resources(&mesh, &workload(&mesh, name));
-        failures.extend(
-            all.iter().filter_map(|(_, it)| {
-                Some(trireme_xds::parse::resource(&it.body).err()?.to_string())
-            }),
-        );
+        failures.extend(all.iter().filter_map(|(_, it)| {
+            Some(
+                trireme_proxy_xds::parse::resource(&it.body)
+                    .err()?
+                    .to_string(),
+            )
+        }));
     }
     for assertion in assertions {
         let (output, expected) = match assertion[2..].split_once(" => ") {

@@ -1,10 +1,10 @@
 //! Tests for Telemetry precedence across mesh, namespace and workload levels, on the client and server side.
 
 use trireme_mesh::{Kind, Subscription};
-use trireme_xds::pb::envoy::config::listener::v3::{Listener, filter::ConfigType};
-use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3::HttpConnectionManager;
-use trireme_xds::pb::stats::PluginConfig;
-use trireme_xds::unpack;
+use trireme_proxy_xds::pb::envoy::config::listener::v3::{Listener, filter::ConfigType};
+use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3::HttpConnectionManager;
+use trireme_proxy_xds::pb::stats::PluginConfig;
+use trireme_proxy_xds::unpack;
 
 use crate::cluster;
 use crate::scenarios::workload;

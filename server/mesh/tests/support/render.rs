@@ -1,23 +1,23 @@
 //! Renders xDS resources as compact text for golden files, with one relevant detail per line.
 
 use trireme_mesh::{Kind, Resource};
-use trireme_xds::metadata;
-use trireme_xds::pb::envoy::config::cluster::v3 as cluster;
-use trireme_xds::pb::envoy::config::core::v3 as core;
-use trireme_xds::pb::envoy::config::endpoint::v3 as endpoint;
-use trireme_xds::pb::envoy::config::listener::v3 as listener;
-use trireme_xds::pb::envoy::config::route::v3 as route;
-use trireme_xds::pb::envoy::extensions::filters::http::cors::v3::CorsPolicy;
-use trireme_xds::pb::envoy::extensions::filters::http::fault::v3 as fault;
-use trireme_xds::pb::envoy::extensions::filters::http::local_ratelimit::v3::LocalRateLimit;
-use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
-use trireme_xds::pb::envoy::extensions::filters::network::tcp_proxy::v3 as tcp;
-use trireme_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
-use trireme_xds::pb::envoy::extensions::upstreams::http::v3 as upstream;
-use trireme_xds::pb::envoy::r#type::matcher::v3 as matcher;
-use trireme_xds::pb::envoy::r#type::v3 as kind;
-use trireme_xds::pb::google::protobuf::{Any, Duration, UInt32Value};
-use trireme_xds::unpack;
+use trireme_proxy_xds::metadata;
+use trireme_proxy_xds::pb::envoy::config::cluster::v3 as cluster;
+use trireme_proxy_xds::pb::envoy::config::core::v3 as core;
+use trireme_proxy_xds::pb::envoy::config::endpoint::v3 as endpoint;
+use trireme_proxy_xds::pb::envoy::config::listener::v3 as listener;
+use trireme_proxy_xds::pb::envoy::config::route::v3 as route;
+use trireme_proxy_xds::pb::envoy::extensions::filters::http::cors::v3::CorsPolicy;
+use trireme_proxy_xds::pb::envoy::extensions::filters::http::fault::v3 as fault;
+use trireme_proxy_xds::pb::envoy::extensions::filters::http::local_ratelimit::v3::LocalRateLimit;
+use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
+use trireme_proxy_xds::pb::envoy::extensions::filters::network::tcp_proxy::v3 as tcp;
+use trireme_proxy_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
+use trireme_proxy_xds::pb::envoy::extensions::upstreams::http::v3 as upstream;
+use trireme_proxy_xds::pb::envoy::r#type::matcher::v3 as matcher;
+use trireme_proxy_xds::pb::envoy::r#type::v3 as kind;
+use trireme_proxy_xds::pb::google::protobuf::{Any, Duration, UInt32Value};
+use trireme_proxy_xds::unpack;
 
 pub fn render(kind: Kind, resource: &Resource) -> String {
     let body = &resource.body;
@@ -316,7 +316,7 @@ fn filters<'a>(configured: impl Iterator<Item = (&'a String, &'a Any)>) -> Strin
         .map(|(name, any)| {
             if let Ok(it) = unpack::<fault::HttpFault>(any) {
                 let delay = it.delay.map(|it| {
-                    use trireme_xds::pb::envoy::extensions::filters::common::fault::v3::fault_delay::FaultDelaySecifier;
+                    use trireme_proxy_xds::pb::envoy::extensions::filters::common::fault::v3::fault_delay::FaultDelaySecifier;
                     let length = match &it.fault_delay_secifier {
                         Some(FaultDelaySecifier::FixedDelay(fixed)) => format_duration(&Some(*fixed)),
                         _ => String::new(),

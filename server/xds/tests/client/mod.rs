@@ -7,12 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use trireme_xds::Kind;
-use trireme_xds::pb::envoy::service::discovery::v3::{DeltaDiscoveryRequest, DiscoveryRequest};
-use trireme_xds::pb::google::protobuf::Any;
-use trireme_xds::pb::google::rpc;
-use trireme_xds_server::session::{Protocol, Response, Session, version};
-use trireme_xds_server::{ChangeLog, KindStatus, Resource, Resources, View};
+use trireme_proxy_xds::Kind;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
+    DeltaDiscoveryRequest, DiscoveryRequest,
+};
+use trireme_proxy_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::pb::google::rpc;
+use trireme_server_xds::session::{Protocol, Response, Session, version};
+use trireme_server_xds::{ChangeLog, KindStatus, Resource, Resources, View};
 
 fn resource(kind: Kind, name: &str, content: &str) -> Resource {
     let mut resource = Resource::new(

@@ -21,8 +21,8 @@ use trireme_proxy::identity::{Identity, WORKLOAD_SECRET};
 use trireme_proxy::net::System;
 use trireme_proxy::telemetry::istio::Peer;
 use trireme_proxy::{Shared, xds};
-use trireme_xds::node::{NodeMetadata, node};
-use trireme_xds::{NodeId, NodeType};
+use trireme_proxy_xds::node::{NodeMetadata, node};
+use trireme_proxy_xds::{NodeId, NodeType};
 
 use super::{TIMEOUT, objects, pods};
 use crate::control_plane::ControlPlane;

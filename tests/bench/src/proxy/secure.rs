@@ -5,16 +5,16 @@
 use std::path::Path;
 
 use prost::Message as _;
-use trireme_xds::pack;
-use trireme_xds::pb::envoy::config::bootstrap::v3::{Bootstrap, bootstrap::StaticResources};
-use trireme_xds::pb::envoy::config::core::v3 as core;
-use trireme_xds::pb::envoy::config::rbac::v3 as rbac;
-use trireme_xds::pb::envoy::extensions::filters::http::rbac::v3::Rbac;
-use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as http;
-use trireme_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
-use trireme_xds::pb::envoy::service::discovery::v3::DiscoveryResponse;
-use trireme_xds::pb::envoy::r#type::matcher::v3 as matcher;
-use trireme_xds::pb::google::protobuf::{Any, BoolValue};
+use trireme_proxy_xds::pack;
+use trireme_proxy_xds::pb::envoy::config::bootstrap::v3::{Bootstrap, bootstrap::StaticResources};
+use trireme_proxy_xds::pb::envoy::config::core::v3 as core;
+use trireme_proxy_xds::pb::envoy::config::rbac::v3 as rbac;
+use trireme_proxy_xds::pb::envoy::extensions::filters::http::rbac::v3::Rbac;
+use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as http;
+use trireme_proxy_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
+use trireme_proxy_xds::pb::envoy::service::discovery::v3::DiscoveryResponse;
+use trireme_proxy_xds::pb::envoy::r#type::matcher::v3 as matcher;
+use trireme_proxy_xds::pb::google::protobuf::{Any, BoolValue};
 
 use super::configuration::{Ports, UPSTREAM_HTTP1, manager, upstream_cluster};
 use super::peer::System;

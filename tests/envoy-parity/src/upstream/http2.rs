@@ -23,9 +23,9 @@ use prost::Message as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use trireme_xds::pb::envoy::config::core::v3::HeaderValue as Header;
-use trireme_xds::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
-use trireme_xds::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
+use trireme_proxy_xds::pb::envoy::config::core::v3::HeaderValue as Header;
+use trireme_proxy_xds::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
+use trireme_proxy_xds::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
 
 use super::{MAX_HANG_DURATION, Upstreams, services};
 use crate::tls;

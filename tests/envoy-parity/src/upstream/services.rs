@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result};
 use prost::Message as _;
 use serde_json::json;
-use trireme_xds::pb::envoy::service::auth::v3::{CheckRequest, CheckResponse};
-use trireme_xds::pb::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
-use trireme_xds::pb::opentelemetry::proto::common::v1::{KeyValue, any_value};
+use trireme_proxy_xds::pb::envoy::service::auth::v3::{CheckRequest, CheckResponse};
+use trireme_proxy_xds::pb::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
+use trireme_proxy_xds::pb::opentelemetry::proto::common::v1::{KeyValue, any_value};
 
 use super::http2::{BoxedResponse, grpc};
 use super::{MAX_HANG_DURATION, Upstreams};
@@ -68,7 +68,7 @@ pub async fn authorize(
         "envoy.service.auth.v3.CheckResponse",
         &serde_json::from_str(&verdict)?,
     )?;
-    grpc(&trireme_xds::unpack::<CheckResponse>(&response)?, 0)
+    grpc(&trireme_proxy_xds::unpack::<CheckResponse>(&response)?, 0)
 }
 
 fn string_attributes(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {

@@ -6,8 +6,8 @@ use trireme_proxy::xds::ResourceStore;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::Snapshot;
 use trireme_proxy_core::upstream::LiveConfig;
-use trireme_xds::pb::google::protobuf::Any;
-use trireme_xds::{Kind, parse};
+use trireme_proxy_xds::pb::google::protobuf::Any;
+use trireme_proxy_xds::{Kind, parse};
 
 /// ClientHello inspection must reach a result within `MAX_BYTES` of input. Once a prefix of the input gives a result,
 /// more input must not change that result.

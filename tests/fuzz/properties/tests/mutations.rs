@@ -7,7 +7,7 @@ use std::path::Path;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use trireme_fuzz::PROPERTIES;
+use trireme_fuzz_properties::PROPERTIES;
 
 const SEED: u64 = 0x7472_6972_656d_6500;
 /// Number of mutated inputs that are tried for each fuzz test function. With this value, all functions together take

@@ -163,7 +163,7 @@ pub fn chains(
                 .map(|it| tls::with_certificate(it, false)),
             ..Chain::default()
         };
-        trireme_xds::metadata::set_object(&mut chain.metadata, &route.reference());
+        trireme_proxy_xds::metadata::set_object(&mut chain.metadata, &route.reference());
         let owned = names.into_iter().filter(|it| owns(gateway, listener, it));
         let namespace = route.object.namespace();
         for name in owned.filter(|it| owners.permits(view, namespace, it, server.port)) {

@@ -269,7 +269,7 @@ fn route(context: &Context<'_>, host: &str, path_rule: &PathRule<'_>) -> pb::Rou
         }),
         ..pb::RouteMatch::default()
     });
-    trireme_xds::metadata::set_object(&mut route.metadata, &ingress.reference());
+    trireme_proxy_xds::metadata::set_object(&mut route.metadata, &ingress.reference());
     if !context.tls && !ingress.is_blocked && ingress.redirects(host) {
         use pb::redirect_action::{RedirectResponseCode, SchemeRewriteSpecifier};
         route.action = Some(Action::Redirect(pb::RedirectAction {
