@@ -109,7 +109,8 @@ fn main() {
             open.fetch_sub(1, Ordering::SeqCst);
             continue;
         }
-        let (identity, count) = (identity.clone(), open.clone());
+        let identity = identity.clone();
+        let count = open.clone();
         let spawned = std::thread::Builder::new()
             .stack_size(64 * 1024)
             .spawn(move || {
@@ -136,7 +137,9 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
         }
         let _answering = graceful_shutdown::InFlightRequest::begin();
         let request_line = line.trim().to_owned();
-        let (mut json, mut close, mut body_bytes) = (false, false, 0_u64);
+        let mut json = false;
+        let mut close = false;
+        let mut body_bytes = 0_u64;
         let mut headers = Vec::new();
         loop {
             line.clear();

@@ -77,7 +77,9 @@ pub fn get(target: &Target, headers: &[(String, String)], timeout: Duration) -> 
         .nth(1)
         .and_then(|code| code.parse().ok())
         .ok_or_else(invalid)?;
-    let (mut headers, mut length, mut chunked) = (Vec::new(), None, false);
+    let mut headers = Vec::new();
+    let mut length = None;
+    let mut chunked = false;
     loop {
         line.clear();
         if head.read_line(&mut line)? == 0 {
@@ -86,7 +88,8 @@ pub fn get(target: &Target, headers: &[(String, String)], timeout: Duration) -> 
         let Some((name, value)) = line.trim().split_once(':') else {
             break;
         };
-        let (name, value) = (name.to_ascii_lowercase(), value.trim().to_owned());
+        let name = name.to_ascii_lowercase();
+        let value = value.trim().to_owned();
         match name.as_str() {
             "content-length" => length = value.parse::<u64>().ok(),
             "transfer-encoding" => chunked = value.contains("chunked"),
@@ -224,7 +227,8 @@ fn first_address(answer: &[u8]) -> Option<IpAddr> {
     let mut at = skip_name(12)? + 4;
     for _ in 0..short(6)? {
         at = skip_name(at)?;
-        let (kind, length) = (short(at)?, usize::from(short(at + 8)?));
+        let kind = short(at)?;
+        let length = usize::from(short(at + 8)?);
         let data = answer.get(at + 10..at + 10 + length)?;
         match kind {
             TYPE_A => return <[u8; 4]>::try_from(data).ok().map(IpAddr::from),

@@ -58,7 +58,8 @@ pub struct Options {
 
 /// Returns each object with its location, in the order of application.
 fn read(paths: &[PathBuf]) -> Result<Vec<(String, Value)>> {
-    let (mut objects, mut bytes) = (Vec::new(), 0);
+    let mut objects = Vec::new();
+    let mut bytes = 0;
     for file in manifests::read_all(paths)? {
         let (name, text) = file?;
         for (number, document) in schema::parse_documents(&text) {
@@ -117,11 +118,9 @@ fn explain(error: Error, objects: &[(String, Value)]) -> anyhow::Error {
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let (objects, mut connection, mut operations) = (
-        read(&options.filename)?,
-        options.cluster.connect()?,
-        Vec::new(),
-    );
+    let objects = read(&options.filename)?;
+    let mut connection = options.cluster.connect()?;
+    let mut operations = Vec::new();
     connection.config.deadline = TIMEOUT;
     for (location, object) in &objects {
         let own = Some(meta::namespace(object)).filter(|it| !it.is_empty());

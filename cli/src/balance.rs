@@ -101,7 +101,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             },
             () = shutdown.cancelled() => break,
         };
-        let (servers, preferred) = (servers.clone(), preferred.clone());
+        let servers = servers.clone();
+        let preferred = preferred.clone();
         relays.spawn(async move {
             let _permit = permit;
             relay(client, &servers, &preferred).await;
@@ -204,7 +205,8 @@ mod tests {
         let mut connect = async || -> Result<TcpStream> {
             let client = TcpStream::connect(front.local_addr()?).await?;
             let (accepted, _) = front.accept().await?;
-            let (servers, preferred) = (servers.clone(), preferred.clone());
+            let servers = servers.clone();
+            let preferred = preferred.clone();
             relays.spawn(async move { relay(accepted, &servers, &preferred).await });
             Ok(client)
         };

@@ -79,7 +79,9 @@ async fn annotate(
 
 /// Continues after errors, so that the user stops everything that RBAC permits.
 async fn stop(client: &Client, namespace: Option<String>) -> Result<()> {
-    let (mut errors, mut disabled, mut paused) = (Vec::new(), 0, 0);
+    let mut errors = Vec::new();
+    let mut disabled = 0;
+    let mut paused = 0;
     let options = ListOptions {
         namespace,
         ..ListOptions::default()

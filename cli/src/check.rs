@@ -53,7 +53,8 @@ impl Report {
 }
 
 pub async fn run(options: Options, interrupted: CancellationToken) -> Result<()> {
-    let (mut report, flags) = (Report::default(), &options.cluster);
+    let mut report = Report::default();
+    let flags = &options.cluster;
     match options.checks_cluster || flags.kubeconfig.is_some() || flags.context.is_some() {
         true => cluster::check(&flags.connect()?, &mut report, &interrupted).await?,
         false => host::check(&options.host, flags.data.as_deref(), &mut report).await,

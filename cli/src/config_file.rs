@@ -103,7 +103,8 @@ impl Settings {
     fn add_keys(&mut self, program: &Command, roles: &[&str], keys: Mapping) -> Result<()> {
         for (name, value) in &keys {
             let name = name.as_str().context("a key is not a string")?;
-            let (key, mut is_known) = (name.trim_end_matches('+'), false);
+            let key = name.trim_end_matches('+');
+            let mut is_known = false;
             for (role, settings) in ROLES
                 .iter()
                 .zip(&mut self.0)
@@ -154,7 +155,8 @@ fn arguments(flag: &Arg, key: &str, value: &Value) -> Result<Vec<String>> {
 
 /// Returns the arguments that the files add to a parsed command line.
 pub fn additional_arguments(program: &Command, matches: &ArgMatches) -> Result<Vec<OsString>> {
-    let (mut command, mut given) = (program, matches);
+    let mut command = program;
+    let mut given = matches;
     while let Some((name, inner)) = given.subcommand() {
         (command, given) = (
             command.find_subcommand(name).context("unknown command")?,

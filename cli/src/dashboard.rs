@@ -181,8 +181,8 @@ impl Relay {
             StatusCode::SWITCHING_PROTOCOLS => {
                 let server = hyper::upgrade::on(&mut response);
                 tokio::spawn(async move {
-                    let (mut browser, mut server) =
-                        (TokioIo::new(browser.await?), TokioIo::new(server.await?));
+                    let mut browser = TokioIo::new(browser.await?);
+                    let mut server = TokioIo::new(server.await?);
                     anyhow::Ok(tokio::io::copy_bidirectional(&mut browser, &mut server).await?)
                 });
             }

@@ -195,7 +195,8 @@ fn describe_kept(data: &Path) -> Result<String> {
         let lines = paths.iter().map(|path| format!("  {}\n", path.display()));
         lines.collect::<Vec<_>>().concat()
     };
-    let (volumes, mut others) = (volumes(data)?, entries(data)?);
+    let volumes = volumes(data)?;
+    let mut others = entries(data)?;
     let mut text = String::new();
     if !volumes.is_empty() {
         others.retain(|path| !path.ends_with(VOLUMES));
@@ -273,7 +274,8 @@ mod tests {
         let scratch = tempfile::tempdir().expect("directory");
         let root = scratch.path().canonicalize().expect("path");
         // The path contains a backslash, a tab and a space, which the kernel escapes in its mount table.
-        let (data, disk) = (root.join("a\\b\tc d"), root.join("disk"));
+        let data = root.join("a\\b\tc d");
+        let disk = root.join("disk");
         write(&disk, &["rows"]);
         let points = ["pods/u/volumes/kubernetes.io~nfs/v", VOLUMES].map(|it| data.join(it));
         for point in &points {

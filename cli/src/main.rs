@@ -139,7 +139,8 @@ fn command() -> clap::Command {
 
 /// Parses the command line together with the configuration file.
 fn parse() -> Result<Arguments> {
-    let (program, mut matches) = (command(), command().get_matches());
+    let program = command();
+    let mut matches = command().get_matches();
     let added = config_file::additional_arguments(&program, &matches)?;
     if !added.is_empty() {
         let mut line: Vec<_> = std::env::args_os().collect();

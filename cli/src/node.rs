@@ -236,7 +236,8 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
                     "failed to import locally built images"
                 );
             }
-            let (address, servers) = ((address, secondary), &options.join);
+            let address = (address, secondary);
+            let servers = &options.join;
             join(&directory, &name, address, servers, &token, &shutdown).await?
         }
     };
@@ -260,7 +261,8 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     let _saving = keep_servers_saved(&directory, &joined, known_servers.subscribe());
     let renewal = Renewal::open(&directory, &configured, known_servers.subscribe())?;
     renewal.renew_if_expired(&shutdown).await?;
-    let (identity, trust) = (renewal.identity(), renewal.trust());
+    let identity = renewal.identity();
+    let trust = renewal.trust();
     tokio::spawn(renewal.run(shutdown.clone()));
     let mut config = AgentConfig::new(&joined.name, &options.data, joined.address, identity, trust);
     config.version = crate::version::semver();
@@ -325,7 +327,8 @@ fn keep_servers_saved(
     joined: &Joined,
     saved: watch::Receiver<KnownServers>,
 ) -> AbortOnDropHandle<()> {
-    let (directory, joined) = (directory.clone(), joined.clone());
+    let directory = directory.clone();
+    let joined = joined.clone();
     let save = move |saved: &KnownServers| {
         let mut joined = joined.clone();
         joined.servers.update(saved);

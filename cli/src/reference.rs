@@ -63,7 +63,8 @@ fn page() -> Result<String, std::fmt::Error> {
     let mut program = crate::command();
     program.build();
     for command in subcommands(&program) {
-        let (name, about) = (command.get_name(), cell(command.get_about()));
+        let name = command.get_name();
+        let about = cell(command.get_about());
         writeln!(page, "| [`{name}`](#trireme-{name}) | {about} |")?;
     }
     for command in subcommands(&program) {
@@ -155,10 +156,8 @@ fn cell(text: Option<&clap::builder::StyledStr>) -> String {
 
 #[test]
 fn page_is_current() {
-    let (path, generated) = (
-        root().join(PAGE),
-        page().expect("formatting a string cannot fail"),
-    );
+    let path = root().join(PAGE);
+    let generated = page().expect("formatting a string cannot fail");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, &generated).expect(PAGE);
     }

@@ -210,7 +210,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         .virtual_ip
         .map(|it| open_virtual_ip(it, options.address))
         .transpose()?;
-    let (health, stop) = (endpoint.health.subscribe(), shutdown.child_token());
+    let health = endpoint.health.subscribe();
+    let stop = shutdown.child_token();
     let announcing = virtual_ip
         .map(|it| tokio::spawn(stop.clone().run_until_cancelled_owned(it.announce(health))));
     let bucket = options.s3.bucket()?;

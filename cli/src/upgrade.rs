@@ -89,7 +89,8 @@ impl Upgrade {
         let mut queries = stream::iter(machines)
             .map(async |it| (it.status(&self.connection).await, it))
             .buffered(CONCURRENCY);
-        let (mut steps, mut target) = (Vec::new(), None);
+        let mut steps = Vec::new();
+        let mut target = None;
         while let Some((status, machine)) = queries.next().await {
             let status = status.with_context(|| machine.to_string())?;
             let version = status["installed"]
@@ -118,7 +119,8 @@ impl Upgrade {
             .await?;
         let settle = Duration::from_secs(self.options.settle_seconds.into());
         let deadline = Instant::now() + Duration::from_secs(self.options.timeout_seconds.into());
-        let (mut started, mut healthy_since) = (None, Instant::now());
+        let mut started = None;
+        let mut healthy_since = Instant::now();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let check = async {

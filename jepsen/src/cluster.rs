@@ -51,7 +51,8 @@ impl Machines {
                 .map(|number| format!("{role}-{number}"))
                 .collect()
         };
-        let (server_names, node_names) = (names("server", servers), names("node", nodes));
+        let server_names = names("server", servers);
+        let node_names = names("node", nodes);
         let disks = Disks::mount(scratch.path(), &server_names)?;
         let environment = [
             ("TRIREME_HISTORY_SECONDS", HISTORY_RETENTION_SECONDS),
@@ -62,7 +63,8 @@ impl Machines {
             ),
         ];
         let mut cluster = Cluster::unstarted(scratch).with_environment(&environment);
-        let (servers, nodes) = (servers.to_string(), nodes.to_string());
+        let servers = servers.to_string();
+        let nodes = nodes.to_string();
         let arguments = ["--servers", &servers, "--nodes", &nodes, "--no-sample"];
         cluster.start_with_binary(older.as_ref().unwrap_or(&program), &arguments)?;
         Ok(Self {

@@ -47,7 +47,8 @@ pub fn check_members(names: &[String], statuses: &[ServerStatus]) -> Result<()> 
         let lag = newest.unwrap_or(0) - status.applied_index;
         ensure!(lag <= MAX_LAG_ENTRIES, "{name} is {lag} entries behind");
     }
-    let (actual, expected) = (statuses.len(), names.len());
+    let actual = statuses.len();
+    let expected = names.len();
     ensure!(
         actual == expected,
         "the cluster has {actual} members instead of {expected}"

@@ -314,7 +314,8 @@ fn run_on_local_cluster(
             let seed = random.random();
             let round = round::with_fault(runtime, &machines, fault, workloads, seed, interrupted);
             if let Some(round) = round.with_context(|| machines.cluster.logs())? {
-                let (is_intact, what) = (round.is_cluster_intact(), round.what.clone());
+                let is_intact = round.is_cluster_intact();
+                let what = round.what.clone();
                 report.add(round, Some(&machines.cluster.data().join("logs")))?;
                 if !is_intact {
                     eprintln!(

@@ -128,7 +128,8 @@ pub fn run(
     // time.
     let mut running = Vec::new();
     for (workload, namespace) in prepared {
-        let (recorder, mut clients) = (Recorder::default(), JoinSet::new());
+        let recorder = Recorder::default();
+        let mut clients = JoinSet::new();
         for number in 0..workload.clients() {
             let worker = worker(number, &namespace, &recorder, random.random());
             let workload = workload.clone();
@@ -331,7 +332,8 @@ fn check_availability(events: &[Event]) -> Verdict {
         let during = (begin..heal).contains(&event.time_ns);
         during && event.kind == Type::Ok && event.f == "write"
     });
-    let (mut longest, mut last) = (0, begin);
+    let mut longest = 0;
+    let mut last = begin;
     for time in successful_writes.map(|event| event.time_ns).chain([heal]) {
         longest = longest.max(time - last);
         last = time;

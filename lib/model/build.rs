@@ -81,10 +81,8 @@ fn package_dir(out: &Path) -> Outcome<PathBuf> {
         .arg("--manifest-path")
         .arg(probe.join("Cargo.toml"))
         .output()?;
-    let (stdout, stderr) = (
-        String::from_utf8(output.stdout)?,
-        String::from_utf8_lossy(&output.stderr),
-    );
+    let stdout = String::from_utf8(output.stdout)?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
     stdout
         .split_once("\"name\":\"k8s-openapi\",\"version\"")
         .and_then(|(_, rest)| rest.split_once("\"manifest_path\":\""))

@@ -131,7 +131,8 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         });
     }
     for name in world.nodes() {
-        let (world, name) = (world.clone(), name.to_owned());
+        let world = world.clone();
+        let name = name.to_owned();
         sim.host(node::host(&name), move || {
             node::run(world.clone(), name.clone())
         });
@@ -142,7 +143,8 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         let _ = sender.send(driven.drive(workload, &faults).await);
         Ok(())
     });
-    let (mut applied, mut clients) = (BTreeMap::new(), None);
+    let mut applied = BTreeMap::new();
+    let mut clients = None;
     let mut samples = mesh_invariants::Samples::default();
     while finished.try_recv().ok().transpose()?.is_none() {
         sim.step()
@@ -278,7 +280,8 @@ impl World {
         client.create(kinds::NODE, "", &load_node).await?;
         let mut last_kind = "Node";
         for source in self.job.manifests.in_order() {
-            let (mut object, kind) = (source.object.clone(), driver::kind_of(&source.object)?);
+            let mut object = source.object.clone();
+            let kind = driver::kind_of(&source.object)?;
             if std::mem::replace(&mut last_kind, meta::kind(&source.object)) == "Namespace"
                 && last_kind != "Namespace"
             {

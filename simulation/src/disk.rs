@@ -558,7 +558,8 @@ impl Engine for SimulatedEngine {
     fn checkpoint(&self, done: Done<Arc<dyn Checkpoint>>) {
         let (copy, allocation) = {
             let inner = &mut *self.disk.inner();
-            let (meta, state) = (inner.current.meta.clone(), inner.current.state.clone());
+            let meta = inner.current.meta.clone();
+            let state = inner.current.state.clone();
             inner.condition.flush();
             let allocation = inner.allocate(bytes_in(&state));
             (Arc::new(SimulatedCheckpoint::new(meta, state)), allocation)

@@ -324,8 +324,9 @@ fn command(random: &mut ChaCha8Rng) -> Command {
 /// Applies the same random commands to two stores and to the naive model, and compares the results. The first store and
 /// the model apply the commands one at a time. The second store applies the commands in batches.
 fn store(random: &mut ChaCha8Rng, results: &mut Results) {
-    let (mut view, mut batched, mut naive) =
-        (MemoryView::new(), MemoryView::new(), NaiveStore::default());
+    let mut view = MemoryView::new();
+    let mut batched = MemoryView::new();
+    let mut naive = NaiveStore::default();
     let mut left = COMMANDS;
     while left > 0 {
         let batch = left.min(random.random_range(1..8));
@@ -452,7 +453,8 @@ impl Rollout {
             .active_pods()
             .into_iter()
             .filter(|pod| pod["spec"]["containers"][0]["image"] == last.as_str());
-        let (new, ready) = (new.count() as i64, world.ready_pods() as i64);
+        let new = new.count() as i64;
+        let ready = world.ready_pods() as i64;
         let converged = if new == expected && ready == expected {
             Ok(())
         } else {

@@ -26,7 +26,8 @@ pub struct PodWriter {
 
 pub async fn run(writer: PodWriter) -> Exit {
     let mut random = ChaCha8Rng::seed_from_u64(writer.seed);
-    let (mut connection, mut server) = (Connection::default(), 1);
+    let mut connection = Connection::default();
+    let mut server = 1;
     while !writer.stop.load(Ordering::Relaxed) {
         let node = if random.random_bool(0.7) { "a" } else { "b" };
         let name = format!("{node}-{}", random.random_range(0..PODS_PER_NODE));

@@ -145,7 +145,8 @@ impl World<'_> {
         let written_ms = now_ms();
         loop {
             let Some(difference) = self.difference(&expected) else {
-                let (wrote_ms, took_ms) = (written_ms - start_ms, now_ms() - written_ms);
+                let wrote_ms = written_ms - start_ms;
+                let took_ms = now_ms() - written_ms;
                 self.record.note(
                     "world",
                     format_args!(
@@ -295,7 +296,8 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
         latency: Duration::from_millis(plan.latency_ms),
     });
     let mut upstreams = Vec::new();
-    let (mut names, mut addresses) = (Names::default(), Vec::new());
+    let mut names = Names::default();
+    let mut addresses = Vec::new();
     for number in 0..plan.upstreams {
         let upstream = Upstream {
             number,
@@ -327,7 +329,8 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
     let running = Running::default();
     let numbers = Arc::new(AtomicU64::new(1));
     let phase = watch::Sender::new(Phase::Wait);
-    let (mut nodes, mut clients) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut clients = Vec::new();
     for (id, role) in (1..).zip(&plan.roles) {
         let node = proxy::node_of(
             &proxy::name_of(id),

@@ -77,7 +77,8 @@ pub fn run(seed: u64, bug: Option<&str>, serves_etcd: bool) -> anyhow::Result<Ou
     });
     sim.set_round_trip_time(plan.rtt);
     let cluster = Rc::new(Cluster::new(plan, serves_etcd));
-    let (plan, record) = (&cluster.plan, &cluster.record);
+    let plan = &cluster.plan;
+    let record = &cluster.record;
     record.note("world", format_args!("seed {seed}: {plan:?}"));
 
     let mut world = World::new(sim, cluster.clone(), random);
@@ -221,7 +222,8 @@ impl World {
     fn damage_all(&mut self) -> Checked {
         let cluster = self.cluster.clone();
         let replaced = || cluster.record.lock().replaced;
-        let (replaced_before, exits_before) = (replaced(), cluster.unrepairable_exits.get());
+        let replaced_before = replaced();
+        let exits_before = cluster.unrepairable_exits.get();
         if exits_before > 0 {
             return Err(self.violation("a server gave up its repair although a quorum was intact"));
         }

@@ -39,7 +39,8 @@ fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// Returns true if every seed passes.
 pub fn simulate(flags: &Simulate) -> Result<bool> {
-    let (common, file) = (&flags.common, flags.scenario.as_deref());
+    let common = &flags.common;
+    let file = flags.scenario.as_deref();
     check_writable(common.report.as_deref())?;
     let manifests = match flags.filename.is_empty() {
         true => block_on(async {

@@ -54,7 +54,8 @@ pub struct SimulatedDial {
 
 impl Dial for SimulatedDial {
     fn dial(&self, _id: u64, member: &Member) -> Dialing {
-        let (address, handshake) = (member.peer_address.clone(), self.handshake);
+        let address = member.peer_address.clone();
+        let handshake = self.handshake;
         Box::pin(async move {
             let stream = TcpStream::connect(address).await?;
             if !handshake.is_zero() {
@@ -95,7 +96,8 @@ pub async fn supervise(
     server: &Server,
     startup: impl Future<Output = anyhow::Result<Arc<Replica>>>,
 ) -> Exit {
-    let (host_name, disk) = (name(server.machine), server.machines.disk(server.machine));
+    let host_name = name(server.machine);
+    let disk = server.machines.disk(server.machine);
     let disk = disk.ok_or("the machine has no disk")?;
     let failed_writes = disk.failed_writes();
     let reason = match startup.await {
@@ -264,7 +266,8 @@ async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
     let mut last = 0;
     loop {
         // There is no await between these two reads, so they are consistent.
-        let (status, state) = (replica.status(), disk.state_hash());
+        let status = replica.status();
+        let state = disk.state_hash();
         let index = status.applied_index;
         if index != last {
             record.applied(replica.id(), index, state, status.cluster_version);
@@ -304,9 +307,11 @@ pub async fn bootstrap(api: Arc<Api>, replica: Arc<Replica>, record: Record) {
 
 pub async fn serve_clients(api: Arc<Api>, replica: Arc<Replica>, listener: TcpListener) {
     while let Ok((stream, _)) = listener.accept().await {
-        let (api, replica) = (api.clone(), replica.clone());
+        let api = api.clone();
+        let replica = replica.clone();
         let service = hyper::service::service_fn(move |request| {
-            let (api, replica) = (api.clone(), replica.clone());
+            let api = api.clone();
+            let replica = replica.clone();
             async move {
                 Ok::<_, std::convert::Infallible>(handle_request(&api, &replica, request).await)
             }

@@ -157,7 +157,8 @@ fn same_history(written: &[Write], stored: &Stored) -> Result<(), String> {
             .filter(|write| write.revision > stored.compacted);
         after.cloned().collect()
     };
-    let (written, retained) = (readable(written), readable(&stored.writes));
+    let written = readable(written);
+    let retained = readable(&stored.writes);
     match written.symmetric_difference(&retained).next() {
         None => Ok(()),
         Some(write) if written.contains(write) => Err(format!("{write:?} is not stored")),

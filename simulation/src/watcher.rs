@@ -95,7 +95,8 @@ pub async fn run(client: WatchClient) -> Exit {
                 for observed in &session.observations {
                     apply_observation(current, observed);
                 }
-                let (received, expired) = (!session.observations.is_empty(), session.expired);
+                let received = !session.observations.is_empty();
+                let expired = session.expired;
                 session.listed = listed.take();
                 watcher.sessions.push(session);
                 if expired {

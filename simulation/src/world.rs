@@ -326,10 +326,8 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     }
     let stop = Arc::new(AtomicBool::new(false));
     let last_revision = Arc::new(AtomicU64::new(u64::MAX));
-    let (no_more_changes, settled) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicBool::new(true)),
-    );
+    let no_more_changes = Arc::new(AtomicBool::new(false));
+    let settled = Arc::new(AtomicBool::new(true));
     if plan.change_ms > 0 {
         settled.store(false, Ordering::Relaxed);
         let operator = Operator {
@@ -356,7 +354,8 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
                 stop: stop.clone(),
             });
         }
-        let (mut watchers, mut pod_writer) = (Vec::new(), None);
+        let mut watchers = Vec::new();
+        let mut pod_writer = None;
         for id in (1..=plan.watchers).filter(of_site) {
             let mut collection = collection::CONFIG_MAPS;
             if id == NODE_WATCHER {

@@ -55,7 +55,8 @@ impl Server {
 
     /// Checks the server's health periodically until the future is dropped.
     pub async fn run_health_checks(self: Arc<Self>, tls: TlsConnector) {
-        let (mut cached, mut failures) = (None, 0);
+        let mut cached = None;
+        let mut failures = 0;
         loop {
             let check = check_ready(self.address, &tls, cached.take());
             match tokio::time::timeout(CHECK_TIMEOUT, check).await {

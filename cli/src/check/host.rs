@@ -244,7 +244,8 @@ fn disk(data: &Path) -> Result<String> {
             directory.display()
         )
     })?;
-    let (start, mut samples) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut samples = Vec::new();
     while samples.is_empty() || (samples.len() < SYNC_SAMPLES && start.elapsed() < DISK_TEST_TIME) {
         let before = Instant::now();
         file.write_all(&[1; 4096]).and_then(|()| file.sync_data())?;

@@ -50,7 +50,9 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
 
 /// Reads the ConfigMap with the scheduler configuration, the only ConfigMap that affects scheduling.
 async fn read_scheduler_config(client: &Client, snapshot: &mut Snapshot) -> Result<()> {
-    let (kind, namespace, name) = (kinds::CONFIG_MAP, CONFIG_NAMESPACE, CONFIG_MAP);
+    let kind = kinds::CONFIG_MAP;
+    let namespace = CONFIG_NAMESPACE;
+    let name = CONFIG_MAP;
     match client.get(kind, namespace, name).await {
         Err(error) if error.is_not_found() => {}
         Err(error) if error.is_forbidden() => {

@@ -85,7 +85,8 @@ impl Manifests {
         duplicates: Vec<String>,
         namespace: &str,
     ) -> Result<(), Vec<String>> {
-        let (version, kind) = (meta::api_version(&object), meta::kind(&object));
+        let version = meta::api_version(&object);
+        let kind = meta::kind(&object);
         if version.is_empty() || kind.is_empty() {
             return Err(vec!["apiVersion and kind are required".to_owned()]);
         }

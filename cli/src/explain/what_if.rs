@@ -44,7 +44,8 @@ pub async fn run(
         let class = priority_class_name(object);
         let is_known = classes.iter().any(|it| meta::name(it) == class);
         if !class.is_empty() && !is_known {
-            let (kind, name) = (kind.kind(), meta::name(object));
+            let kind = kind.kind();
+            let name = meta::name(object);
             bail!("{kind} {name}: priorityClassName: PriorityClass {class} not found");
         }
     }

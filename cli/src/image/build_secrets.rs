@@ -16,7 +16,9 @@ const SECRET_USAGE: &str = "invalid --secret: expected id=ID,src=FILE or id=ID,e
 /// Returns the ID and the value of a secret. With only an ID, the value is that of the environment variable of this name,
 /// or else the content of the file of this name.
 pub fn secret(flag: &str) -> Result<(String, Vec<u8>)> {
-    let (mut id, mut source, mut is_variable) = (None, None, None);
+    let mut id = None;
+    let mut source = None;
+    let mut is_variable = None;
     for field in flag.split(',') {
         match field.split_once('=') {
             Some(("id", value)) => id = Some(value),

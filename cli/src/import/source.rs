@@ -118,7 +118,8 @@ pub async fn cluster(api: &mut Api, results: &mut Results) -> Result<Vec<Value>>
         anyhow!("failed to read the source, which needs an administrator's kubeconfig: {message}")
     };
     // Custom resources are read in their storage version, because the target cannot call conversion webhooks yet.
-    let (mut versions, mut aggregated) = (Vec::new(), BTreeSet::new());
+    let mut versions = Vec::new();
+    let mut aggregated = BTreeSet::new();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     list(
         api,
@@ -157,7 +158,8 @@ pub async fn cluster(api: &mut Api, results: &mut Results) -> Result<Vec<Value>>
                 .extend(items(&group["versions"]).map(|it| (text(&it["groupVersion"]), None))),
         }
     }
-    let (mut objects, mut listed) = (Vec::new(), BTreeSet::new());
+    let mut objects = Vec::new();
+    let mut listed = BTreeSet::new();
     for (version, only) in versions {
         let group = version.rsplit_once('/').unwrap_or_default().0;
         for (kind, resource) in api.discover(&version).await?.map_err(unreadable)? {

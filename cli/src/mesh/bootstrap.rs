@@ -301,7 +301,8 @@ fn target(servers: &[String]) -> Result<String> {
         let of_family = addresses.iter().filter(|address| is(address));
         of_family.map(ToString::to_string).collect()
     };
-    let (v4, v6) = (family(SocketAddr::is_ipv4), family(SocketAddr::is_ipv6));
+    let v4 = family(SocketAddr::is_ipv4);
+    let v6 = family(SocketAddr::is_ipv6);
     if v4.is_empty() {
         return Ok(format!("ipv6:{}", v6.join(",")));
     }

@@ -85,10 +85,8 @@ pub async fn run(options: Options) -> Result<()> {
             .cloned()
             .collect()
     };
-    let (chain, roots) = (
-        certificates("default", "cert_chain"),
-        certificates("ROOTCA", "ca_cert"),
-    );
+    let chain = certificates("default", "cert_chain");
+    let roots = certificates("ROOTCA", "ca_cert");
     let identity = chain
         .first()
         .and_then(|it| it["subject_alt_names"][0]["uri"].as_str());
@@ -193,7 +191,8 @@ async fn read_channels(
     output_channel: u8,
 ) -> Result<(Vec<u8>, Vec<u8>)> {
     let mut socket = socket.take(MAX_RESPONSE_BYTES as u64);
-    let (mut output, mut errors) = (Vec::new(), Vec::new());
+    let mut output = Vec::new();
+    let mut errors = Vec::new();
     while let Ok(frame_type) = socket.read_u8().await
         && frame_type != CLOSE
     {

@@ -85,7 +85,9 @@ fn status(reply: MeshStatusReply) -> Status {
 fn workload(workload: MeshWorkload) -> Workload {
     let mut parts = workload.node_id.split('~').map(str::to_owned);
     let mut part = || parts.next().unwrap_or_default();
-    let (node_type, address, name) = (part(), part(), part());
+    let node_type = part();
+    let address = part();
+    let name = part();
     Workload {
         // If the xDS node ID is not in Istio's format, no pod name can be extracted from it, so show the whole ID.
         name: if name.is_empty() {

@@ -118,10 +118,8 @@ fn text(observer: &Observer, traffic: &Traffic) -> String {
         seconds => format!("{}\nIn the last {seconds} s\n", table(&HEADINGS, &rows)),
     };
     for host in &traffic.ejected {
-        let (source, destination) = (
-            observer.name(&host.way.source),
-            observer.name(&host.way.destination),
-        );
+        let source = observer.name(&host.way.source);
+        let destination = observer.name(&host.way.destination);
         text += &format!(
             "outlier detection in {source} has ejected endpoint {} of {destination}\n",
             host.address

@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn failed_renewal_is_retried_soon_regardless_of_expiry() {
-        let (second, day) = (Duration::from_secs(1), Duration::from_secs(86_400));
+        let second = Duration::from_secs(1);
+        let day = Duration::from_secs(86_400);
         let begins = SystemTime::now();
         let year = Validity {
             begins,

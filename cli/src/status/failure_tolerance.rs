@@ -102,7 +102,8 @@ mod tests {
     fn only_healthy_voters_count() {
         let tolerance =
             |roles: &[(&str, bool)]| FailureTolerance::of(&servers(roles), Some(&[])).servers;
-        let (leader, follower) = (("leader", true), ("follower", true));
+        let leader = ("leader", true);
+        let follower = ("follower", true);
         assert_eq!(tolerance(&[leader]), Some(0));
         assert_eq!(tolerance(&[leader, follower, follower]), Some(1));
         assert_eq!(tolerance(&[leader, follower, ("learner", true)]), Some(0));

@@ -43,8 +43,10 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     let Ok(before) = read(file) else {
         return Ok(());
     };
-    let (mut document, source) = (before.clone(), read(source)?);
-    let (cluster, user) = (&source["clusters"][0], &source["users"][0]);
+    let mut document = before.clone();
+    let source = read(source)?;
+    let cluster = &source["clusters"][0];
+    let user = &source["users"][0];
     let Some(fields) = entry_fields(&mut document, "cluster", &cluster["name"]) else {
         return Ok(());
     };
@@ -115,7 +117,8 @@ mod tests {
     #[test]
     fn refresh_keeps_entries_added_by_the_user() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, source) = (directory.path().join("a"), directory.path().join("b"));
+        let file = directory.path().join("a");
+        let source = directory.path().join("b");
         let issue = |pem: &str| {
             let credential = Credential {
                 certificate_pem: pem.to_owned(),

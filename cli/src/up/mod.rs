@@ -107,7 +107,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             state
         }
         None => {
-            let (servers, nodes) = (options.servers, options.nodes);
+            let servers = options.servers;
+            let nodes = options.nodes;
             // Read the pod CIDRs from the environment variable that the servers inherit, so that the network is
             // allocated for the same CIDRs.
             let pod_cidrs = std::env::var("TRIREME_CLUSTER_CIDR").unwrap_or_default();
@@ -158,7 +159,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 
 /// Rejects `--servers` and `--nodes` values that differ from an existing cluster's size, which cannot change.
 fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Result<()> {
-    let (servers, nodes) = (state.servers().count(), state.nodes().count());
+    let servers = state.servers().count();
+    let nodes = state.nodes().count();
     let differs =
         |requested: Option<u8>, actual: usize| requested.is_some_and(|n| usize::from(n) != actual);
     if differs(options.servers, servers) || differs(options.nodes, nodes) {

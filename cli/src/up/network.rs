@@ -128,7 +128,9 @@ fn create_bridge(state: &State) -> Result<()> {
 }
 
 fn connect_machine(state: &State, machine: &Machine) -> Result<()> {
-    let (bridge, namespace, link) = (&state.bridge, &machine.namespace, &machine.link);
+    let bridge = &state.bridge;
+    let namespace = &machine.namespace;
+    let link = &machine.link;
     match machine.address {
         IpAddr::V4(address) => {
             topology::connect(
@@ -146,7 +148,8 @@ fn connect_machine(state: &State, machine: &Machine) -> Result<()> {
         }
     }
     if let Some(second) = machine.second {
-        let (second, gateway) = (cidr(second)?, ipv4_gateway(state));
+        let second = cidr(second)?;
+        let gateway = ipv4_gateway(state);
         run_in(namespace, || {
             topology::add_address(INTERFACE, second, gateway)
         })??;

@@ -91,18 +91,21 @@ fn node_problems(node: &Value, data: &str) -> Vec<String> {
 
 fn pod_problems(pod: &Value) -> Vec<String> {
     let metadata = &pod["metadata"];
-    let (namespace, name) = (text(&metadata["namespace"]), text(&metadata["name"]));
+    let namespace = text(&metadata["namespace"]);
+    let name = text(&metadata["name"]);
     let object = format!("pod {namespace}/{name}");
     let describe = format!("`kubectl describe pod -n {namespace} {name}` shows its events");
     if let Some(scheduled) = condition(pod, "PodScheduled")
         && scheduled["status"] == "False"
     {
-        let (reason, message) = (text(&scheduled["reason"]), text(&scheduled["message"]));
+        let reason = text(&scheduled["reason"]);
+        let message = text(&scheduled["message"]);
         return vec![line(&object, reason, message, scheduling_advice(message))];
     }
     let status = &pod["status"];
     if status["phase"] == "Failed" {
-        let (reason, message) = (text(&status["reason"]), text(&status["message"]));
+        let reason = text(&status["reason"]);
+        let message = text(&status["message"]);
         let reason = if reason.is_empty() { "Failed" } else { reason };
         return vec![line(&object, reason, message, &describe)];
     }
@@ -114,9 +117,12 @@ fn pod_problems(pod: &Value) -> Vec<String> {
         let container_name = text(&container["name"]);
         let object = format!("{object}, container {container_name}");
         let logs = format!("kubectl logs -n {namespace} {name} -c {container_name}");
-        let (state, last) = (&container["state"], &container["lastState"]["terminated"]);
-        let (waiting, terminated) = (&state["waiting"], &state["terminated"]);
-        let (reason, message) = (text(&waiting["reason"]), text(&waiting["message"]));
+        let state = &container["state"];
+        let last = &container["lastState"]["terminated"];
+        let waiting = &state["waiting"];
+        let terminated = &state["terminated"];
+        let reason = text(&waiting["reason"]);
+        let message = text(&waiting["message"]);
         if reason == "CrashLoopBackOff" {
             let message = with_exit_code(message, last);
             let advice = format!("`{logs} --previous` shows its output");

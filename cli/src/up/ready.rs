@@ -163,7 +163,8 @@ pub async fn deployment(
         let Ok(deployment) = client.get(kinds::DEPLOYMENT, namespace, name).await else {
             return Ok(Some(format!("{namespace}/{name} does not exist yet")));
         };
-        let (status, spec) = (&deployment["status"], &deployment["spec"]);
+        let status = &deployment["status"];
+        let spec = &deployment["spec"];
         let available = status["availableReplicas"].as_u64().unwrap_or(0);
         let expected = spec["replicas"].as_u64().unwrap_or(1);
         let is_observed = status["observedGeneration"] == deployment["metadata"]["generation"];

@@ -64,7 +64,8 @@ fn damage(
     variant: Variant,
     random: &mut ChaCha8Rng,
 ) -> Result<DamagedFile> {
-    let (cluster, store) = (&machines.cluster, store(machines, server));
+    let cluster = &machines.cluster;
+    let store = store(machines, server);
     // Retry, because RocksDB can delete a file between the listing and the damage.
     let (damaged, _) = eventually("a store file is damaged", FILE_TIMEOUT, || {
         ensure!(!kind.files(&store)?.is_empty(), "{server} has no such file");
@@ -170,7 +171,8 @@ fn grow_log(machines: &Machines) -> Result<()> {
     let server = machines.targets()?.into_iter().next();
     let mut client = Client::new(server.context("the cluster has no servers")?);
     runtime.block_on(client.ensure(COLLECTION, &object(String::new())))?;
-    let (path, mut written) = (format!("{COLLECTION}/{NAME}"), 0);
+    let path = format!("{COLLECTION}/{NAME}");
+    let mut written = 0;
     eventually("the Raft log exceeds its limit", FILLER_TIMEOUT, || {
         let value = format!("{written}{}", "x".repeat(FILLER_BYTES));
         let response = runtime.block_on(client.put(&path, &object(value)));

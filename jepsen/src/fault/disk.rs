@@ -43,7 +43,8 @@ impl Disk {
     }
 
     fn shut_down(&self) -> Result<()> {
-        let (root, mut flags) = (open_mount_point(&self.mount_point)?, SHUTDOWN_WITHOUT_FLUSH);
+        let root = open_mount_point(&self.mount_point)?;
+        let mut flags = SHUTDOWN_WITHOUT_FLUSH;
         // SAFETY: the ioctl only reads `flags`, which outlives the call.
         unsafe { ioctl::shutdown(root.as_raw_fd(), &raw mut flags) }
             .context("failed to shut down the file system")?;
@@ -191,7 +192,8 @@ pub struct FrozenDisk(File);
 
 impl FrozenDisk {
     fn new(mount_point: &Path) -> Result<Self> {
-        let (root, mut unused_argument) = (open_mount_point(mount_point)?, 0);
+        let root = open_mount_point(mount_point)?;
+        let mut unused_argument = 0;
         // SAFETY: the ioctl only uses the descriptor, which refers to a file system that this process mounted.
         unsafe { freeze(root.as_raw_fd(), &raw mut unused_argument) }
             .context("failed to freeze the file system")?;

@@ -29,8 +29,10 @@ pub fn fail_over(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Activ
         println!("late-servers: skipped: the cluster has no nodes");
         return Ok(None);
     }
-    let (cluster, targets) = (&machines.cluster, machines.targets()?);
-    let (first, later) = (&machines.servers[0], &machines.servers[1..]);
+    let cluster = &machines.cluster;
+    let targets = machines.targets()?;
+    let first = &machines.servers[0];
+    let later = &machines.servers[1..];
     let args = later.iter().map(|name| remove_server(machines, name));
     let args = args.collect::<Result<Vec<_>>>()?;
     for node in &machines.nodes {
@@ -49,7 +51,8 @@ pub fn fail_over(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Activ
         wait_for_renewal(&targets[0], node, STEP_TIMEOUT)?;
     }
     let mut fault = process::kill_servers(machines, vec![first.clone()])?;
-    let (survivor, nodes) = (targets[1].clone(), machines.nodes.clone());
+    let survivor = targets[1].clone();
+    let nodes = machines.nodes.clone();
     fault.check = Some((
         "failover",
         Box::new(move || match check_nodes(&survivor, &nodes) {

@@ -73,7 +73,8 @@ impl Relay {
         let ended = Arc::new(AtomicBool::new(false));
         let streams: Arc<Mutex<Vec<TcpStream>>> = Arc::default();
         let accepting = std::thread::spawn({
-            let (ended, streams) = (ended.clone(), streams.clone());
+            let ended = ended.clone();
+            let streams = streams.clone();
             let namespace = namespace.to_owned();
             move || {
                 let mut random = ChaCha8Rng::seed_from_u64(seed);

@@ -148,7 +148,8 @@ pub fn flap(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
     let stopped = Arc::new(AtomicBool::new(false));
     let mut random = ChaCha8Rng::seed_from_u64(random.random());
     let flapping = std::thread::spawn({
-        let (rules, stopped) = (rules.clone(), stopped.clone());
+        let rules = rules.clone();
+        let stopped = stopped.clone();
         move || -> Result<()> {
             while !stopped.load(Ordering::SeqCst) {
                 apply_rules(&rules)?;

@@ -71,7 +71,8 @@ pub fn leader_power_loss(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Opti
 /// Pauses the current leader until the server called `name` wins the election. Killing the leader would not work: its
 /// followers then campaign in the order of their IDs, so the last one never wins.
 pub fn make_leader(machines: &Machines, name: &str) -> Result<()> {
-    let (cluster, members) = (&machines.cluster, &machines.members);
+    let cluster = &machines.cluster;
+    let members = &machines.members;
     members.wait_until_serving(cluster.pid_of(name)?)?;
     for _ in 0..MAX_ELECTIONS {
         let current = leader(machines)?;

@@ -121,17 +121,16 @@ impl DamagedFile {
         let path = path.context("the store has no file of the requested kind")?;
         let file = File::options().write(true).open(&path)?;
         let content = std::fs::read(&path)?;
-        let (name, length) = (path.strip_prefix(store)?.display(), content.len());
+        let name = path.strip_prefix(store)?.display();
+        let length = content.len();
         ensure!(length > 0, "{name} is empty");
         let description = if truncate {
             let kept = random.random_range(0..length);
             file.set_len(kept as u64)?;
             format!("truncated {name} from {length} to {kept} bytes")
         } else {
-            let (offset, bit) = (
-                kind.flip_offset(&content, random)?,
-                random.random_range(0..8),
-            );
+            let offset = kind.flip_offset(&content, random)?;
+            let bit = random.random_range(0..8);
             file.write_all_at(&[content[offset] ^ (1_u8 << bit)], offset as u64)?;
             format!("flipped bit {bit} of byte {offset} in {name} ({length} bytes)")
         };
@@ -219,7 +218,8 @@ mod tests {
 
     #[test]
     fn damage_is_present_until_the_file_is_deleted_or_replaced() -> Result<()> {
-        let (store, mut random) = (store()?, ChaCha8Rng::seed_from_u64(1));
+        let store = store()?;
+        let mut random = ChaCha8Rng::seed_from_u64(1);
         let damaged = DamagedFile::create(store.path(), FileKind::Current, false, &mut random)?;
         assert!(damaged.is_present()?);
         std::fs::remove_file(&damaged.path)?;

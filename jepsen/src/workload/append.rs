@@ -62,7 +62,8 @@ impl Workload for Append {
             }
             let value = next;
             next += self.clients() as u64;
-            let (client, process) = (&mut worker.client, &mut worker.process);
+            let client = &mut worker.client;
+            let process = &mut worker.process;
             process.invoke("append", name, value.into());
             let changed = match object::read(client, &worker.namespace, name).await {
                 Ok(found) => {

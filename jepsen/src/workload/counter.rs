@@ -49,7 +49,8 @@ impl Workload for Counter {
                 continue;
             }
             let amount: u64 = worker.random.random_range(1..=5);
-            let (client, process) = (&mut worker.client, &mut worker.process);
+            let client = &mut worker.client;
+            let process = &mut worker.process;
             process.invoke("add", NAME, amount.into());
             let outcome = match object::read(client, &worker.namespace, NAME).await {
                 Ok(found) => {

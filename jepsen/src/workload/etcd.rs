@@ -81,10 +81,8 @@ impl Workload for Etcd {
     }
 
     async fn work(&self, mut worker: Worker) {
-        let (clock, server) = (
-            worker.recorder().clone(),
-            worker.servers[worker.number % worker.servers.len()].clone(),
-        );
+        let clock = worker.recorder().clone();
+        let server = worker.servers[worker.number % worker.servers.len()].clone();
         let mut steps = etcd_workloads::Worker::new(
             format!(
                 "{}/{}",

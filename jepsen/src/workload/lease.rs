@@ -217,7 +217,8 @@ impl Workload for Lease {
     }
 
     fn judge(&self, events: &[Event]) -> Verdict {
-        let (mut tenures, mut guarded) = (Vec::new(), Vec::new());
+        let mut tenures = Vec::new();
+        let mut guarded = Vec::new();
         for operation in operations(events).into_values().flatten() {
             if operation.outcome != Outcome::Done {
                 continue;

@@ -221,7 +221,8 @@ impl Workload for Pods {
     }
 
     fn judge(&self, events: &[Event]) -> Verdict {
-        let (mut lifetimes, mut deleted) = (Vec::new(), Vec::new());
+        let mut lifetimes = Vec::new();
+        let mut deleted = Vec::new();
         for operation in operations(events).into_values().flatten() {
             if operation.outcome != Outcome::Done {
                 continue;

@@ -67,7 +67,8 @@ impl Workload for Register {
         while worker.pause_between_operations().await {
             let era = worker.recorder().elapsed_ms() / ERA_MS;
             let key = name(era, worker.random.random_range(0..KEYS));
-            let (client, process) = (&mut worker.client, &mut worker.process);
+            let client = &mut worker.client;
+            let process = &mut worker.process;
             if worker.random.random_bool(0.5) {
                 process.invoke("read", &key, Value::Null);
                 match object::read(client, &worker.namespace, &key).await {

@@ -40,9 +40,11 @@ impl Workload for Set {
     }
 
     async fn work(&self, mut worker: Worker) {
-        let (path, mut next) = (collection(&worker), worker.number as u64);
+        let path = collection(&worker);
+        let mut next = worker.number as u64;
         while worker.sleep_unless_stopped(WRITE_INTERVAL).await {
-            let (value, object) = (Value::from(next), object::object(&next.to_string(), ""));
+            let value = Value::from(next);
+            let object = object::object(&next.to_string(), "");
             next += self.clients() as u64;
             let process = &mut worker.process;
             process.invoke("add", KEY, value.clone());
@@ -76,7 +78,8 @@ impl Workload for Set {
             let adds = operations.iter().filter(|it| it.outcome == outcome);
             adds.filter_map(|it| it.input.as_u64()).collect()
         };
-        let (acknowledged, indeterminate) = (added(Outcome::Done), added(Outcome::Unknown));
+        let acknowledged = added(Outcome::Done);
+        let indeterminate = added(Outcome::Unknown);
         let reads = operations.iter().filter_map(|it| it.output.as_array());
         if acknowledged.is_empty() || reads.clone().next().is_none() {
             return Verdict::Unknown("no write or no final read succeeded".into());
@@ -85,7 +88,8 @@ impl Workload for Set {
             let found: BTreeSet<u64> = read.iter().filter_map(Value::as_u64).collect();
             let lost = &acknowledged - &found;
             if let Some(first) = lost.first() {
-                let (lost, all) = (lost.len(), acknowledged.len());
+                let lost = lost.len();
+                let all = acknowledged.len();
                 return Verdict::Invalid(format!(
                     "{lost} of {all} acknowledged objects are lost, including object {first}"
                 ));

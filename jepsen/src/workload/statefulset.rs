@@ -153,7 +153,8 @@ impl Workload for StatefulSet {
             // lost.
             let scaled = patch(&mut worker, &json!({"spec": {"replicas": REPLICAS}})).await;
             if let (Ok(()), Ok(response)) = (scaled, worker.client.get(&path).await) {
-                let (status, metadata) = (&response.body["status"], &response.body["metadata"]);
+                let status = &response.body["status"];
+                let metadata = &response.body["metadata"];
                 let is_new = status["observedGeneration"] == metadata["generation"];
                 if is_new && status["readyReplicas"] == REPLICAS {
                     worker.process.ok("return", "", status.clone());

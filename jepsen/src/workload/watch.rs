@@ -272,7 +272,8 @@ impl Workload for Watch {
         for (key, operations) in operations(events) {
             if !key.starts_with("watch-") {
                 for operation in operations {
-                    let (value, revision) = (&operation.output[0], &operation.output[1]);
+                    let value = &operation.output[0];
+                    let revision = &operation.output[1];
                     let (Some(value), Some(revision)) = (value.as_u64(), revision.as_u64()) else {
                         return Verdict::Unknown(format!(
                             "the outcome of a write to {key} is unknown"

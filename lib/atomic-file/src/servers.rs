@@ -149,7 +149,8 @@ impl ServersFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => text?,
         };
-        let (mut known, mut configured) = (KnownServers::default(), Vec::new());
+        let mut known = KnownServers::default();
+        let mut configured = Vec::new();
         for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [] => {}

@@ -148,7 +148,8 @@ impl Checker {
                 Type::list(all.unwrap_or_else(|| self.new_type_param()))
             }
             (None, Node::Map(entries)) => {
-                let (mut keys, mut values) = (None, None);
+                let mut keys = None;
+                let mut values = None;
                 for (key, value, is_optional) in entries {
                     let found = self.check(key);
                     keys = Some(self.join(key.offset, keys, found));
@@ -269,7 +270,8 @@ impl Checker {
         match self.substitutions.join(&all, &found) {
             Some(joined) => joined,
             None => {
-                let (all, found) = (self.display_type(&all), self.display_type(&found));
+                let all = self.display_type(&all);
+                let found = self.display_type(&found);
                 self.report(offset, format!("expected type '{all}' but found '{found}'"))
             }
         }
@@ -514,7 +516,8 @@ impl Checker {
 
     fn expect(&mut self, offset: usize, expected: &Type, found: &Type) {
         if !self.substitutions.is_assignable(expected, found) {
-            let (expected, found) = (self.display_type(expected), self.display_type(found));
+            let expected = self.display_type(expected);
+            let found = self.display_type(found);
             self.report(
                 offset,
                 format!("expected type '{expected}' but found '{found}'"),

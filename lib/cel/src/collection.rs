@@ -68,7 +68,8 @@ impl<'a> List<'a> {
     pub fn get(&self, index: usize) -> Option<EvalResult<'a>> {
         match &self.items {
             Items::Borrowed(items, shape) => {
-                let (items, shape) = (*items, *shape);
+                let items = *items;
+                let shape = *shape;
                 items.get(index).map(|item| Value::from_json(item, shape))
             }
             Items::Owned(items) => items.get(index).cloned().map(Ok),
@@ -79,7 +80,8 @@ impl<'a> List<'a> {
     pub fn all(&self) -> Result<Vec<Value<'a>>, EvalError> {
         match &self.items {
             Items::Borrowed(items, shape) => {
-                let (items, shape) = (*items, *shape);
+                let items = *items;
+                let shape = *shape;
                 items
                     .iter()
                     .map(|item| Value::from_json(item, shape))
@@ -133,7 +135,8 @@ impl<'a> List<'a> {
         if self.len() != other.len() {
             return Ok(false);
         }
-        let (left, right) = (self.all()?, other.all()?);
+        let left = self.all()?;
+        let right = other.all()?;
         if *self.merge == ListSemantics::Atomic {
             for (one, other) in left.iter().zip(&right) {
                 if !one.equals(other, meter)? {
@@ -201,7 +204,8 @@ impl<'a> Map<'a> {
     pub fn find(&self, key: &Value<'a>) -> Result<Option<Value<'a>>, EvalError> {
         match self {
             Map::Borrowed(map, shape) => {
-                let (map, shape) = (*map, *shape);
+                let map = *map;
+                let shape = *shape;
                 let Value::String(key) = key else {
                     return Ok(None);
                 };
@@ -246,7 +250,8 @@ impl<'a> Map<'a> {
     pub fn keys(&self) -> Vec<Value<'a>> {
         match self {
             Map::Borrowed(map, shape) => {
-                let (map, shape) = (*map, *shape);
+                let map = *map;
+                let shape = *shape;
                 let text = |key: &'a String| Value::String(CelString::Borrowed(key));
                 match &shape.kind {
                     ShapeKind::Object(fields) => fields

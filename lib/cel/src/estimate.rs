@@ -150,7 +150,8 @@ impl CostEstimator<'_> {
             }
             Node::Map(entries) => {
                 let mut cost = Range::ZERO;
-                let (mut keys, mut values) = (Range::none(), Range::none());
+                let mut keys = Range::none();
+                let mut values = Range::none();
                 for (key, value, _) in entries {
                     cost = cost.plus(self.cost(key)).plus(self.cost(value));
                     keys = keys.union(self.size(key));
@@ -190,7 +191,8 @@ impl CostEstimator<'_> {
         let cost = self.cost(&fold.range).plus(self.cost(&fold.accu_init));
         self.push_local(&fold.accu_var, &fold.accu_init);
         let cost = cost.plus(self.cost(&fold.result));
-        let (size, entry) = (self.known_size(&fold.result), self.entry(&fold.result));
+        let size = self.known_size(&fold.result);
+        let entry = self.entry(&fold.result);
         self.locals.pop();
         let known = self.node_mut(of);
         (known.size, known.entry) = (size, entry);
@@ -227,7 +229,8 @@ impl CostEstimator<'_> {
             Some(entry) => entry.is_list,
             None => matches!(self.type_of(&fold.range), Type::List(_)),
         };
-        let (mut keys, mut values) = (None, None);
+        let mut keys = None;
+        let mut values = None;
         if let Some(shape) = &self.node(&fold.range).shape {
             match &shape.kind {
                 ShapeKind::List(items, _) => values = Some(items.clone()),

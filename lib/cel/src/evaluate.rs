@@ -95,7 +95,8 @@ impl<'a, 'm> Evaluation<'a, 'm> {
                 return Ok(Value::Bool(value));
             }
             ("_?._", [of, name]) => {
-                let (of, name) = (self.run(of)?, self.run(name)?);
+                let of = self.run(of)?;
+                let name = self.run(name)?;
                 self.meter.charge(1)?;
                 return Ok(find(&of, &name)?.map_or(Value::Optional(None), Value::some));
             }
@@ -187,7 +188,8 @@ impl<'a, 'm> Evaluation<'a, 'm> {
         self.meter.charge(runtime_cost::MAP_CREATE_COST)?;
         let mut fields_by_key = BTreeMap::new();
         for (key, value, is_optional) in entries {
-            let (key, value) = (self.run(key)?, self.run(value)?);
+            let key = self.run(key)?;
+            let value = self.run(value)?;
             let Some(value) = entry_value(value, *is_optional) else {
                 continue;
             };

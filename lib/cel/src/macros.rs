@@ -114,7 +114,8 @@ fn expand_two_variables(
     mut arguments: Vec<Expression>,
 ) -> Parsed {
     let body = arguments.split_off(2);
-    let (key, value) = (variable(&arguments[0])?, variable(&arguments[1])?);
+    let key = variable(&arguments[0])?;
+    let value = variable(&arguments[1])?;
     if key == value {
         let message = format!("duplicate variable name: {key}");
         return Err(Issue::new(arguments[1].offset, message));
@@ -302,7 +303,8 @@ fn expand_bind(
     cel: Expression,
     mut arguments: Vec<Expression>,
 ) -> Parsed {
-    let (body, value) = (arguments.swap_remove(2), arguments.swap_remove(1));
+    let body = arguments.swap_remove(2);
+    let value = arguments.swap_remove(1);
     let bound = bind(builder, offset, &variable(&arguments[0])?, value, body)?;
     bind(builder, offset, "cel", cel, bound)
 }

@@ -69,7 +69,8 @@ fn compiled(text: &str) -> Result<Program, String> {
 /// Evaluates an expression and returns its result or error as a string.
 fn value(text: &str) -> String {
     let program = compiled(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-    let (shape, data) = (data(), sample_object());
+    let shape = data();
+    let data = sample_object();
     let mut old = sample_object();
     old["replicas"] = json!(2);
     old["tags"] = json!(["b", "a"]);
@@ -235,7 +236,8 @@ fn result_type_and_cost_are_known_statically() {
     assert!(cost("self.tags.all(t, self.tags.exists(u, u == t))") > 10_000_000);
     assert!(cost("self.long.matches('^[a-z]+$')") > cost("self.host.matches('^[a-z]+$')"));
     let meter = Meter::new(1_000_000);
-    let (shape, data) = (data(), sample_object());
+    let shape = data();
+    let data = sample_object();
     let program = compiled("self.ports.all(p, p.number > 0)").unwrap();
     let read = Value::from_json(&data, &shape).expect("data should match the schema");
     let result = program.evaluate(vec![("self", read)], &meter);

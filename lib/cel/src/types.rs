@@ -430,7 +430,8 @@ mod tests {
     #[test]
     fn type_parameters_bind_once() {
         let mut substitutions = Substitutions::new(1);
-        let (list, item) = (Type::list(Type::Param(0)), Type::Param(0));
+        let list = Type::list(Type::Param(0));
+        let item = Type::Param(0);
         assert!(substitutions.all_assignable(
             &[Type::list(Type::Int), Type::Int],
             &[list.clone(), item.clone()]

@@ -34,7 +34,8 @@ impl Experiment {
             return Err(trireme_model::status::FieldError::too_long("spec", MAX_SPEC_BYTES).into());
         }
         spec.get("remoteCluster").unsupported()?;
-        let (namespace, mut scope) = (meta::namespace(object), None);
+        let namespace = meta::namespace(object);
+        let mut scope = None;
         let action = match meta::kind(object) {
             "NetworkChaos" => {
                 scope = Some(Scope::parse(&spec, namespace)?);

@@ -79,7 +79,9 @@ fn has_all(found: &HeaderMap, expected: &Pairs) -> bool {
 }
 
 fn matches_wildcards(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut in_pattern, mut in_text, mut last_star) = (0, 0, None);
+    let mut in_pattern = 0;
+    let mut in_text = 0;
+    let mut last_star = None;
     while let Some(byte) = text.get(in_text) {
         match (pattern.get(in_pattern), last_star) {
             (Some(b'*'), _) => {
@@ -98,7 +100,9 @@ fn matches_wildcards(pattern: &[u8], text: &[u8]) -> bool {
 impl HttpFault {
     pub(crate) fn parse(spec: &Field) -> Parsed<HttpFault> {
         spec.get("tls").unsupported()?;
-        let (replace, patch, path) = (spec.get("replace"), spec.get("patch"), spec.get("path"));
+        let replace = spec.get("replace");
+        let patch = spec.get("patch");
+        let path = spec.get("path");
         path.ensure(
             path.text().len() <= MAX_PATTERN_BYTES,
             &format!("must have at most {MAX_PATTERN_BYTES} bytes"),
@@ -120,7 +124,8 @@ impl HttpFault {
         for field in other_target {
             field.ensure(!field.is_set(), "does not apply to this target")?;
         }
-        let (new_path, body) = (replace.get("path"), patch.get("body").get("value"));
+        let new_path = replace.get("path");
+        let body = patch.get("body").get("value");
         let is_path =
             new_path.text().starts_with('/') && new_path.text().parse::<http::Uri>().is_ok();
         new_path.ensure(is_path || !new_path.is_set(), "must be an absolute path")?;

@@ -75,7 +75,8 @@ fn rate(field: &Field) -> Parsed<String> {
 }
 
 fn netem(spec: &Field) -> Parsed<String> {
-    let (delay, mut options) = (spec.get("delay"), Vec::new());
+    let delay = spec.get("delay");
+    let mut options = Vec::new();
     if delay.is_set() {
         let [latency, jitter] =
             ["latency", "jitter"].map(|it| delay.get(it).duration(Duration::ZERO));

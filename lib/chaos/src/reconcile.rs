@@ -168,7 +168,8 @@ fn sync_pod<'a>(
     fault: Option<Fault>,
     writes: &mut Vec<Write>,
 ) -> Option<&'a str> {
-    let (name, uid) = (meta::name(pod).to_owned(), meta::uid(pod).to_owned());
+    let name = meta::name(pod).to_owned();
+    let uid = meta::uid(pod).to_owned();
     if let Some(Action::PodKill { grace_period_s }) = fault.as_ref().map(|it| &it.action) {
         writes.push(Write::DeletePod {
             name,
@@ -223,11 +224,10 @@ impl Progress {
             |phase| !self.records.is_empty() && self.records.iter().all(|it| it.phase == phase);
         let condition =
             |name, holds| json!({"type": name, "status": if holds { "True" } else { "False" }});
-        let (is_injected, is_recovered) = (all(INJECTED), all(NOT_INJECTED) && !self.is_running);
-        let (mut injected, recovered) = (
-            condition("AllInjected", is_injected),
-            condition("AllRecovered", is_recovered),
-        );
+        let is_injected = all(INJECTED);
+        let is_recovered = all(NOT_INJECTED) && !self.is_running;
+        let mut injected = condition("AllInjected", is_injected);
+        let recovered = condition("AllRecovered", is_recovered);
         if let Some(problem) = &self.problem {
             injected["reason"] = json!(problem);
         }
@@ -277,7 +277,8 @@ impl Progress {
 }
 
 pub fn reconcile(inputs: &Inputs) -> Plan {
-    let (object, mut plan) = (inputs.experiment, Plan::default());
+    let object = inputs.experiment;
+    let mut plan = Plan::default();
     let is_deleted = meta::deletion_timestamp(object).is_some();
     if !is_deleted && let Some(write) = set_finalizer(object, true) {
         plan.writes.push(write);

@@ -41,8 +41,10 @@ fn hash(seed: &str, text: &str) -> u64 {
 impl Selector {
     /// Parses the fields `selector`, `mode` and `value` of `parent`.
     pub fn parse(parent: &Field, namespace: &str) -> Parsed<Selector> {
-        let (selector, value) = (parent.get("selector"), parent.get("value"));
-        let (namespaces, pods) = (selector.get("namespaces"), selector.get("pods"));
+        let selector = parent.get("selector");
+        let value = parent.get("value");
+        let namespaces = selector.get("namespaces");
+        let pods = selector.get("pods");
         namespaces.ensure(
             namespaces
                 .read::<Vec<String>>()?
@@ -89,10 +91,8 @@ impl Selector {
     }
 
     fn matches(&self, pod: &Value, get_node: &dyn Fn(&str) -> Option<Value>) -> bool {
-        let (phase, node) = (
-            &pod["status"]["phase"],
-            pod["spec"]["nodeName"].as_str().unwrap_or_default(),
-        );
+        let phase = &pod["status"]["phase"];
+        let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
         let has_ended =
             phase == "Succeeded" || phase == "Failed" || meta::deletion_timestamp(pod).is_some();
         if has_ended || meta::namespace(pod) != self.namespace {

@@ -28,7 +28,8 @@ impl Stress {
     pub(crate) fn parse(spec: &Field) -> Parsed<Stress> {
         spec.get("stressngStressors").unsupported()?;
         let stressors = spec.get("stressors");
-        let (cpu, memory) = (stressors.get("cpu"), stressors.get("memory"));
+        let cpu = stressors.get("cpu");
+        let memory = stressors.get("memory");
         stressors.ensure(cpu.is_set() || memory.is_set(), "needs cpu or memory")?;
         cpu.get("options").unsupported()?;
         memory.get("options").unsupported()?;

@@ -107,7 +107,8 @@ impl Servers {
     pub(crate) fn start_tracking(&self) {
         if let Some(tracking) = &self.tracking {
             let start = || {
-                let (pool, authentication) = (self.pool.clone(), self.authentication.clone());
+                let pool = self.pool.clone();
+                let authentication = self.authentication.clone();
                 tokio::spawn(members::track(pool, tracking.clone(), authentication))
             };
             self.tracker.get_or_init(start);

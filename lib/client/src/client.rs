@@ -435,7 +435,8 @@ impl Client {
         subresource: &str,
         object: &Value,
     ) -> Result<Value, Error> {
-        let (namespace, name) = (meta::namespace(object), meta::name(object));
+        let namespace = meta::namespace(object);
+        let name = meta::name(object);
         let operation = describe("update", kind, namespace, name);
         let message = v1::UpdateRequest {
             resource: resource(kind, subresource),
@@ -502,7 +503,8 @@ impl Client {
         options: &'a ApplyOptions,
     ) -> BoxFuture<'a, Result<Value, Error>> {
         Box::pin(async move {
-            let (namespace, name) = (meta::namespace(object), meta::name(object));
+            let namespace = meta::namespace(object);
+            let name = meta::name(object);
             let operation = describe("apply", kind, namespace, name);
             let field_manager = if options.field_manager.is_empty() {
                 self.field_manager.to_string()

@@ -13,7 +13,8 @@ use jiff::{SignedDuration, Timestamp};
 pub fn now() -> Timestamp {
     static LAST: Mutex<Option<(Instant, Timestamp)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    let (at, time) = (Instant::now(), Timestamp::now());
+    let at = Instant::now();
+    let time = Timestamp::now();
     let time = match *last {
         Some((before, previous)) => advance(previous, SignedDuration::try_from(at - before), time),
         None => time,

@@ -137,7 +137,8 @@ impl EventWriter {
     async fn write(&mut self, batch: Vec<(Event, Timestamp)>) {
         let mut new = BTreeMap::new();
         for (event, at) in batch {
-            let (identity, time) = (identity(&event), meta::timestamp(at));
+            let identity = identity(&event);
+            let time = meta::timestamp(at);
             if new.contains_key(&identity) {
                 self.create(std::mem::take(&mut new)).await;
             }
@@ -184,7 +185,8 @@ impl EventWriter {
         };
         existing.count += 1;
         let patch = json!({"count": existing.count, "lastTimestamp": time});
-        let (namespace, name) = (&existing.namespace, &existing.name);
+        let namespace = &existing.namespace;
+        let name = &existing.name;
         let patched = self
             .client
             .patch(kinds::EVENT, namespace, name, "", PatchType::Merge, &patch)

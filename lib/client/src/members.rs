@@ -146,7 +146,8 @@ pub fn persist_servers(
     let save = Arc::new(save);
     Box::pin(async move {
         while known.changed().await.is_ok() {
-            let (save, servers) = (save.clone(), known.borrow_and_update().clone());
+            let save = save.clone();
+            let servers = known.borrow_and_update().clone();
             let saved = tokio::task::spawn_blocking(move || save(&servers)).await;
             if let Err(error) = saved.map_err(io::Error::other).flatten() {
                 tracing::warn!(%error, "failed to save the server list; retrying");

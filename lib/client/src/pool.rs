@@ -122,7 +122,8 @@ impl Pool {
         let mut slot = &self.names;
         loop {
             let name = slot.get_or_init(|| {
-                let (address, next) = (address.clone(), OnceLock::new());
+                let address = address.clone();
+                let next = OnceLock::new();
                 Box::new(InternedAddress { address, next })
             });
             if name.address == address {

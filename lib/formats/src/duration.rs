@@ -125,7 +125,8 @@ impl std::str::FromStr for Duration {
 
 impl std::fmt::Display for Duration {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (secs, nanos) = (self.0.as_secs(), self.0.subsec_nanos());
+        let secs = self.0.as_secs();
+        let nanos = self.0.subsec_nanos();
         if nanos == 0 {
             write!(out, "{secs}s")
         } else if nanos.is_multiple_of(1_000_000) {

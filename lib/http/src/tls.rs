@@ -71,7 +71,8 @@ fn builder(
     trusted: Vec<CertificateDer<'static>>,
     accepts_any: bool,
 ) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let (provider, mut roots) = (crypto::ring::default_provider(), RootCertStore::empty());
+    let provider = crypto::ring::default_provider();
+    let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().cloned());
     let verifier = Verifier {
         trusted,

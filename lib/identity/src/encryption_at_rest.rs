@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn only_unmodified_ciphertext_decrypts() {
-        let (encryption_key, other) = (key(7), key(7));
+        let encryption_key = key(7);
+        let other = key(7);
         // Test many lengths, with pseudorandom contents from an arbitrary seed.
         let mut random = 0x9E37_79B9_7F4A_7C15_u64;
         for length in (0..70).chain([1000, 4096, 100_003]) {
@@ -205,7 +206,8 @@ mod tests {
 
     #[test]
     fn key_derivation_is_deterministic() {
-        let (one, other) = (signing_key_pem().unwrap(), signing_key_pem().unwrap());
+        let one = signing_key_pem().unwrap();
+        let other = signing_key_pem().unwrap();
         let derived = |pem: &str| derived_material(pem).unwrap();
         assert_eq!(derived(&one), derived(&one));
         assert_ne!(derived(&one), derived(&other));

@@ -31,7 +31,8 @@ impl Verifiers {
         for certificate in certificates(ca_bundle_pem)? {
             roots.add(certificate)?;
         }
-        let (roots, provider) = (Arc::new(roots), Arc::new(default_provider()));
+        let roots = Arc::new(roots);
+        let provider = Arc::new(default_provider());
         let to_error =
             |error: rustls::server::VerifierBuilderError| Error::General(error.to_string());
         Ok(Verifiers {
@@ -181,7 +182,9 @@ mod tests {
         let trusts = |trust: &TrustStore, of: &CertificateAuthority| {
             let chain = certificates(&of.issue(&server).unwrap().certificate_pem).unwrap();
             let name = ServerName::try_from("s1").unwrap();
-            let (own, others, now) = (&chain[0], &chain[1..], UnixTime::now());
+            let own = &chain[0];
+            let others = &chain[1..];
+            let now = UnixTime::now();
             let server = trust
                 .verify_server_cert(own, others, &name, &[], now)
                 .is_ok();

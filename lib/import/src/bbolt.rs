@@ -115,8 +115,9 @@ impl<R: Read + Seek> Database<R> {
                     let mut end = 0;
                     for at in elements {
                         let field = |offset| number(&page, at + offset, 4).map(|it| it as usize);
-                        let (start, key_bytes, value_bytes) =
-                            (at + field(4)?, field(8)?, field(12)?);
+                        let start = at + field(4)?;
+                        let key_bytes = field(8)?;
+                        let value_bytes = field(12)?;
                         if start < std::mem::replace(&mut end, start + key_bytes + value_bytes) {
                             return Err(Error::Damaged("two elements overlap"));
                         }
@@ -136,7 +137,8 @@ impl<R: Read + Seek> Database<R> {
     }
 
     pub fn visit_bucket(&mut self, name: &[u8], visit: Visit) -> Result<(), Error> {
-        let (root, mut bucket) = (self.page(self.root)?, None);
+        let root = self.page(self.root)?;
+        let mut bucket = None;
         self.walk(root, &mut |key, value| {
             if key == name {
                 bucket = Some(value.to_vec());

@@ -27,10 +27,8 @@ impl Keys {
         if !meta::kind(&config).starts_with("EncryptionConfig") {
             return Err(Error::Configuration("the file has another kind".into()));
         }
-        let (providers, mut keys) = (
-            items(&config["resources"]).flat_map(|it| items(&it["providers"])),
-            Keys::default(),
-        );
+        let providers = items(&config["resources"]).flat_map(|it| items(&it["providers"]));
+        let mut keys = Keys::default();
         for (provider, settings) in providers.filter_map(Value::as_object).flatten() {
             for key in items(&settings["keys"]) {
                 let name = format!("{provider}:{}", key["name"].as_str().unwrap_or_default());
@@ -83,7 +81,8 @@ impl Keys {
 
 fn cbc<C: KeyIvInit + BlockDecryptMut>(key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let (iv, text) = data.split_at_checked(AES_BLOCK_BYTES)?;
-    let (mut cipher, mut text) = (C::new_from_slices(key, iv).ok()?, text.to_vec());
+    let mut cipher = C::new_from_slices(key, iv).ok()?;
+    let mut text = text.to_vec();
     text.chunks_exact_mut(AES_BLOCK_BYTES)
         .for_each(|block| cipher.decrypt_block_mut(block.into()));
     let padding = *text.last()?;

@@ -40,11 +40,9 @@ pub(crate) fn is_kubernetes(object: &Value) -> bool {
 }
 
 fn is_add_on(object: &Value) -> bool {
-    let (kind, name, namespace) = (
-        meta::kind(object),
-        meta::name(object),
-        meta::namespace(object),
-    );
+    let kind = meta::kind(object);
+    let name = meta::name(object);
+    let namespace = meta::namespace(object);
     let defined_group = if matches!(kind, "CustomResourceDefinition" | "APIService") {
         name
     } else {

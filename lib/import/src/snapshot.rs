@@ -36,7 +36,8 @@ struct KeyValue {
 /// Returns the stored objects by their etcd keys. `file` is a snapshot, or the `db` file of a stopped member.
 pub fn read_snapshot(mut file: impl Read + Seek) -> Result<BTreeMap<String, Vec<u8>>, Error> {
     let length = file.seek(SeekFrom::End(0))?;
-    let (mut state, mut state_bytes) = (BTreeMap::<String, Vec<u8>>::new(), 0);
+    let mut state = BTreeMap::<String, Vec<u8>>::new();
+    let mut state_bytes = 0;
     Database::open(&mut file, length)?.visit_bucket(b"key", &mut |revision, bytes| {
         let KeyValue { key, value } =
             KeyValue::decode(bytes).map_err(|_| Error::Damaged("a revision is malformed"))?;
@@ -74,7 +75,8 @@ fn verify_hash(mut file: impl Read + Seek, length: u64) -> Result<(), Error> {
         HASH_BYTES => file.rewind()?,
         _ => return Err(Error::Damaged("its checksum is incomplete")),
     }
-    let (mut hash, mut expected) = (Sha256::new(), [0; HASH_BYTES as usize]);
+    let mut hash = Sha256::new();
+    let mut expected = [0; HASH_BYTES as usize];
     io::copy(&mut file.by_ref().take(length - HASH_BYTES), &mut hash)?;
     file.read_exact(&mut expected)?;
     if hash.finalize()[..] == expected {

@@ -142,7 +142,8 @@ mod tests {
 
     #[test]
     fn bounds_are_inclusive() {
-        let (histogram, mut text) = (Histogram::new("h", "", &[1.0]), String::new());
+        let histogram = Histogram::new("h", "", &[1.0]);
+        let mut text = String::new();
         for value in [1.0, 2.0] {
             histogram.observe(&Labels::new(), value);
         }
@@ -155,7 +156,8 @@ mod tests {
 
     #[test]
     fn series_beyond_the_limit_are_merged() {
-        let (counter, mut text) = (Metric::counter("c", ""), String::new());
+        let counter = Metric::counter("c", "");
+        let mut text = String::new();
         for index in 0..MAX_SERIES + 3 {
             counter.add(&Labels::of("index", &index.to_string()), 1);
         }

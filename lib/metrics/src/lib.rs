@@ -189,7 +189,8 @@ impl Family<'_> {
         bound: Option<&dyn Display>,
         value: &dyn Display,
     ) {
-        let (name, Labels(labels)) = (self.name, labels);
+        let name = self.name;
+        let Labels(labels) = labels;
         let comma = if labels.is_empty() { "" } else { "," };
         let _ = match bound {
             Some(bound) => write!(self.out, "{name}{suffix}{{{labels}{comma}le=\"{bound}\"}}"),

@@ -116,7 +116,8 @@ pub fn check_service(
     slices: &[Value],
 ) -> Option<AvailableCondition> {
     let reference = &api_service["spec"]["service"];
-    let (namespace, name) = (text(reference, "namespace"), text(reference, "name"));
+    let namespace = text(reference, "namespace");
+    let name = text(reference, "name");
     let Some(service) = service else {
         let message = format!("service/{name} in {namespace:?} is not present");
         return Some(AvailableCondition::unavailable("ServiceNotFound", message));
@@ -220,7 +221,8 @@ mod tests {
             "scope": "Cluster", "names": {"plural": "tabs", "kind": "Tab"}, "versions": [
                 {"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
         let definition = ParsedCrd::read(&definition).unwrap();
-        let (with, without) = (Kinds::with(&[definition]).unwrap(), Kinds::built_in());
+        let with = Kinds::with(&[definition]).unwrap();
+        let without = Kinds::built_in();
         let all = local(&with);
         assert_eq!(all.len(), local(&without).len() + 1);
         assert_eq!(meta::name(&all[0]), "v1.");

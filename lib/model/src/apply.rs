@@ -243,7 +243,8 @@ pub fn track(
         _ => submitted,
     };
     let empty_object = kind.rules().empty_object();
-    let (empty, has_status) = (Map::new(), kind.subresource("status").is_some());
+    let empty = Map::new();
+    let has_status = kind.subresource("status").is_some();
     // Track ownership only for the top-level fields that this write can change. This is the same selection as in
     // [`writable_fields`], but it does not copy the object.
     let is_tracked = |name: &str| match subresource {
@@ -355,7 +356,8 @@ fn ignore_server_fields(set: &mut FieldSet) {
 }
 
 fn check_preconditions(kind: &Kind, live: &Value, applied: &Value) -> Result<(), Status> {
-    let (expected, actual) = (meta::uid(applied), meta::uid(live));
+    let expected = meta::uid(applied);
+    let actual = meta::uid(live);
     if !expected.is_empty() && expected != actual {
         let message = format!(
             "Precondition failed: UID in precondition: {expected}, UID in object meta: {actual}"

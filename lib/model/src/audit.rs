@@ -344,7 +344,8 @@ mod tests {
             };
             policy.config_for(&request).unwrap()
         };
-        let (pattern, all) = (config_for_verb("get"), config_for_verb("create"));
+        let pattern = config_for_verb("get");
+        let all = config_for_verb("create");
         assert!(!pattern.logs_stage(Stage::RequestReceived) && !pattern.logs_stage(Stage::Panic));
         assert!(!pattern.omit_managed_fields && all.omit_managed_fields);
         assert!(all.logs_stage(Stage::Panic) && all.logs_stage(Stage::ResponseComplete));

@@ -88,7 +88,8 @@ pub fn groups(secret: &Value, id: &str, presented: &str, now: Timestamp) -> Opti
 pub fn signer(secret: &Value) -> Option<(String, String)> {
     let signs = text(secret, "type") == SECRET_TYPE
         && entry(secret, "usage-bootstrap-signing").is_some_and(|it| it == "true");
-    let (id, key) = (entry(secret, "token-id")?, entry(secret, "token-secret")?);
+    let id = entry(secret, "token-id")?;
+    let key = entry(secret, "token-secret")?;
     signs.then_some((id, key))
 }
 
@@ -103,7 +104,8 @@ pub fn signature(id: &str, secret: &str, content: &str) -> String {
 
 /// Computes HMAC-SHA256 (RFC 2104). The key must not be longer than one SHA-256 block.
 fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; 32] {
-    let (mut inner, mut outer) = ([0x36_u8; 64], [0x5c_u8; 64]);
+    let mut inner = [0x36_u8; 64];
+    let mut outer = [0x5c_u8; 64];
     for (index, byte) in key.iter().take(inner.len()).enumerate() {
         inner[index] ^= byte;
         outer[index] ^= byte;

@@ -82,7 +82,8 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
     let mut seen: BTreeSet<&str> = BTreeSet::new();
     for (index, condition) in conditions(new).iter().enumerate() {
         let path = format!("status.conditions[{index}]");
-        let (kind, status) = (text(condition, "type"), text(condition, "status"));
+        let kind = text(condition, "type");
+        let status = text(condition, "status");
         if kind.is_empty() {
             errors.push(FieldError::required(format!("{path}.type"), ""));
         }
@@ -212,10 +213,8 @@ mod tests {
             let fields = errors.into_iter().map(|error| error.field);
             fields.collect::<Vec<String>>()
         };
-        let (pending, approved) = (
-            with_conditions(&[]),
-            with_conditions(&[("Approved", "True")]),
-        );
+        let pending = with_conditions(&[]);
+        let approved = with_conditions(&[("Approved", "True")]);
         assert_eq!(validate(&approved, &pending), [""; 0]);
         assert_eq!(validate(&pending, &approved), ["status.conditions"]);
         let both = with_conditions(&[

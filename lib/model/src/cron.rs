@@ -198,7 +198,8 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
     };
     // A `*` with a step, such as `*/2`, restricts the values, so it does not count as a wildcard.
     is_wildcard &= step == 1;
-    let (min, max) = (bounds.min, bounds.max);
+    let min = bounds.min;
+    let max = bounds.max;
     match () {
         () if first < min => Err(format!(
             "beginning of range ({first}) below minimum ({min}): {text}"

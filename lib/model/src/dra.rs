@@ -88,7 +88,8 @@ pub fn exclusive_devices(claim: &Value) -> BTreeSet<[&str; 3]> {
 
 /// Returns an error message if the same device is allocated exclusively to two different claims.
 pub fn allocation_conflict(claim: &Value, other: &Value) -> Option<String> {
-    let (devices, others) = (exclusive_devices(claim), exclusive_devices(other));
+    let devices = exclusive_devices(claim);
+    let others = exclusive_devices(other);
     let device = devices.intersection(&others).next()?.join("/");
     let is_another = meta::uid(claim) != meta::uid(other);
     is_another.then(|| format!("device {device} is already allocated to another ResourceClaim"))

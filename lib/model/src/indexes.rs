@@ -29,7 +29,8 @@ impl Indexes {
                 text.parse::<i64>()
                     .map_err(|_| IndexesError::NotAnIndex(text.to_owned()))
             };
-            let (first, end) = (number(first)?, number(end)?);
+            let first = number(first)?;
+            let end = number(end)?;
             if first <= last || end < first {
                 return Err(IndexesError::OutOfOrder(part.to_owned()));
             }

@@ -225,7 +225,8 @@ impl FromStr for AddressRange {
             "must be a CIDR (e.g. 192.0.2.0/28) or an address range (e.g. 192.0.2.10-192.0.2.20)";
         if let Some((first, last)) = text.split_once('-') {
             let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| INVALID);
-            let (first, last) = (address(first)?, address(last)?);
+            let first = address(first)?;
+            let last = address(last)?;
             if first.is_ipv4() != last.is_ipv4() {
                 return Err("the first and last addresses must be of the same IP family");
             }
@@ -410,7 +411,8 @@ mod tests {
                 .map(|(key, value)| ((*key).into(), (*value).into()));
             pairs.collect()
         };
-        let (shop, plain) = (of(&[("team", "shop")]), of(&[]));
+        let shop = of(&[("team", "shop")]);
+        let plain = of(&[]);
         let by_namespace = pool(json!({"serviceAllocation": {
             "priority": 5, "namespaces": ["a"], "namespaceSelectors": [{"matchLabels": {"team": "shop"}}]}}));
         assert!(by_namespace.serves("a", Some(&plain), None));

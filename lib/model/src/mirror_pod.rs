@@ -86,7 +86,8 @@ pub(crate) fn check_create(pod: &Value, errors: &mut Vec<FieldError>) {
 
 /// Rejects updates that add, change or remove the mirror pod annotation.
 pub(crate) fn check_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    let (before, after) = (meta::annotation(old, MIRROR), meta::annotation(new, MIRROR));
+    let before = meta::annotation(old, MIRROR);
+    let after = meta::annotation(new, MIRROR);
     if before == after {
         return;
     }

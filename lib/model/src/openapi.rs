@@ -188,7 +188,8 @@ pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
 /// Returns the `/openapi/v2` document in JSON. Its hash is the ETag of both the JSON and the protobuf response.
 pub fn v2(kinds: &Kinds) -> Document {
     let make = || {
-        let (mut paths, mut definitions) = (Vec::new(), Vec::new());
+        let mut paths = Vec::new();
+        let mut definitions = Vec::new();
         for chunk in v2_chunks(kinds) {
             add_entries(&mut paths, &chunk["paths"]);
             add_entries(&mut definitions, &chunk["definitions"]);
@@ -267,8 +268,10 @@ fn build_v3(
     version: &str,
 ) -> Vec<u8> {
     let head = format!("{{\"openapi\":\"3.0.0\",\"info\":{},\"paths\":{{", info());
-    let (mut text, mut schemas) = (head.into_bytes(), Vec::new());
-    let (mut emitted, mut pending) = (BTreeSet::new(), Vec::new());
+    let mut text = head.into_bytes();
+    let mut schemas = Vec::new();
+    let mut emitted = BTreeSet::new();
+    let mut pending = Vec::new();
     for kind in kinds.of_group(group, version) {
         let mut paths = Map::new();
         pending.extend(operations::add_paths(kind, SpecVersion::V3, &mut paths));
@@ -372,7 +375,8 @@ mod tests {
             Kinds::with(&[definition]).unwrap()
         };
         let kinds = table("integer");
-        let (index, entry) = (v3_index(&kinds), "apis/example.com/v1");
+        let index = v3_index(&kinds);
+        let entry = "apis/example.com/v1";
         let document = super::v3(&kinds, entry).unwrap();
         let url = format!("/openapi/v3/{entry}?hash={}", document.hash);
         assert_eq!(index["paths"][entry]["serverRelativeURL"], url);
@@ -398,7 +402,8 @@ mod tests {
         let field = &whole["definitions"]["com.example.v1.Tab"]["properties"]["size"];
         assert_eq!(field["type"], "integer");
         assert!(whole["paths"].get("/apis/example.com/v1/tabs").is_some());
-        let (with, without) = (v2_protobuf(&kinds), v2_protobuf(&Kinds::built_in()));
+        let with = v2_protobuf(&kinds);
+        let without = v2_protobuf(&Kinds::built_in());
         assert!(with.len() > without.len());
     }
 
@@ -411,7 +416,8 @@ mod tests {
             .iter()
             .map(Kind::openapi_name)
             .collect();
-        let (mut seen, mut undescribed_fields) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut undescribed_fields = Vec::new();
         while let Some(name) = pending.pop() {
             if !seen.insert(name.clone()) {
                 continue;

@@ -63,7 +63,8 @@ pub fn decode(bytes: &[u8]) -> Result<Value, Error> {
 
 /// Encodes an object or a list. Supports the same kinds as [`decode`].
 pub fn encode(object: &Value) -> Result<Vec<u8>, Error> {
-    let (api_version, kind) = (crate::meta::api_version(object), crate::meta::kind(object));
+    let api_version = crate::meta::api_version(object);
+    let kind = crate::meta::kind(object);
     let empty = Map::new();
     let map = object.as_object().unwrap_or(&empty);
     let raw = match find(api_version, kind) {
@@ -91,7 +92,8 @@ pub fn encode(object: &Value) -> Result<Vec<u8>, Error> {
 
 /// Encodes a watch event, prefixed with its four-byte length.
 pub fn encode_event(event: &Value) -> Result<Vec<u8>, Error> {
-    let (mut object, mut message) = (Vec::new(), Vec::new());
+    let mut object = Vec::new();
+    let mut message = Vec::new();
     wire::put_bytes(&mut object, 1, &encode(&event["object"])?);
     wire::put_bytes(
         &mut message,

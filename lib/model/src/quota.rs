@@ -334,7 +334,8 @@ fn pod_total(pod: &Pod, spec: &PodSpec, side: resize::Side) -> Amounts {
     for container in &spec.containers {
         add(&mut running, &amounts_of(container));
     }
-    let (mut sidecars, mut starting) = (Amounts::new(), Amounts::new());
+    let mut sidecars = Amounts::new();
+    let mut starting = Amounts::new();
     for container in spec.init_containers.iter().flatten() {
         let mut init_amounts = amounts_of(container);
         if container.restart_policy.as_deref() == Some("Always") {

@@ -83,9 +83,11 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     metadata::update(kinds::POD, new, old, &mut errors);
     crate::validate::ratcheted_errors(kinds::POD, new, old, &mut errors);
-    let (after, before) = (&new["spec"], &old["spec"]);
+    let after = &new["spec"];
+    let before = &old["spec"];
     for list in CONTAINER_LISTS {
-        let (after, before) = (items(&after[list]), items(&before[list]));
+        let after = items(&after[list]);
+        let before = items(&before[list]);
         let same = |(new, old): (&Value, &Value)| new["name"] == old["name"];
         if after.len() != before.len() || !after.iter().zip(before).all(same) {
             let detail = "containers may not be added or removed on resize";

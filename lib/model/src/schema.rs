@@ -85,7 +85,8 @@ pub fn check_parsed(
 ) -> Result<Vec<String>, Status> {
     if let Schema::Structural(schema) = kind.schema() {
         return check_custom(schema, object, duplicates, mode).map_err(|error| {
-            let (name, version) = (kind.kind(), kind.version());
+            let name = kind.kind();
+            let version = kind.version();
             Status::bad_request(format!(
                 "{name} in version {version:?} cannot be handled as a {name}: {error}"
             ))

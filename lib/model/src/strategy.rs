@@ -235,7 +235,8 @@ pub fn quality_of_service(pod: &Value) -> &'static str {
         for resource in ["cpu", "memory"] {
             let amount =
                 |side: &str| quantity(&resources[side][resource]).filter(|amount| *amount > 0);
-            let (limit, request) = (amount("limits"), amount("requests"));
+            let limit = amount("limits");
+            let request = amount("requests");
             any |= limit.is_some() || request.is_some();
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }

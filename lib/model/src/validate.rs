@@ -87,7 +87,8 @@ pub fn with_warnings(
 
 /// Validates the content of an updated object, ignoring errors that the stored object already has.
 pub(crate) fn ratcheted_errors(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
-    let (mut found, mut existing) = (Errors::new(), Errors::new());
+    let mut found = Errors::new();
+    let mut existing = Errors::new();
     kind.rules().validate(new, &mut found);
     if !found.is_empty() {
         kind.rules().validate(old, &mut existing);
@@ -265,7 +266,8 @@ pub(crate) fn check_immutable(
         path.iter()
             .fold(object.clone(), |value, field| value[*field].clone())
     };
-    let (after, before) = (value_at(new), value_at(old));
+    let after = value_at(new);
+    let before = value_at(old);
     if after != before {
         errors.push(FieldError::invalid(path.join("."), after, detail));
     }

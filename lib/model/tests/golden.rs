@@ -24,10 +24,8 @@ fn admit(
 ) -> Result<(Value, Vec<String>), Status> {
     let now = "2026-01-02T03:04:05Z".parse().expect("a valid timestamp");
     let (mut object, duplicates) = schema::parse_yaml(manifest.as_bytes())?;
-    let (api_version, name) = (
-        meta::api_version(&object).to_owned(),
-        meta::kind(&object).to_owned(),
-    );
+    let api_version = meta::api_version(&object).to_owned();
+    let name = meta::kind(&object).to_owned();
     let kind = table.find_kind(&api_version, &name).ok_or_else(|| {
         Status::bad_request(format!(
             "no kind {name:?} is registered for version {api_version:?}"

@@ -17,7 +17,8 @@ fn manifests() -> Vec<Value> {
         {
             let block = block.split("\n=== ").next().unwrap_or(block);
             let (object, _) = schema::parse_yaml(block.as_bytes()).expect("a stored object");
-            let (version, kind) = (meta::api_version(&object), meta::kind(&object));
+            let version = meta::api_version(&object);
+            let kind = meta::kind(&object);
             // Skip custom resources, whose kinds are not built in.
             if kinds::Kinds::built_in().find_kind(version, kind).is_some() {
                 manifests.push(object);

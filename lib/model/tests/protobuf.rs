@@ -186,7 +186,8 @@ fn pod_encodes_as_go_clients_expect() {
         original.spec.as_ref().unwrap().containers[0].resources
     );
     assert_eq!(spec.termination_grace_period_seconds, Some(0));
-    let (encoded, expected) = (decoded.metadata.unwrap(), original.metadata.unwrap());
+    let encoded = decoded.metadata.unwrap();
+    let expected = original.metadata.unwrap();
     assert_eq!(encoded.labels, expected.labels);
     assert_eq!(encoded.creation_timestamp, expected.creation_timestamp);
     assert_eq!(

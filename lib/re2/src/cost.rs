@@ -53,7 +53,8 @@ impl Cost {
     /// Estimates the cost of `pattern`, which need not be valid.
     pub fn of(pattern: &str) -> Cost {
         let mut classes = 0;
-        let (mut group, mut outer) = (Group::default(), Vec::new());
+        let mut group = Group::default();
+        let mut outer = Vec::new();
         // State count of the bracketed class that is being parsed, if any.
         let mut class: Option<u64> = None;
         let mut folds = false;

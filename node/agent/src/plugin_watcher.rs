@@ -129,7 +129,8 @@ async fn register(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDr
 
 async fn query_driver(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDriver, String> {
     let plugin = plugin_client::get_info(socket).await?;
-    let (name, versions) = (plugin.name, plugin.supported_versions);
+    let name = plugin.name;
+    let versions = plugin.supported_versions;
     let endpoint = match plugin.endpoint.as_str() {
         "" => socket.to_owned(),
         path => kubelet_dir::host_path(&watcher.context.config.data, path),

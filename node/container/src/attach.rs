@@ -87,7 +87,8 @@ pub(crate) async fn attach(
     directory: &Path,
     spec: &ContainerSpec,
 ) -> Result<AttachHandle, ContainerError> {
-    let (stdin, tty) = (spec.stdin, spec.tty);
+    let stdin = spec.stdin;
+    let tty = spec.tty;
     let (reader, writer) = connect(directory).await?.into_split();
     let (stdin_near, stdin_far) = tokio::io::duplex(STREAM_BUFFER_BYTES);
     let (stdout_near, stdout_far) = tokio::io::duplex(STREAM_BUFFER_BYTES);

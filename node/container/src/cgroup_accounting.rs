@@ -60,7 +60,8 @@ fn parse(unified: bool, read: impl Fn(&str) -> String) -> Accounting {
             .parse::<u64>()
             .ok()
     };
-    let (cpu, memory) = (read("cpu.stat"), read("memory.stat"));
+    let cpu = read("cpu.stat");
+    let memory = read("memory.stat");
     let value = |text: &str, key: &str| key_value(text, key).unwrap_or(0);
     let common = Accounting {
         cpu_periods: value(&cpu, "nr_periods"),

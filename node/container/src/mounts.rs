@@ -48,8 +48,11 @@ pub fn mount_points() -> io::Result<Vec<MountPoint>> {
 fn parse_line(line: &str) -> Option<MountPoint> {
     let mut fields = line.split(' ');
     let mut next = || fields.next();
-    let (id, parent) = (next()?.parse().ok()?, next()?.parse().ok()?);
-    let (device, root, path) = (next()?.to_owned(), next()?, next()?);
+    let id = next()?.parse().ok()?;
+    let parent = next()?.parse().ok()?;
+    let device = next()?.to_owned();
+    let root = next()?;
+    let path = next()?;
     Some(MountPoint {
         id,
         parent,

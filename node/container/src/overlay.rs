@@ -133,7 +133,8 @@ fn mount_legacy(
     // Quote the label, because an SELinux level can contain commas.
     options.extend(label.map(|label| format!(",context=\"{label}\"")));
     let mount = |options: &str| {
-        let (kind, flags) = (Some("overlay"), nix::mount::MsFlags::empty());
+        let kind = Some("overlay");
+        let flags = nix::mount::MsFlags::empty();
         nix::mount::mount(kind, target, kind, flags, Some(options))
     };
     // Try the OverlayFS option `volatile` first, because without it every container exit syncs the node's whole file

@@ -212,7 +212,8 @@ impl Runtime {
         spec: &'a ContainerSpec,
     ) -> BoxFuture<'a, Result<Started, ContainerError>> {
         Box::pin(async move {
-            let (runtime, spec) = (self.clone(), spec.clone());
+            let runtime = self.clone();
+            let spec = spec.clone();
             let id = spec.id.clone();
             tokio::spawn(async move { runtime.create(&spec).await })
                 .await

@@ -155,7 +155,8 @@ fn runtime_default(capabilities: &[String]) -> Value {
         json!({"names": [call], "action": "SCMP_ACT_ALLOW",
                "args": [{"index": 0, "value": value, "valueTwo": second, "op": operator}]})
     };
-    let (alg, vsock) = (libc::AF_ALG as u64, libc::AF_VSOCK as u64);
+    let alg = libc::AF_ALG as u64;
+    let vsock = libc::AF_VSOCK as u64;
     let mut rules = vec![
         json!({"names": allowed, "action": "SCMP_ACT_ALLOW"}),
         json!({"names": denied, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::EPERM}),
@@ -202,7 +203,8 @@ fn load_localhost_profile(path: &Path) -> Result<Value, ContainerError> {
 fn swap_mask_operands(mut rule: Value) -> Value {
     for condition in rule["args"].as_array_mut().into_iter().flatten() {
         if condition["op"] == "SCMP_CMP_MASKED_EQ" {
-            let (mask, value) = (condition["value"].take(), condition["valueTwo"].take());
+            let mask = condition["value"].take();
+            let value = condition["valueTwo"].take();
             condition["value"] = if value.is_null() { json!(0) } else { value };
             condition["valueTwo"] = mask;
         }

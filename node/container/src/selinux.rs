@@ -27,7 +27,8 @@ pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
     {
         return Err(io::Error::other("/proc is not the root of a procfs mount"));
     }
-    let (path, flags) = ("thread-self/attr/exec", OFlags::WRONLY | OFlags::CLOEXEC);
+    let path = "thread-self/attr/exec";
+    let flags = OFlags::WRONLY | OFlags::CLOEXEC;
     let file = rustix::fs::openat2(&proc, path, flags, Mode::empty(), ResolveFlags::NO_XDEV)?;
     File::from(file).write_all(label.as_bytes())
 }

@@ -149,7 +149,8 @@ fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Resu
             Ok(()) => {
                 rustix::fs::chmodat(&parent, name, mode, AtFlags::empty())?;
                 if let Some(owner) = owner {
-                    let (user, group) = (Uid::from_raw(owner), Gid::from_raw(owner));
+                    let user = Uid::from_raw(owner);
+                    let group = Gid::from_raw(owner);
                     let flags = AtFlags::SYMLINK_NOFOLLOW;
                     rustix::fs::chownat(&parent, name, Some(user), Some(group), flags)?;
                 }

@@ -234,7 +234,8 @@ fn stages(instructions: &[Instruction]) -> Vec<Stage<'_>> {
     let mut found = Vec::new();
     let mut rest = instructions;
     while let Some(begin) = rest.iter().position(is_from) {
-        let (from, after) = (&rest[begin], &rest[begin + 1..]);
+        let from = &rest[begin];
+        let after = &rest[begin + 1..];
         let end = after.iter().position(is_from).unwrap_or(after.len());
         if let InstructionKind::From { image, name, .. } = &from.kind {
             found.push(Stage {
@@ -337,10 +338,12 @@ impl<'a> Builder<'a> {
         self.globals
             .entry("TARGETSTAGE".to_owned())
             .or_insert(target_name.to_owned());
-        let (mut pending, mut step) = (self.required_stages(vec![target]), 0);
+        let mut pending = self.required_stages(vec![target]);
+        let mut step = 0;
         let mut steps = self.count_steps(&pending);
         while let Some(number) = pending.pop_first() {
-            let (from, rest) = (self.stages[number].from, self.stages[number].rest);
+            let from = self.stages[number].from;
+            let rest = self.stages[number].rest;
             self.report_step(&mut step, steps, from);
             let mut stage_builder = self.base(number).await.map_err(|it| at(from, it))?;
             self.executor

@@ -27,7 +27,8 @@ impl ImageStore {
     pub fn export(&self, references: &[String], target: impl Write) -> Result<(), ImageError> {
         let mut archive = tar::Builder::new(target);
         let mut written = BTreeSet::new();
-        let (mut index, mut docker) = (Vec::new(), Vec::new());
+        let mut index = Vec::new();
+        let mut docker = Vec::new();
         for reference in references {
             let image = self.get(reference)?.ok_or_else(|| ImageError::Absent {
                 reference: reference.clone(),

@@ -58,7 +58,8 @@ pub(crate) fn correction(layers: &[PathBuf], staging: &Path) -> io::Result<Optio
 
 /// Creates `target`, unless all directories already have the right attributes.
 fn create(layers: &[PathBuf], target: &Path) -> io::Result<()> {
-    let (mut candidates, mut implicit) = (BTreeSet::new(), BTreeSet::new());
+    let mut candidates = BTreeSet::new();
+    let mut implicit = BTreeSet::new();
     for layer in layers.iter().filter(|it| it.with_file_name(LIST).exists()) {
         for path in fs::read(layer.with_file_name(LIST))?
             .split(|it| *it == 0)

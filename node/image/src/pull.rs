@@ -272,7 +272,8 @@ impl RemoteImage {
             progress.advance(bytes.saturating_sub(high_water));
             high_water = high_water.max(bytes);
         };
-        let (mut failures, mut fallbacks) = (Vec::new(), self.fallbacks.iter());
+        let mut failures = Vec::new();
+        let mut fallbacks = self.fallbacks.iter();
         let mut result = self.session.download(layer, target, &mut reached).await;
         while let Err(error) = result {
             failures.push(error);
@@ -300,7 +301,8 @@ pub(crate) async fn fetch_layers(
     reference: &Reference,
     progress: &PullProgress,
 ) -> Result<(), ImageError> {
-    let (mut total, mut missing) = (0u64, 0u64);
+    let mut total = 0u64;
+    let mut missing = 0u64;
     for (layer, diff_id) in remote
         .manifest
         .layers
@@ -339,8 +341,11 @@ pub(crate) async fn fetch_layers(
         .into_iter()
         .zip(remote.config.rootfs.diff_ids.clone())
     {
-        let (remote, store, permits) = (remote.clone(), store.clone(), permits.clone());
-        let (reference, progress) = (reference.clone(), progress.clone());
+        let remote = remote.clone();
+        let store = store.clone();
+        let permits = permits.clone();
+        let reference = reference.clone();
+        let progress = progress.clone();
         tasks.spawn(async move {
             // The semaphore is never closed, so this cannot fail.
             let _permit = permits.acquire().await;
@@ -384,7 +389,8 @@ async fn fetch_layer(
         .download(&store.registries, descriptor, &blob.0, progress)
         .await
         .map_err(|failures| pull_error(reference, &failures))?;
-    let (store, diff_id) = (store.clone(), diff_id.to_string());
+    let store = store.clone();
+    let diff_id = diff_id.to_string();
     let digest = descriptor.digest.clone();
     let reference = reference.to_string();
     tokio::task::spawn_blocking(move || {

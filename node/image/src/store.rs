@@ -303,7 +303,8 @@ impl ImageStore {
                 .cloned()
                 .collect();
             let record = other.find(&image.id)?;
-            let (own, from) = (self.inner.layers.clone(), other.inner.layers.clone());
+            let own = self.inner.layers.clone();
+            let from = other.inner.layers.clone();
             let _pin = self.inner.layers.pin(&record.layers);
             let layers = record.layers.clone();
             blocking(reference, move || {

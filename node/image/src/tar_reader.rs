@@ -108,7 +108,8 @@ impl<R: Read> TarReader<R> {
     }
 
     pub fn next(&mut self) -> io::Result<Option<Entry>> {
-        let (mut records, mut long_names) = (Records::new(), BTreeMap::new());
+        let mut records = Records::new();
+        let mut long_names = BTreeMap::new();
         while let Some(header) = self.header()? {
             let kind = header.entry_type().as_byte();
             if !b"xgLK".contains(&kind) {
@@ -246,8 +247,10 @@ impl<R: Read> TarReader<R> {
 
     /// Reads a map that starts in the header, and continues in blocks that do not count as data.
     fn gnu_sparse_map(&mut self, header: &tar::GnuHeader) -> io::Result<Vec<u64>> {
-        let (mut map, mut block) = (Vec::new(), GnuExtSparseHeader::new());
-        let (mut parts, mut continues) = (&header.sparse[..], header.is_extended());
+        let mut map = Vec::new();
+        let mut block = GnuExtSparseHeader::new();
+        let mut parts = &header.sparse[..];
+        let mut continues = header.is_extended();
         for _ in 0..MAX_METADATA_BYTES / BLOCK_BYTES {
             for part in parts.iter().take_while(|it| it.offset[0] != 0) {
                 map.extend([numeric(&part.offset)?, numeric(&part.numbytes)?]);
@@ -263,8 +266,9 @@ impl<R: Read> TarReader<R> {
 
     /// Reads a map at the start of the data: the number of parts and then their positions, one number per line.
     fn inline_sparse_map(&mut self) -> io::Result<Vec<u64>> {
-        let (mut numbers, mut line, mut block) =
-            (Vec::new(), Vec::new(), [0; BLOCK_BYTES as usize]);
+        let mut numbers = Vec::new();
+        let mut line = Vec::new();
+        let mut block = [0; BLOCK_BYTES as usize];
         for _ in 0..MAX_METADATA_BYTES / BLOCK_BYTES {
             self.input.read_exact(&mut block)?;
             for byte in block {

@@ -107,7 +107,8 @@ impl Unpacker {
         archive: &mut TarReader<impl Read>,
         entry: &Entry,
     ) -> Result<(), ImageError> {
-        let (kind, name) = (entry.kind, entry.name.as_slice());
+        let kind = entry.kind;
+        let name = entry.name.as_slice();
         let path = relative(name).map_err(|cause| self.entry_error(name, cause))?;
 
         let Some(file_name) = path.file_name().map(OsStr::to_os_string) else {
@@ -170,7 +171,8 @@ impl Unpacker {
     }
 
     fn create_parents(&mut self, path: &Path) -> io::Result<OwnedFd> {
-        let (mut created, mut current) = (PathBuf::new(), self.root.try_clone()?);
+        let mut created = PathBuf::new();
+        let mut current = self.root.try_clone()?;
         for component in path {
             created.push(component);
             match rustix::fs::mkdirat(&current, component, DIRECTORY_MODE) {

@@ -222,7 +222,8 @@ async fn concurrent_pulls_download_a_layer_once() {
     let images = store(root.path(), &address).await;
     let mut tasks = Vec::new();
     for _ in 0..10 {
-        let (images, name) = (images.clone(), format!("{address}/app:v1"));
+        let images = images.clone();
+        let name = format!("{address}/app:v1");
         tasks.push(tokio::spawn(async move {
             images.pull(&name, &PullSecrets::none()).await
         }));
@@ -335,7 +336,8 @@ async fn unchanged_image_is_not_downloaded_again() {
     let address = serve(stub.clone()).await;
     let root = tempfile::tempdir().expect("directory");
     let images = store(root.path(), &address).await;
-    let (name, none) = (format!("{address}/app:v1"), PullSecrets::none());
+    let name = format!("{address}/app:v1");
+    let none = PullSecrets::none();
     let progress = PullProgress::default();
     let first = images
         .pull_with_progress(&name, &none, progress.clone())
@@ -443,9 +445,11 @@ async fn a_redirect_target_gets_only_its_own_credential() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broken_mirror_is_skipped_unless_fallback_is_disabled() {
     for path in Stub::with_layer(gzip).content.into_keys() {
-        let (mut broken, upstream) = (Stub::with_layer(gzip), Arc::new(Stub::with_layer(gzip)));
+        let mut broken = Stub::with_layer(gzip);
+        let upstream = Arc::new(Stub::with_layer(gzip));
         broken.content.insert(path, b"<html>".to_vec());
-        let (mirror, address) = (serve(Arc::new(broken)).await, serve(upstream.clone()).await);
+        let mirror = serve(Arc::new(broken)).await;
+        let address = serve(upstream.clone()).await;
         let mut registries = registries(&format!("mirrors: {{'*': {{endpoint: ['{mirror}']}}}}"));
         registries.disable_default_endpoint = true;
         assert!(pull(registries.clone(), &address).await.is_err());
@@ -463,10 +467,8 @@ async fn a_credential_provider_is_called_once_per_cache_duration() {
     }))
     .await;
     let directory = tempfile::tempdir().unwrap();
-    let (config, log) = (
-        directory.path().join("config"),
-        directory.path().join("log"),
-    );
+    let config = directory.path().join("config");
+    let log = directory.path().join("log");
     let with_script = |script: &str| {
         let response = serde_json::json!({"cacheKeyType": "Registry", "auth": {&address: {"username": "user", "password": "s3cret"}}});
         let provider = serde_json::json!({

@@ -273,7 +273,8 @@ mod tests {
     #[test]
     fn honors_csi_driver_spec() {
         let of = |modes: Value| read(json!({"volumeLifecycleModes": modes}));
-        let (claimed, inline_volume) = (volume(&["ReadWriteOnce"], ""), inline());
+        let claimed = volume(&["ReadWriteOnce"], "");
+        let inline_volume = inline();
         assert_eq!(claimed.check(None), Ok(()));
         let error = inline_volume
             .check(None)

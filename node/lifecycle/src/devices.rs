@@ -302,7 +302,8 @@ impl Ledger {
 
     /// Returns the devices available for a request, or the reason that it cannot be satisfied.
     pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, AllocationError> {
-        let (resource, requested_count) = (request.resource, request.count);
+        let resource = request.resource;
+        let requested_count = request.count;
         let allocated = self.allocated_to(request);
         if let Some(count) = allocated
             .map(DeviceIds::len)

@@ -244,7 +244,8 @@ pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(us
         .enumerate()
         .filter(|(_, (pod, _))| priority(pod) < CRITICAL_PRIORITY);
     let (index, (pod, usage)) = candidates.min_by_key(|(index, (pod, usage))| {
-        let (used, request) = (usage.of(signal), requested(pod, signal));
+        let used = usage.of(signal);
+        let request = requested(pod, signal);
         let excess = i128::from(used) - i128::from(request);
         (excess <= 0, priority(pod), Reverse(excess), *index)
     })?;
@@ -415,13 +416,12 @@ mod tests {
             available: 50 << 20,
             threshold: 100 << 20,
         };
-        let (modest, greedy, important, system) = (
-            requesting("1Gi", 0),
-            requesting("1Mi", 0),
-            requesting("0", 5),
-            requesting("0", CRITICAL_PRIORITY),
-        );
-        let (little, much) = (using(900 << 20), using(1 << 30));
+        let modest = requesting("1Gi", 0);
+        let greedy = requesting("1Mi", 0);
+        let important = requesting("0", 5);
+        let system = requesting("0", CRITICAL_PRIORITY);
+        let little = using(900 << 20);
+        let much = using(1 << 30);
         let evicted_index =
             |pods: &[(&Pod, &Usage)]| select_victim(&shortage, pods).map(|(index, _)| index);
         assert_eq!(

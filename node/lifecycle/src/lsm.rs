@@ -104,13 +104,11 @@ mod tests {
 
     #[test]
     fn rejects_profile_that_cannot_be_enforced() {
-        let (none, both) = (
-            Modules::default(),
-            Modules {
-                app_armor: true,
-                selinux: true,
-            },
-        );
+        let none = Modules::default();
+        let both = Modules {
+            app_armor: true,
+            selinux: true,
+        };
         let profile =
             |kind: &str| json!({"appArmorProfile": {"type": kind, "localhostProfile": "p"}});
         for host in [none, both] {

@@ -68,7 +68,10 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
         return "Failed";
     }
     let mut initializing = false;
-    let (mut running, mut waiting, mut stopped, mut succeeded) = (0, 0, 0, 0);
+    let mut running = 0;
+    let mut waiting = 0;
+    let mut stopped = 0;
+    let mut succeeded = 0;
     for found in containers {
         let record = runtime.container(&found.container.name);
         match found.class {

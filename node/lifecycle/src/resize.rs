@@ -192,7 +192,8 @@ pub type ResizePriority = (bool, Reverse<i32>, bool, Timestamp);
 /// Returns the key that orders a pod's pending resize among those of other pods. `allocated` is a copy of the pod whose
 /// spec contains the currently allocated resources instead of the requested ones.
 pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> ResizePriority {
-    let (requested, current) = (admit::requests(pod), admit::requests(allocated));
+    let requested = admit::requests(pod);
+    let current = admit::requests(allocated);
     let is_increase =
         requested.cpu_milli > current.cpu_milli || requested.memory_bytes > current.memory_bytes;
     let priority = pod.spec.as_ref().and_then(|it| it.priority);
@@ -260,7 +261,8 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: 
             return;
         }
     }
-    let (mut now, mut later) = (Vec::new(), false);
+    let mut now = Vec::new();
+    let mut later = false;
     for found in containers {
         let record = runtime.container(&found.container.name);
         if !record.alive() || record.still.is_none() {

@@ -115,7 +115,8 @@ fn read_tuple<A: Address>(bytes: &[u8]) -> Option<Tuple<A>> {
             .find(|(kind, _)| *kind == attribute_kind)
             .map(|(_, value)| value)
     };
-    let (addresses, ports) = (part(CTA_TUPLE_IP)?, part(CTA_TUPLE_PROTO)?);
+    let addresses = part(CTA_TUPLE_IP)?;
+    let ports = part(CTA_TUPLE_PROTO)?;
     let address = |attribute_kind: [u16; 2]| {
         let (_, value) = attributes(addresses).find(|(kind, _)| attribute_kind.contains(kind))?;
         A::read(value)

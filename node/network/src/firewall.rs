@@ -55,7 +55,8 @@ fn insert_accept_rules<A: Address>(
     pods: Cidr<A>,
     dns: Option<A>,
 ) -> Result<Vec<String>, NetworkError> {
-    let (mut changed, mut failure) = (legacy::admit(comment, pods, dns)?, None);
+    let mut changed = legacy::admit(comment, pods, dns)?;
+    let mut failure = None;
     for family in [A::NFT_FAMILY, INET_FAMILY] {
         for chain in dropping_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;
@@ -67,10 +68,8 @@ fn insert_accept_rules<A: Address>(
                 ],
                 (false, _) => vec![format!("ip saddr {pods}"), format!("ip daddr {pods}")],
             };
-            let (existing, source) = (
-                list(&["chain", family, table, name])?,
-                format!("saddr {} ", pods.subnet()),
-            );
+            let existing = list(&["chain", family, table, name])?;
+            let source = format!("saddr {} ", pods.subnet());
             if existing
                 .lines()
                 .any(|rule| rule.contains(comment) && rule.contains(&source))
@@ -170,7 +169,9 @@ fn list(selector: &[&str]) -> Result<String, NetworkError> {
 /// Parses the output of `nft list chains` and returns the host firewall chains that block traffic by default. These are
 /// the non-Trireme chains with a drop policy, and firewalld's chains, which end with a reject rule instead.
 fn dropping_chains(family: &'static str, text: &str) -> Vec<Chain> {
-    let (mut found, mut table, mut chain) = (Vec::new(), "", "");
+    let mut found = Vec::new();
+    let mut table = "";
+    let mut chain = "";
     for line in text.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {

@@ -182,7 +182,8 @@ fn both_pod_addresses_are_usable_immediately() {
     lab.bridge("br0", "10.99.0.1/24");
     let node = lab.node("one", "br0", "10.99.0.2/24", None);
     node.run(PodNetwork::forward_ipv6).unwrap();
-    let (a, b) = (pod(&node, 0, 2), pod(&node, 0, 3));
+    let a = pod(&node, 0, 2);
+    let b = pod(&node, 0, 3);
     // The address is usable immediately, without duplicate address detection or neighbor discovery.
     let output = stdout_of(&a, "ip", "-6 address show dev eth0");
     assert!(output.contains("fd42::2/128"), "{output}");
@@ -205,7 +206,8 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
         return;
     }
     let two = TwoNodes::new();
-    let (a, b) = (pod(&two.one, 0, 2), pod(&two.two, 1, 2));
+    let a = pod(&two.one, 0, 2);
+    let b = pod(&two.two, 1, 2);
     serve(&b, 8080, "b");
     let route = || stdout_of(&two.one.namespace, "ip", "-6 route show fd42:0:0:1::/64");
     two.route([None, None]);
@@ -250,11 +252,9 @@ fn services_route_to_ipv6_endpoints() {
     }
     let two = TwoNodes::new();
     two.route([None, None]);
-    let (a, b, c) = (
-        pod(&two.one, 0, 2),
-        pod(&two.one, 0, 3),
-        pod(&two.one, 0, 4),
-    );
+    let a = pod(&two.one, 0, 2);
+    let b = pod(&two.one, 0, 3);
+    let c = pod(&two.one, 0, 4);
     let d = pod(&two.two, 1, 2);
     for (at, name) in [(&b, "b"), (&c, "c"), (&d, "d")] {
         serve(at, 8080, name);
@@ -325,11 +325,9 @@ fn ipv6_session_affinity() {
         return;
     }
     let two = TwoNodes::new();
-    let (a, b, c) = (
-        pod(&two.one, 0, 2),
-        pod(&two.one, 0, 3),
-        pod(&two.one, 0, 4),
-    );
+    let a = pod(&two.one, 0, 2);
+    let b = pod(&two.one, 0, 3);
+    let c = pod(&two.one, 0, 4);
     two.route([None, None]);
     serve(&b, 8080, "b");
     serve(&c, 8080, "c");
@@ -369,11 +367,9 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
         return;
     }
     let two = TwoNodes::new();
-    let (a, b, c) = (
-        pod(&two.one, 0, 2),
-        pod(&two.one, 0, 3),
-        pod(&two.one, 0, 4),
-    );
+    let a = pod(&two.one, 0, 2);
+    let b = pod(&two.one, 0, 3);
+    let c = pod(&two.one, 0, 4);
     two.route([None, None]);
     for (at, name) in [(&b, "b"), (&c, "c")] {
         let socket = open_udp(at, 8080);

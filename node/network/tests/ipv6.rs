@@ -45,7 +45,8 @@ fn routed_nodes(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
         .unwrap()
         .unwrap();
     [0, 1].map(|number| {
-        let (other, bridge) = (1 - number, format!("br{number}"));
+        let other = 1 - number;
+        let bridge = format!("br{number}");
         let own = |last: u8| cidr6(&format!("fd98:{number}::{last}/64"));
         let node = lab.node_of_ipv6(&bridge, own(1), own(2));
         node.run(PodNetwork::forward_ipv6).unwrap();

@@ -47,7 +47,8 @@ impl Rng {
             0 => Ports::Named(protocol, self.below(2)),
             1 => Ports::Numbers(protocol, 0, u16::MAX),
             _ => {
-                let (one, other) = (PORTS[self.below(3)], PORTS[self.below(3)]);
+                let one = PORTS[self.below(3)];
+                let other = PORTS[self.below(3)];
                 Ports::Numbers(protocol, one.min(other), one.max(other))
             }
         }
@@ -125,7 +126,8 @@ fn kernel_matches_reference_model() {
         .flat_map(|pod| PORTS.map(|port| open(pod, port)));
     let served: Vec<UdpSocket> = served.collect();
     let mut kernel = PolicyRules::default();
-    let (mut allowed, mut denied) = (0, 0);
+    let mut allowed = 0;
+    let mut denied = 0;
     for seed in 0..100 {
         let mut rng = Rng(seed);
         let mut policies = rng.policies();
@@ -228,7 +230,8 @@ fn service_traffic_is_filtered_by_client_address() {
     let node = node(&mut lab);
     let outside = lab.host("outside", "br0", "10.99.0.50/24", None);
     let other_host = lab.host("stranger", "br0", "10.99.0.51/24", None);
-    let (a, b) = (node.pod("a", "10.42.0.2"), node.pod("b", "10.42.0.3"));
+    let a = node.pod("a", "10.42.0.2");
+    let b = node.pod("b", "10.42.0.3");
     serve_tcp(&a, 8080, "a");
     serve_tcp(&b, 8080, "b");
     let mut services = ServiceRules::new(ServiceRulesConfig {
@@ -308,7 +311,8 @@ fn rules_survive_restart_and_keep_established_connections() {
     }
     let mut lab = Lab::new();
     let node = node(&mut lab);
-    let (a, b) = (node.pod("a", "10.42.0.2"), node.pod("b", "10.42.0.3"));
+    let a = node.pod("a", "10.42.0.2");
+    let b = node.pod("b", "10.42.0.3");
     serve_udp(&b, 53, "b");
     let query = |socket: &UdpSocket| {
         socket.send_to(b"?", "10.42.0.3:53").unwrap();

@@ -442,10 +442,8 @@ fn node_ports_serve_external_clients() {
         return;
     }
     let two = two_nodes();
-    let (mut at_one, mut at_two) = (
-        rules(&two.first, "10.42.0.0/24"),
-        rules(&two.second, "10.42.1.0/24"),
-    );
+    let mut at_one = rules(&two.first, "10.42.0.0/24");
+    let mut at_two = rules(&two.second, "10.42.1.0/24");
     let at = |rule: &ServiceRule, pods: &str| {
         let mut rule = rule.clone();
         for endpoint in &mut rule.endpoints {
@@ -596,7 +594,8 @@ fn udp_flows_follow_endpoint_changes() {
             .unwrap()
             .unwrap()
     };
-    let (inside, outside) = (open(&two.a), open(&two.outside));
+    let inside = open(&two.a);
+    let outside = open(&two.outside);
     assert_eq!(query(&inside, "10.43.0.10", 80), "b");
     assert_eq!(query(&outside, "10.99.0.2", 30080), "b");
     echo.endpoints[0].address = ip("10.42.0.4");

@@ -139,7 +139,8 @@ impl Subnets {
         }
         shell(&lab.machine, ROUTER);
         let nodes = [0, 1].map(|n| {
-            let (address, gateway) = (format!("10.98.{n}.2/24"), format!("10.98.{n}.1"));
+            let address = format!("10.98.{n}.2/24");
+            let gateway = format!("10.98.{n}.1");
             lab.node(
                 &format!("n{n}"),
                 &format!("br{n}"),
@@ -222,7 +223,9 @@ impl Subnets {
     /// Checks that the servers on the second node are reachable over every network path under test, such as node ports
     /// and load balancer IPs. Also checks which client address the server sees on each path.
     fn assert_reachable(&self) {
-        let (client, node, pod) = (&self.client, &self.nodes[0].namespace, &self.pods[0]);
+        let client = &self.client;
+        let node = &self.nodes[0].namespace;
+        let pod = &self.pods[0];
         for (from, address, port, expected_client) in [
             (client, "10.98.0.2", 30080, "10.98.0.2"),
             (client, "10.98.1.2", 30080, "10.98.1.2"),

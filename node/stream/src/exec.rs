@@ -211,9 +211,11 @@ pub(crate) async fn run<E: ExecBackend>(
 ) {
     let disconnected = channels.disconnected.clone();
     let error = channels.error.take();
-    let (stdin, resize) = (channels.stdin.take(), channels.resize.take());
+    let stdin = channels.stdin.take();
+    let resize = channels.resize.take();
     let has_stdin = stdin.is_some();
-    let (stdout, stderr) = (channels.stdout.take(), channels.stderr.take());
+    let stdout = channels.stdout.take();
+    let stderr = channels.stderr.take();
     let outcome = async {
         let process = backend.start(options).await?;
         let Process {

@@ -221,7 +221,9 @@ where
                 Added::Waiting => sender.reply().await,
                 Added::Pair(pair) => {
                     sender.reply().await;
-                    let (backend, options, open) = (backend.clone(), options.clone(), open.clone());
+                    let backend = backend.clone();
+                    let options = options.clone();
+                    let open = open.clone();
                     forwards.spawn(async move { forward(pair, &*backend, &options, &open).await });
                 }
                 Added::Rejected(reason) => {

@@ -175,11 +175,13 @@ impl Api {
         let sizes = Arc::new(Mutex::new(Vec::new()));
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();
-        let (owner, seen) = (sessions.clone(), sizes.clone());
+        let owner = sessions.clone();
+        let seen = sizes.clone();
         runtime.spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (owner, seen) = (owner.clone(), seen.clone());
+                let owner = owner.clone();
+                let seen = seen.clone();
                 tokio::spawn(async move {
                     let service = service_fn(move |request| {
                         let response = handle(request, &owner, &seen);
@@ -469,7 +471,8 @@ fn ports_are_forwarded() {
                 return port.parse::<u16>().unwrap();
             }
         };
-        let (open, closed) = (local("8080"), local("9090"));
+        let open = local("8080");
+        let closed = local("9090");
         // Use several concurrent connections, each with more data than any flow control window.
         std::thread::scope(|scope| {
             for index in 0..3u8 {

@@ -42,7 +42,10 @@ thread_local! {
 /// up. Each entry holds the index of the class's free list and the class's block size.
 static CLASSES: [(u16, u16); MAX_CLASS_BYTES / ALIGN + 1] = {
     let mut classes = [(0, ALIGN as u16); MAX_CLASS_BYTES / ALIGN + 1];
-    let (mut units, mut stack, mut size, mut steps) = (1, 0, ALIGN, 0);
+    let mut units = 1;
+    let mut stack = 0;
+    let mut size = ALIGN;
+    let mut steps = 0;
     while units < classes.len() {
         if units * ALIGN > size {
             steps += (size == STEPS[steps].0) as usize;

@@ -94,7 +94,8 @@ impl Attempt {
             Some(Ok((lease, permit))) => (Stage::Attached(lease), Some(Progress::Attached(permit))),
             Some(Err(error)) => (Stage::Done, Some(Progress::Failed(pool_failure(error)))),
             None => {
-                let (pool, cluster) = (pool.clone(), cluster.clone());
+                let pool = pool.clone();
+                let cluster = cluster.clone();
                 (
                     Stage::Acquiring(Box::pin(async move { pool.acquire(&cluster).await })),
                     None,
@@ -135,7 +136,8 @@ impl Attempt {
                     Ok(sending) => Stage::Http2(sending, Some(slot)),
                     Err(body) => {
                         let extra = extra.map(|(name, value)| (name.clone(), value.clone()));
-                        let (pool, cluster) = (self.pool.clone(), self.cluster.clone());
+                        let pool = self.pool.clone();
+                        let cluster = self.cluster.clone();
                         let head = RequestHead {
                             https,
                             ..head.clone()

@@ -195,7 +195,8 @@ async fn exchange(
             }
         }
     };
-    let (mut body, mut trailers) = (Vec::new(), HeaderMap::new());
+    let mut body = Vec::new();
+    let mut trailers = HeaderMap::new();
     while let Some(frame) =
         poll_fn(|context| Pin::new(&mut received.body).poll_frame(context)).await
     {

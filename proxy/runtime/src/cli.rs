@@ -446,7 +446,9 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     let drain = Drain::new();
     let mut threads = Vec::new();
     for number in 1..options.concurrency {
-        let (shared, stop, drain) = (shared.clone(), stop.clone(), drain.clone());
+        let shared = shared.clone();
+        let stop = stop.clone();
+        let drain = drain.clone();
         let thread = std::thread::Builder::new()
             .name(format!("worker-{number}"))
             .stack_size(WORKER_STACK_BYTES);

@@ -38,7 +38,8 @@ pub async fn listen(
     };
     let socket = Rc::new(UdpSocket::bind((loopback, DNS_CAPTURE_PORT)).await?);
     Ok(async move {
-        let (mut buffer, mut forwarded) = (vec![0; MAX_DATAGRAM_BYTES], JoinSet::new());
+        let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+        let mut forwarded = JoinSet::new();
         loop {
             let Ok((length, client)) = socket.recv_from(&mut buffer).await else {
                 continue;

@@ -66,7 +66,8 @@ pub fn check(
     info: &StreamInfo<'_>,
     body: Option<BodyPrefix>,
 ) -> Local<'static, Authorization> {
-    let (worker, authorizer) = (worker.clone(), authorizer.clone());
+    let worker = worker.clone();
+    let authorizer = authorizer.clone();
     let (head, message) = match authorizer.http.as_ref().zip(info.request) {
         Some((http, request)) => (
             http_check_request(&authorizer, http, request, info, body.as_ref()),

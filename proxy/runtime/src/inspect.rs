@@ -61,7 +61,8 @@ pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspec
                 Some(port) => port == destination.port(),
                 None => !exact,
             });
-    let (mut tls, mut http) = (false, false);
+    let mut tls = false;
+    let mut http = false;
     for chain in &mut candidates {
         let matches = &chain.matches;
         let by_protocol = !matches.application_protocols.is_empty();

@@ -300,7 +300,8 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
     else {
         return;
     };
-    let (mut transport, protocol) = (secured.transport, secured.protocol);
+    let mut transport = secured.transport;
+    let protocol = secured.protocol;
     let downstream = Downstream {
         active: active.clone(),
         peer: accepted.peer,

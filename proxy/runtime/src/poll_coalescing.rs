@@ -117,7 +117,8 @@ mod tests {
     /// last poll. `responses` describes the load in the preceding measurement window, as pairs of a response count and
     /// a response time in microseconds.
     fn pause(responses: &[(u32, u32)], worked_micros: u32) -> Option<u128> {
-        let (mut coalescer, begin) = (Coalescer::default(), Instant::now());
+        let mut coalescer = Coalescer::default();
+        let begin = Instant::now();
         assert_eq!(coalescer.pause(begin), None);
         for (count, micros) in responses {
             (0..*count).for_each(|_| coalescer.record_response(MICRO * *micros));
@@ -145,7 +146,8 @@ mod tests {
 
     #[test]
     fn delay_stops_when_load_drops() {
-        let (mut coalescer, begin) = (Coalescer::default(), Instant::now());
+        let mut coalescer = Coalescer::default();
+        let begin = Instant::now();
         coalescer.pause(begin);
         (0..300).for_each(|_| coalescer.record_response(MAX_POLL_INTERVAL * LATENCY_DIVISOR));
         for (windows, expected) in [(1, Some(MAX_POLL_INTERVAL)), (2, None)] {

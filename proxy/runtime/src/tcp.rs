@@ -39,7 +39,8 @@ struct Counter {
 
 impl Counter {
     fn report(&mut self, closed: bool) {
-        let (received, sent) = (self.received - self.reported.0, self.sent - self.reported.1);
+        let received = self.received - self.reported.0;
+        let sent = self.sent - self.reported.1;
         if received + sent > 0 || closed {
             self.metrics
                 .record_bytes(self.labels.clone(), received, sent, closed);

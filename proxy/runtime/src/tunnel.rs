@@ -156,7 +156,8 @@ pub async fn join(
     count: &mut dyn ByteCounter,
 ) -> Outcome {
     let mut sides = [first, second];
-    let (mut moved, mut relay_after) = (Instant::now(), Instant::now());
+    let mut moved = Instant::now();
+    let mut relay_after = Instant::now();
     loop {
         if let Some(outcome) =
             copy_bidirectional(&mut sides, idle_timeout, moved, relay_after, count).await
@@ -183,7 +184,8 @@ async fn copy_bidirectional(
     relay_after: Instant,
     count: &mut dyn ByteCounter,
 ) -> Option<Outcome> {
-    let (mut forward, mut backward) = (Flow::Open, Flow::Open);
+    let mut forward = Flow::Open;
+    let mut backward = Flow::Open;
     let mut deadline = Deadline::new();
     deadline.set(idle_timeout.map(|timeout| moved + timeout));
     // When the `first` connection last sent data that the `second` connection has not yet answered. This is used to
@@ -206,7 +208,8 @@ async fn copy_bidirectional(
         {
             return Poll::Ready(None);
         }
-        let (mut sent, mut received) = (0, 0);
+        let mut sent = 0;
+        let mut received = 0;
         let forward_result = poll_flow(
             context,
             &mut forward,

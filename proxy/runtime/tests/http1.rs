@@ -388,7 +388,8 @@ fn request(bytes: &[u8]) -> Result<Option<head::RequestHead>, head::HeadError> {
 
 fn decode(decoder: Decoder, parts: &[&[u8]]) -> Result<(Vec<u8>, bool), String> {
     let mut decoder = decoder;
-    let (mut buffer, mut data) = (BytesMut::new(), Vec::new());
+    let mut buffer = BytesMut::new();
+    let mut data = Vec::new();
     for part in parts {
         buffer.extend_from_slice(part);
         loop {

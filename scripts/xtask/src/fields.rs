@@ -57,7 +57,8 @@ pub fn check_unread_fields(root: &Path, findings: &mut Vec<String>) -> Result<()
 fn parse_fields(path: &Path, fields: impl Fn(&str) -> Vec<&str>) -> Result<Fields> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
     let is_exemption_list = path.ends_with(EXEMPTIONS_FILE);
-    let (mut found, mut type_name) = (Fields::new(), String::new());
+    let mut found = Fields::new();
+    let mut type_name = String::new();
     for line in text.lines() {
         let Some(line) = line.strip_prefix(' ') else {
             type_name = line.split(' ').next().unwrap_or_default().to_owned();

@@ -176,7 +176,8 @@ fn scan<'a>(text: &'a str, module: &[&'a str]) -> ScanResult<'a> {
         rest = match rest {
             _ if rest.starts_with(&CFG_TEST) => skip_item(&rest[CFG_TEST.len()..]),
             ["mod", name, end @ (";" | "{"), tail @ ..] => {
-                let (path, inline) = ([&module[..], &[*name]].concat(), *end == "{");
+                let path = [&module[..], &[*name]].concat();
+                let inline = *end == "{";
                 if inline {
                     module.push(name);
                     braces.push(true);
@@ -294,7 +295,9 @@ fn skip_item<'t, 'a>(tokens: &'t [&'a str]) -> &'t [&'a str] {
 /// literals.
 fn tokenize(text: &str) -> Vec<(usize, &str)> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
-    let (mut tokens, mut line, mut rest) = (Vec::new(), 1, text);
+    let mut tokens = Vec::new();
+    let mut line = 1;
+    let mut rest = text;
     while let Some(first) = rest.chars().next() {
         let ignored = comment_length(rest).or_else(|| literal_length(rest));
         let length = ignored.unwrap_or_else(|| match first {
@@ -318,7 +321,8 @@ fn comment_length(text: &str) -> Option<usize> {
         return Some(text.find('\n').unwrap_or(text.len()));
     }
     text.strip_prefix("/*")?;
-    let (mut depth, mut end) = (1, 2);
+    let mut depth = 1;
+    let mut end = 2;
     while depth > 0 && end < text.len() {
         (depth, end) = match text.as_bytes()[end..] {
             [b'/', b'*', ..] => (depth + 1, end + 2),

@@ -203,7 +203,8 @@ impl Aggregation {
         if segments.next() != Some("apis") {
             return None;
         }
-        let (group, version) = (segments.next()?, segments.next()?);
+        let group = segments.next()?;
+        let version = segments.next()?;
         api_services
             .remotes
             .get(&format!("{version}.{group}"))
@@ -263,7 +264,8 @@ pub(crate) async fn proxy_request(
     request: Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
     let unavailable = |cause: &str| {
-        let (name, host) = (&remote.name, remote.host());
+        let name = &remote.name;
+        let host = remote.host();
         Status::unavailable(format!(
             "service unavailable: {host}, the backend of APIService {name}: {cause}"
         ))
@@ -421,7 +423,8 @@ async fn call(
     let reply = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
         .await
         .unwrap_or_else(|_| Err(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs())));
-    let (host, port) = (remote.host(), remote.port);
+    let host = remote.host();
+    let port = remote.port;
     reply.map_err(|error| {
         format!("failing or missing response from https://{host}:{port}{path}: {error}")
     })

@@ -155,7 +155,8 @@ async fn call_webhook(
         .map_err(|error| format!("failed: {error}"))?;
     let converted =
         parse_response(&mut review, version, &uid).map_err(|error| format!("failed: {error}"))?;
-    let (count, expected) = (converted.len(), objects.len());
+    let count = converted.len();
+    let expected = objects.len();
     if count != expected {
         return Err(format!("returned {count} objects, expected {expected}"));
     }
@@ -170,7 +171,8 @@ async fn call_webhook(
 
 /// Validates a ConversionReview response against the request and returns the converted objects.
 fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
-    let (object_version, kind) = (meta::api_version(review), meta::kind(review));
+    let object_version = meta::api_version(review);
+    let kind = meta::kind(review);
     // v1beta1 webhooks may omit `apiVersion`, `kind` and `uid`.
     let strict = version == "v1";
     if strict && (object_version != "apiextensions.k8s.io/v1" || kind != REVIEW) {

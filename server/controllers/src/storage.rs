@@ -89,7 +89,8 @@ pub(crate) fn sufficient_capacities(
     if driver.spec.storage_capacity != Some(true) {
         return None;
     }
-    let (name, requested_size) = (class.metadata.name.as_deref(), size(requested(claim)));
+    let name = class.metadata.name.as_deref();
+    let requested_size = size(requested(claim));
     let all = view.objects.csi_storage_capacities.values();
     let is_sufficient = |capacity: &&Arc<CSIStorageCapacity>| {
         let largest = capacity.maximum_volume_size.as_ref();

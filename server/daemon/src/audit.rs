@@ -201,7 +201,8 @@ async fn reload_policy(
                 tracing::info!(file = %path.display(), "reloaded the audit policy");
             }
             Err(error) => {
-                let (file, error) = (path.display(), format!("{error:#}"));
+                let file = path.display();
+                let error = format!("{error:#}");
                 tracing::error!(%file, error, "failed to reload the audit policy; keeping the previous one");
             }
         }

@@ -56,7 +56,9 @@ impl MetricsPoller {
             autoscalers.into_iter().map(|key| key.namespace).collect();
         self.next = (!namespaces.is_empty()).then(|| Instant::now() + POLL_INTERVAL);
         if !namespaces.is_empty() {
-            let (client, api, queries) = (client.clone(), api.clone(), metric_queries(view));
+            let client = client.clone();
+            let api = api.clone();
+            let queries = metric_queries(view);
             self.running.spawn(async move {
                 let (pods, adapter_metrics) = tokio::join!(
                     measure(client, &api, namespaces),

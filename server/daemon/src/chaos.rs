@@ -64,7 +64,8 @@ async fn list_and_watch(replica: &Arc<Replica>, executor: &Executor) -> Result<(
             let Some(experiment) = stored::get(replica, kind, &key.namespace, &key.name) else {
                 continue;
             };
-            let (replica, copy) = (replica.clone(), experiment.clone());
+            let replica = replica.clone();
+            let copy = experiment.clone();
             let (plan, interval) = threads::blocking(move || plan(&replica, &copy))
                 .await
                 .ok_or("the server is stopping")??;
@@ -78,10 +79,8 @@ async fn list_and_watch(replica: &Arc<Replica>, executor: &Executor) -> Result<(
 
 /// Returns an experiment's writes, and the time until it is due again.
 fn plan(replica: &Replica, experiment: &Value) -> Result<(Plan, Duration), String> {
-    let (namespace, names) = (
-        meta::namespace(experiment),
-        trireme_chaos::chosen_pods(experiment),
-    );
+    let namespace = meta::namespace(experiment);
+    let names = trireme_chaos::chosen_pods(experiment);
     let chosen: Vec<_> = names
         .iter()
         .filter_map(|name| stored::get(replica, POD, namespace, name))
@@ -111,11 +110,9 @@ fn plan(replica: &Replica, experiment: &Value) -> Result<(Plan, Duration), Strin
 }
 
 async fn execute(executor: &Executor, kind: &Kind, experiment: &Value, writes: Vec<Write>) {
-    let (client, namespace, name) = (
-        &executor.client,
-        meta::namespace(experiment),
-        meta::name(experiment),
-    );
+    let client = &executor.client;
+    let namespace = meta::namespace(experiment);
+    let name = meta::name(experiment);
     let record = |warning, reason: &str, message| {
         let regarding = json!({
             "apiVersion": kind.api_version(), "kind": kind.kind(),

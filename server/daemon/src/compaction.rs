@@ -24,7 +24,8 @@ const STEP_REVISIONS: u64 = COMPACT_REVISIONS / 2;
 /// Runs until cancelled. Only the leader compacts, but every server periodically samples the current revision, so that
 /// a new leader already knows which revisions are old.
 pub async fn run(replica: Arc<Replica>, history: Duration, shutdown: CancellationToken) {
-    let (mut samples, interval) = (VecDeque::new(), history / SAMPLES);
+    let mut samples = VecDeque::new();
+    let interval = history / SAMPLES;
     let compacting = async {
         loop {
             samples.push_back(replica.revision());
@@ -61,7 +62,8 @@ async fn in_steps<F: Future<Output = bool>>(
     mut step: impl FnMut(Revision) -> F,
 ) {
     let total = revisions.end.saturating_sub(revisions.start);
-    let (start, mut done) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut done = 0;
     while done < total {
         sleep_until(start + period.mul_f64(done as f64 / total as f64)).await;
         let due = start.elapsed().div_duration_f64(period).min(1.0) * total as f64;
@@ -84,7 +86,8 @@ mod tests {
 
     /// Returns the time and revision of each step, if each takes `latency`.
     async fn steps(revisions: Range<Revision>, latency: Duration) -> Vec<(Duration, Revision)> {
-        let (start, mut steps) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut steps = Vec::new();
         in_steps(revisions, PERIOD, |revision| {
             steps.push((start.elapsed(), revision));
             async move {
@@ -148,11 +151,9 @@ mod tests {
         });
         let writes = (0..3 * STEP_REVISIONS).map(|_| replica.propose(put.clone()));
         try_join_all(writes).await.unwrap();
-        let (start, before, stop) = (
-            Instant::now(),
-            replica.compacted(),
-            CancellationToken::new(),
-        );
+        let start = Instant::now();
+        let before = replica.compacted();
+        let stop = CancellationToken::new();
         let task = tokio::spawn(run(replica.clone(), HISTORY, stop.clone()));
         while replica.compacted() < replica.revision() {
             sleep(HISTORY / 100).await;

@@ -67,7 +67,8 @@ pub async fn run(
 ) {
     // This controller writes only objects of built-in kinds, so it does not need the kinds that CRDs define.
     let kinds = Kinds::built_in();
-    let (mut settled, mut debounce) = (false, DEBOUNCE_INTERVAL);
+    let mut settled = false;
+    let mut debounce = DEBOUNCE_INTERVAL;
     let mut recorded = BTreeSet::new();
     let mut repeat_at = Instant::now() + WARNING_INTERVAL;
     loop {
@@ -87,7 +88,8 @@ pub async fn run(
             continue;
         }
         changes.mark_unchanged();
-        let (now, start) = (jiff::Timestamp::now(), Instant::now());
+        let now = jiff::Timestamp::now();
+        let start = Instant::now();
         let analysis = read_off_runtime(&source, move |mesh| (plan(mesh, now), warnings(mesh)));
         let Some((plan, warnings)) = analysis.await else {
             continue;

@@ -137,7 +137,8 @@ impl ControlLoop {
         self.inherited = standby::all_keys(&self.view);
         let mut served = api.subscribe_kinds();
         served.mark_changed();
-        let (mut wake, mut last_iteration) = (Instant::now(), None);
+        let mut wake = Instant::now();
+        let mut last_iteration = None;
         loop {
             tokio::select! {
                 biased;
@@ -245,7 +246,8 @@ impl ControlLoop {
     /// true if there are any.
     fn enqueue(&mut self, kind: &Kind, transition: &Transition) -> bool {
         let mut is_affected = false;
-        let (before, after) = (transition.before.as_ref(), transition.after.as_ref());
+        let before = transition.before.as_ref();
+        let after = transition.after.as_ref();
         if kind == kinds::POD {
             self.pending_pods.observe(transition);
         }
@@ -287,7 +289,8 @@ impl ControlLoop {
 
     /// Reconciles items and starts their plans. Returns the time at which the loop must run even if no event arrives.
     fn reconcile_ready_items(&mut self, ca: &CertificateAuthority) -> Instant {
-        let (start, (scheduler, _)) = (Instant::now(), self.scheduler_item());
+        let start = Instant::now();
+        let (scheduler, _) = self.scheduler_item();
         while start.elapsed() < RECONCILE_SLICE {
             let paused_until =
                 Some(self.scheduler_paused_until).filter(|until| *until > Instant::now());
@@ -328,7 +331,8 @@ impl ControlLoop {
     }
 
     fn spawn(&mut self, item: Option<WorkItem>, plan: Plan) {
-        let (executor, kinds) = (self.executor.clone(), self.view.kinds().clone());
+        let executor = self.executor.clone();
+        let kinds = self.view.kinds().clone();
         let plans = match &item {
             Some((controller, _)) => self.queue.running_plans(*controller),
             None => self.running_binding_plans,

@@ -31,10 +31,8 @@ fn is_ipv6_first(ranges: &str) -> bool {
 impl ClusterCidrs {
     pub fn read(cluster_cidr: Option<&str>, service_cidr: Option<&str>) -> Result<ClusterCidrs> {
         let is_explicit = cluster_cidr.or(service_cidr).is_some();
-        let (pods, services) = (
-            cluster_cidr.unwrap_or(DEFAULT_POD_CIDR),
-            service_cidr.unwrap_or(DEFAULT_SERVICE_CIDR),
-        );
+        let pods = cluster_cidr.unwrap_or(DEFAULT_POD_CIDR);
+        let services = service_cidr.unwrap_or(DEFAULT_SERVICE_CIDR);
         let ipv6_first = is_ipv6_first(pods);
         if ipv6_first != is_ipv6_first(services) {
             bail!(
@@ -45,7 +43,8 @@ impl ClusterCidrs {
             Some((first, second)) => (first.trim().to_owned(), Some(second.trim().to_owned())),
             None => (text.trim().to_owned(), None),
         };
-        let ((pods, second_pods), (services, second_services)) = (split(pods), split(services));
+        let (pods, second_pods) = split(pods);
+        let (services, second_services) = split(services);
         if second_pods.is_some() != second_services.is_some() {
             bail!("dual-stack requires a second CIDR in both --cluster-cidr and --service-cidr");
         }
@@ -64,7 +63,8 @@ impl ClusterCidrs {
             });
         }
         let ipv6 = read_ipv6(&pods, &services)?;
-        let (mut pods, mut services) = (ipv6.pods.to_string(), ipv6.services.to_string());
+        let mut pods = ipv6.pods.to_string();
+        let mut services = ipv6.services.to_string();
         if let Some((second_pods, second_services)) = second {
             pods += &format!(",{}", read_ipv4(&second_pods)?);
             services += &format!(",{}", read_ipv4(&second_services)?);
@@ -80,7 +80,8 @@ impl ClusterCidrs {
     /// Checks `--cluster-cidr` and `--service-cidr` against the existing cluster's CIDRs in `identity`. The flags must
     /// not change the primary IP family. If the primary family is IPv6, they must not change any CIDR.
     pub fn check_against(&self, identity: &Identity) -> Result<()> {
-        let (pods, services) = (&identity.cluster_cidr, &identity.service_cidr);
+        let pods = &identity.cluster_cidr;
+        let services = &identity.service_cidr;
         let is_same = (pods, services) == (&self.pods, &self.services);
         if !self.is_explicit || is_same || !(is_ipv6_first(pods) || is_ipv6_first(&self.pods)) {
             return Ok(());
@@ -244,10 +245,8 @@ mod tests {
         let alone = read("FD42:0::/56", "fd43::/112").unwrap();
         let first = read("fd42::/56, 10.42.0.0/16", "fd43::/112,10.43.0.0/16").unwrap();
         let second = read("10.42.0.0/16,fd42::/56", "10.43.0.0/16,fd43::/112").unwrap();
-        let (ipv4, unsaid) = (
-            read(DEFAULT_POD_CIDR, DEFAULT_SERVICE_CIDR).unwrap(),
-            ClusterCidrs::read(None, None).unwrap(),
-        );
+        let ipv4 = read(DEFAULT_POD_CIDR, DEFAULT_SERVICE_CIDR).unwrap();
+        let unsaid = ClusterCidrs::read(None, None).unwrap();
         assert_eq!(service_cidrs(&bootstrapped(&alone)), "fd43::/112");
         assert_eq!(
             service_cidrs(&bootstrapped(&first)),

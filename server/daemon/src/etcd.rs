@@ -59,11 +59,9 @@ pub fn start(
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let workers =
         std::thread::available_parallelism().map_or(1, |it| it.get().div_ceil(2).min(MAX_THREADS));
-    let (server, acceptor, mut threads) = (
-        Server::new(replica, config, stop.clone()),
-        TlsAcceptor::from(Arc::new(tls)),
-        Vec::new(),
-    );
+    let server = Server::new(replica, config, stop.clone());
+    let acceptor = TlsAcceptor::from(Arc::new(tls));
+    let mut threads = Vec::new();
     for number in 0..workers {
         let runtime = Builder::new_current_thread()
             .thread_name("etcd")
@@ -74,7 +72,9 @@ pub fn start(
             let _context = runtime.enter();
             TcpListener::from_std(listener.try_clone()?)?
         };
-        let (server, acceptor, stop) = (server.clone(), acceptor.clone(), stop.clone());
+        let server = server.clone();
+        let acceptor = acceptor.clone();
+        let stop = stop.clone();
         threads.push(
             std::thread::Builder::new()
                 .name("etcd".into())

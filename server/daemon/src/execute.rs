@@ -137,7 +137,8 @@ impl Executor {
                 return Err(failure);
             }
         }
-        let (started_at, unbound) = (jiff::Timestamp::now(), binding_of(&action));
+        let started_at = jiff::Timestamp::now();
+        let unbound = binding_of(&action);
         match action::perform(self, kinds, controller, action).await {
             Ok(written) => {
                 tracing::debug!(controller, reason, "executed a controller action");

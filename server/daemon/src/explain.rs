@@ -33,7 +33,8 @@ pub async fn explain(
 /// Returns the workload that sends the request whose route is to be explained. If the query names a pod, this is that
 /// pod. If it names a Deployment, this is one of the Deployment's pods, preferably a running one.
 fn workload(mesh: &Mesh, query: &ExplainRouteRequest) -> Result<Workload, Status> {
-    let (namespace, name) = (&query.from_namespace, &query.from_name);
+    let namespace = &query.from_namespace;
+    let name = &query.from_name;
     let pods = &mesh.view().pods;
     let key = match query.from_kind.to_ascii_lowercase().as_str() {
         "pod" | "pods" | "po" => Some(ObjectKey::new(namespace.clone(), name.clone())),

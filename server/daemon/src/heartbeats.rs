@@ -89,7 +89,8 @@ impl HeartbeatService {
         if !is_leader || self.replica.has_lost_quorum() {
             return None;
         }
-        let (mut state, now) = (self.state(), trireme_client::now());
+        let mut state = self.state();
+        let now = trireme_client::now();
         state
             .received
             .extend(nodes.iter().map(|node| (node.clone(), now)));
@@ -166,7 +167,8 @@ impl Heartbeats for HeartbeatEndpoint {
             .and_then(Identity::node);
         let node =
             node.ok_or_else(|| Status::permission_denied("only nodes may send heartbeats"))?;
-        let (service, node) = (self.service.clone(), node.to_owned());
+        let service = self.service.clone();
+        let node = node.to_owned();
         let replies = request
             .into_inner()
             .take(MAX_HEARTBEATS_PER_STREAM)

@@ -240,7 +240,8 @@ mod tests {
 
     async fn put(replica: &Replica, kind: &Kind, name: &str) {
         let object = json!({"metadata": {"name": name, "namespace": "a", "uid": name}});
-        let (key, value) = (kind.key("a", name).into(), object.to_string().into());
+        let key = kind.key("a", name).into();
+        let value = object.to_string().into();
         write(replica, Operation::Put { key, value }).await;
     }
 
@@ -322,7 +323,8 @@ mod tests {
                 put(&replica, CONFIG_MAP, name).await;
             }
             informer.catch_up();
-            let (view, mut delivered) = (View::new(jiff::Timestamp::UNIX_EPOCH), 0);
+            let view = View::new(jiff::Timestamp::UNIX_EPOCH);
+            let mut delivered = 0;
             while informer.synced_revision().is_none() {
                 delivered += changes(&view, informer.next().await).count();
             }

@@ -39,7 +39,8 @@ pub(crate) fn with_endpoint(
             },
         ));
     }
-    let (mut clusters, mut contexts) = (Vec::new(), Vec::new());
+    let mut clusters = Vec::new();
+    let mut contexts = Vec::new();
     for (name, address) in servers {
         let cluster = json!({"server": format!("https://{address}"), "certificate-authority-data": STANDARD.encode(ca_pem)});
         clusters.push(json!({"name": name, "cluster": cluster}));

@@ -128,7 +128,8 @@ async fn run_leader_tasks(
     standby: Standby,
     stop: CancellationToken,
 ) {
-    let (identity, ca) = (inputs.identity, (inputs.ca)());
+    let identity = inputs.identity;
+    let ca = (inputs.ca)();
     let local = format!(
         "127.0.0.1:{}",
         port_of(&identity.api_address).unwrap_or(6443)

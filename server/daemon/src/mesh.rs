@@ -257,7 +257,8 @@ pub fn identify(api: &Arc<Api>) -> IdentifyFn {
     // the returned function.
     let api = Arc::downgrade(api);
     Box::new(move |extensions: &Extensions| {
-        let (api, identity) = (api.clone(), extensions.get::<Identity>()?.clone());
+        let api = api.clone();
+        let identity = extensions.get::<Identity>()?.clone();
         let account = identity.service_account().filter(|_| !identity.is_master());
         let account = account.map(|(_, name)| name.to_owned());
         Some(Principal {

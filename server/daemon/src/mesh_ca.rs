@@ -36,7 +36,8 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// until shutdown.
 pub(crate) async fn run(client: Client, replica: Arc<Replica>, shutdown: CancellationToken) {
     let reconciling = async {
-        let (mut last_error, mut is_initialized) = (String::new(), false);
+        let mut last_error = String::new();
+        let mut is_initialized = false;
         loop {
             if replica.cluster_version() >= MIN_CLUSTER_VERSION {
                 let done = match is_initialized {

@@ -24,7 +24,8 @@ impl NodeOptions {
                 .flat_map(str::parse::<IpRange>)
                 .find(|it| !it.is_ipv6())
         };
-        let (pods, mask) = (ipv4(cluster_cidr), self.cidr_mask_size);
+        let pods = ipv4(cluster_cidr);
+        let mask = self.cidr_mask_size;
         let mut used: Vec<IpRange> = pods.into_iter().chain(ipv4(service_cidr)).collect();
         for cidr in &self.additional_cidrs {
             ensure!(

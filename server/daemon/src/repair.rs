@@ -132,7 +132,8 @@ fn known_members(directory: &Directory) -> BTreeMap<u64, Member> {
 
 fn save_members(directory: &Directory, members: &BTreeMap<u64, Member>) -> Result<()> {
     let saved = members.iter().map(|(id, member)| {
-        let (name, peer_address) = (member.name.clone(), member.peer_address.clone());
+        let name = member.name.clone();
+        let peer_address = member.peer_address.clone();
         (*id, SavedMember { name, peer_address })
     });
     let text = serde_json::to_string_pretty(&saved.collect::<BTreeMap<_, _>>())?;
@@ -238,7 +239,8 @@ async fn confirm_quorum(
         );
         known = query_members(identity, &transport.api_tls).await?;
     }
-    let (dial, timing) = (transport.dial.clone(), transport.timing.clone());
+    let dial = transport.dial.clone();
+    let timing = transport.timing.clone();
     let confirmed = wait_for_intact_quorum(identity.name.clone(), known, dial, timing).await;
     confirmed.map_err(|reason| unrepairable(cause, reason))
 }

@@ -334,7 +334,8 @@ pub async fn run(
             .endpoint
             .report_health(replica.clone(), identity.clone()),
     ));
-    let (started, stopped) = (replica.clone(), stop.clone());
+    let started = replica.clone();
+    let stopped = stop.clone();
     tokio::spawn(async move {
         if wait_for_bootstrap(&started, &stopped).await.is_ok() {
             ready.notify_one();

@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn keeps_one_hour_of_a_limited_number_of_workloads() {
-        let (mut history, mut step) = (History::default(), Step::default());
+        let mut history = History::default();
+        let mut step = Step::default();
         step.sent.requests = 1;
         let workload = |index: usize| Party {
             namespace: index.to_string(),

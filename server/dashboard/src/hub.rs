@@ -218,7 +218,8 @@ pub(crate) mod tests {
     #[tokio::test(start_paused = true)]
     async fn proxies_report_only_while_their_namespace_is_queried() {
         let hub = Hub::default();
-        let (web, other) = (member("shop", "web"), member("bank", "web"));
+        let web = member("shop", "web");
+        let other = member("bank", "web");
         let mut changes = hub.subscription_changes.subscribe();
         assert_eq!(hub.subscription(&web), ReportSubscription::default());
         let tap = Tap {

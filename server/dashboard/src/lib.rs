@@ -87,7 +87,8 @@ impl Dashboard {
             file,
             query::QUERY_PREFIX,
             Box::new(move |user, uri| {
-                let (dashboard, api) = (self.clone(), api.clone());
+                let dashboard = self.clone();
+                let api = api.clone();
                 Box::pin(async move { query::handle(&dashboard, &api, &user, &uri).await })
             }),
         )

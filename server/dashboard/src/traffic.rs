@@ -232,10 +232,8 @@ mod tests {
         for number in 1..=10 {
             counts.request("200", number == 10, Duration::from_millis(10 * number), 1);
         }
-        let (source, destination) = (
-            member("shop", "web").workload,
-            member("bank", "vault").workload,
-        );
+        let source = member("shop", "web").workload;
+        let destination = member("bank", "vault").workload;
         let way = FlowKey {
             inbound,
             mutual: inbound,

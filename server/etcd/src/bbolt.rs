@@ -40,10 +40,8 @@ pub struct Writer<'a> {
 }
 
 fn page(id: u64, kind: u16, count: usize, content: &[u8]) -> Vec<u8> {
-    let (mut page, pages) = (
-        Vec::new(),
-        (HEADER_BYTES + content.len()).div_ceil(PAGE_BYTES),
-    );
+    let mut page = Vec::new();
+    let pages = (HEADER_BYTES + content.len()).div_ceil(PAGE_BYTES);
     page.put_u64_le(id);
     page.put_u16_le(kind);
     page.put_u16_le(count as u16);
@@ -95,7 +93,8 @@ impl<'a> Writer<'a> {
     }
 
     pub fn finish(mut self) -> Result<Layout> {
-        let (mut buckets, root) = (std::mem::take(&mut self.buckets), self.next_page);
+        let mut buckets = std::mem::take(&mut self.buckets);
+        let root = self.next_page;
         buckets.sort();
         self.node(Values::Buckets, &buckets)?;
         Ok(Layout {
@@ -110,8 +109,10 @@ impl<'a> Writer<'a> {
         values: Values,
         pairs: &mut dyn Iterator<Item = Result<Pair>>,
     ) -> Result<Vec<u8>> {
-        let (mut parents, mut node, mut bytes, mut pairs) =
-            (Vec::new(), Vec::new(), HEADER_BYTES, pairs.peekable());
+        let mut parents = Vec::new();
+        let mut node = Vec::new();
+        let mut bytes = HEADER_BYTES;
+        let mut pairs = pairs.peekable();
         while let Some(pair) = pairs.next().transpose()? {
             let size = HEADER_BYTES + pair.0.len() + pair.1.len();
             // bbolt needs at least two elements in each page, including the last.
@@ -134,7 +135,8 @@ impl<'a> Writer<'a> {
 
     /// Writes a page, and returns its element for the parent.
     fn node(&mut self, values: Values, pairs: &[Pair]) -> Result<Pair> {
-        let (mut content, mut data) = (Vec::new(), Vec::new());
+        let mut content = Vec::new();
+        let mut data = Vec::new();
         for (index, (key, value)) in pairs.iter().enumerate() {
             let position = [(pairs.len() - index) * HEADER_BYTES + data.len(), key.len()]
                 .map(|it| (it as u32).to_le_bytes())

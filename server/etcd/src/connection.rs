@@ -118,13 +118,12 @@ impl Server {
             let service =
                 hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| async {
                     let (head, body) = request.into_parts();
-                    let (target, body) = (
-                        head.uri
-                            .into_parts()
-                            .path_and_query
-                            .unwrap_or(PathAndQuery::from_static("/")),
-                        Body::Boxed(Box::pin(body.map_err(|_| BodyError::Cancelled))),
-                    );
+                    let target = head
+                        .uri
+                        .into_parts()
+                        .path_and_query
+                        .unwrap_or(PathAndQuery::from_static("/"));
+                    let body = Body::Boxed(Box::pin(body.map_err(|_| BodyError::Cancelled)));
                     let Response {
                         status,
                         headers,
@@ -255,7 +254,8 @@ impl Server {
         };
         let server = self.clone();
         let lost = stream::once(async move {
-            let (_permit, mut had_leader) = (permit, true);
+            let _permit = permit;
+            let mut had_leader = true;
             if !requires_leader {
                 std::future::pending::<()>().await;
             }

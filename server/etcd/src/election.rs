@@ -127,13 +127,11 @@ impl Session {
                 it
             }
         })?;
-        let (own, expired) = (
-            pb::RangeRequest {
-                key: leader.key.clone(),
-                ..Default::default()
-            },
-            || failure("mutex: session is expired"),
-        );
+        let own = pb::RangeRequest {
+            key: leader.key.clone(),
+            ..Default::default()
+        };
+        let expired = || failure("mutex: session is expired");
         let kv = self.first(own.clone()).await?.1.ok_or_else(expired)?;
         leader.rev = kv.create_revision;
         if !is_new && kv.value != value {

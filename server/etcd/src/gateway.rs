@@ -43,7 +43,9 @@ async fn next_request(
     body: &mut Body,
     buffer: &mut Vec<u8>,
 ) -> Result<Option<Bytes>> {
-    let (is_stream, mut has_ended, mut _memory) = (route.streams_requests(), false, None);
+    let is_stream = route.streams_requests();
+    let mut has_ended = false;
+    let mut _memory = None;
     loop {
         if (is_stream || has_ended)
             && let Some(request) = take_message(route.request, buffer).map_err(invalid)?

@@ -109,10 +109,8 @@ pub fn requests(server: Arc<Server>, body: Body) -> Messages {
 }
 
 fn status(error: Option<Error>) -> HeaderMap {
-    let (mut headers, name) = (
-        HeaderMap::with_capacity(2),
-        HeaderName::from_static("grpc-status"),
-    );
+    let mut headers = HeaderMap::with_capacity(2);
+    let name = HeaderName::from_static("grpc-status");
     let Some(error) = error else {
         headers.insert(name, HeaderValue::from_static("0"));
         return headers;

@@ -86,14 +86,12 @@ impl Server {
                 .collect();
             deadlines.replace(all);
         }
-        let (now, delay) = (
-            Instant::now(),
-            if leadership.is_leader {
-                Duration::ZERO
-            } else {
-                FOLLOWER_DELAY
-            },
-        );
+        let now = Instant::now();
+        let delay = if leadership.is_leader {
+            Duration::ZERO
+        } else {
+            FOLLOWER_DELAY
+        };
         let due = deadlines
             .by_time
             .iter()

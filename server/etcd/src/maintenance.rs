@@ -18,7 +18,8 @@ const MIN_MOVE_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Server {
     pub(crate) fn status(&self) -> Answer {
-        let (raft, state) = (self.replica.status(), self.replica.etcd_state());
+        let raft = self.replica.status();
+        let state = self.replica.etcd_state();
         let alarms = state.alarms.iter().map(|it| {
             format!(
                 "memberID:{} alarm:{} ",
@@ -184,7 +185,8 @@ impl Session {
 
     /// Publishes this server's client URL, and deletes compacted history. Errors are retried at the next check.
     pub async fn maintain(&self) {
-        let (server, mut is_advertised) = (&self.server, false);
+        let server = &self.server;
+        let mut is_advertised = false;
         loop {
             if server.replica.cluster_version() >= CLUSTER_VERSION && server.has_leader() {
                 is_advertised = is_advertised

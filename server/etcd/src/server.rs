@@ -209,7 +209,8 @@ fn is_serializable(request: &Request) -> bool {
 
 impl Session {
     pub async fn execute(&self, request: Request) -> Result<Answer> {
-        let (server, operations) = (self.server.clone(), etcd::validate(&request)?);
+        let server = self.server.clone();
+        let operations = etcd::validate(&request)?;
         let command = |request| pb::Command {
             user: self.user.clone(),
             member: server.replica.id(),

@@ -34,7 +34,8 @@ fn write_buckets(
     keys: &[(i64, Bytes)],
     out: &mut dyn FnMut(&[u8]) -> Result<()>,
 ) -> Result<Layout> {
-    let (mut writer, state) = (Writer::new(out), &store.state);
+    let mut writer = Writer::new(out);
+    let state = &store.state;
     let versions = keys
         .iter()
         .enumerate()
@@ -102,10 +103,8 @@ fn write(store: &Store, send: &dyn Fn(Answer) -> Result<()>) -> Result<()> {
     keys.sort();
     // The head of the file points to its last page, so a first pass only measures.
     let layout = write_buckets(store, &keys, &mut |_| Ok(()))?;
-    let (mut remaining, mut hash) = (
-        layout.pages * bbolt::PAGE_BYTES as u64,
-        digest::Context::new(&digest::SHA256),
-    );
+    let mut remaining = layout.pages * bbolt::PAGE_BYTES as u64;
+    let mut hash = digest::Context::new(&digest::SHA256);
     let send = |remaining_bytes, blob: &[u8]| {
         send(Answer::new(
             store.state.revision,
@@ -133,7 +132,8 @@ impl Session {
         // A cluster without a quorum must still give its data back.
         self.server.barrier().await.ok();
         self.require_root()?;
-        let (server, runtime) = (self.server.clone(), tokio::runtime::Handle::current());
+        let server = self.server.clone();
+        let runtime = tokio::runtime::Handle::current();
         let permit = server
             .limits
             .snapshots

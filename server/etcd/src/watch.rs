@@ -346,7 +346,8 @@ impl Stream {
             .flat_map(|it| &it.events)
             .filter_map(|it| convert(it, &watcher.request, state.compacted))
             .collect();
-        let (through, may_fragment) = (watch.revision(), watcher.request.fragment);
+        let through = watch.revision();
+        let may_fragment = watcher.request.fragment;
         watcher.is_idle &= events.is_empty();
         if std::mem::take(&mut watcher.owes_progress) && through as i64 <= state.revision
             || !events.is_empty()
@@ -365,12 +366,12 @@ impl Stream {
         all: Vec<pb::Event>,
         may_fragment: bool,
     ) -> Result<()> {
-        let (mut events, mut bytes, mut last) = (Vec::with_capacity(all.len()), 0, 0);
+        let mut events = Vec::with_capacity(all.len());
+        let mut bytes = 0;
+        let mut last = 0;
         for event in all {
-            let (revision, size) = (
-                event.kv.as_ref().map_or(0, |it| it.mod_revision),
-                event.encoded_len(),
-            );
+            let revision = event.kv.as_ref().map_or(0, |it| it.mod_revision);
+            let size = event.encoded_len();
             let fragment = revision == last;
             let is_full = if fragment {
                 may_fragment && bytes + size >= MAX_MESSAGE_BYTES

@@ -83,7 +83,8 @@ fn into_entries(mut writes: Vec<Write>) -> Vec<Vec<Write>> {
     // A client's next write, such as the removal of a lock key, must not overtake the one that it has cancelled.
     writes.retain(|it| !it.responder.is_closed());
     writes.sort_by_key(|it| it.needs_space);
-    let (mut entries, mut slots) = (Vec::<Vec<Write>>::new(), 0);
+    let mut entries = Vec::<Vec<Write>>::new();
+    let mut slots = 0;
     for write in writes {
         slots += write.slots.num_permits();
         match entries.last_mut() {
@@ -163,7 +164,8 @@ mod tests {
 
     #[tokio::test]
     async fn writes_fail_immediately_at_shutdown() {
-        let (queue, slots) = (WriteQueue::new(), Arc::new(Semaphore::new(1)));
+        let queue = WriteQueue::new();
+        let slots = Arc::new(Semaphore::new(1));
         let submit = || {
             queue
                 .submit(

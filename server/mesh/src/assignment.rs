@@ -193,7 +193,8 @@ fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: C
     if client.locality.is_unknown() {
         return 0;
     }
-    let (client_locality, endpoint_locality) = (client.locality, &endpoint.locality);
+    let client_locality = client.locality;
+    let endpoint_locality = &endpoint.locality;
     if client_locality.region == endpoint_locality.region {
         return match (
             client_locality.zone == endpoint_locality.zone,

@@ -206,7 +206,8 @@ pub fn policies<'a>(
 
 /// Translates the rules of an AuthorizationPolicy into Envoy RBAC policies.
 pub fn rbac_policies(view: &View, policy: &AuthorizationPolicy, http: bool) -> Policies {
-    let (namespace, name) = (policy.namespace(), policy.name());
+    let namespace = policy.namespace();
+    let name = policy.name();
     let builder = PolicyBuilder {
         domain: &view.mesh.trust_domain,
         namespace,

@@ -415,7 +415,8 @@ fn chains_of(
     server: &Server,
     owners: &GatewayOwners,
 ) -> Vec<(Receiver, Chain)> {
-    let (bind, port) = (server.bind.as_str(), server.port);
+    let bind = server.bind.as_str();
+    let port = server.port;
     let receiver = match server.gateway.as_str() {
         ingress::NAME => Receiver::Ingresses,
         _ => Receiver::Gateway(server.source.key.namespace.clone()),

@@ -50,10 +50,8 @@ pub fn is_workload_scoped(object: &Telemetry) -> bool {
 /// namespace-wide, and workload-specific. If several exist at one level, only the oldest is used.
 fn levels<'a>(view: &'a View, workload: &Workload) -> Vec<&'a TelemetrySpec> {
     let all = view.targeting(&view.telemetries, workload);
-    let (root, namespace) = (
-        view.mesh.root_namespace.as_str(),
-        workload.namespace.as_str(),
-    );
+    let root = view.mesh.root_namespace.as_str();
+    let namespace = workload.namespace.as_str();
     let found = [(root, false), (namespace, false), (namespace, true)]
         .into_iter()
         .filter_map(|level| {

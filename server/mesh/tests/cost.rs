@@ -86,14 +86,16 @@ fn time_endpoint_change(mesh: &mut Mesh, workloads: &[Workload], round: usize) -
 fn endpoint_change_cost_is_independent_of_service_count() {
     let (mut few, workloads) = build_mesh(100);
     let (mut many, others) = build_mesh(5_000);
-    let (mut small, mut large) = (Vec::new(), Vec::new());
+    let mut small = Vec::new();
+    let mut large = Vec::new();
     for round in 1..=ROUNDS {
         small.push(time_endpoint_change(&mut few, &workloads, round));
         large.push(time_endpoint_change(&mut many, &others, round));
     }
     small.sort();
     large.sort();
-    let (small, large) = (small[ROUNDS / 2], large[ROUNDS / 2]);
+    let small = small[ROUNDS / 2];
+    let large = large[ROUNDS / 2];
     let ratio = large.as_secs_f64() / small.as_secs_f64();
     println!(
         "endpoint change for 100 proxies: {small:?} with 100 services, {large:?} with 5,000 (ratio {ratio:.2})"
@@ -141,14 +143,16 @@ fn time_route_change(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> D
 fn route_change_is_generated_once_per_scope() {
     const FEWER_ROUNDS: usize = 15;
     let (mut mesh, workloads) = build_mesh(1_000);
-    let (mut one, mut hundred) = (Vec::new(), Vec::new());
+    let mut one = Vec::new();
+    let mut hundred = Vec::new();
     for round in 1..=FEWER_ROUNDS {
         one.push(time_route_change(&mut mesh, &workloads[..1], 2 * round));
         hundred.push(time_route_change(&mut mesh, &workloads, 2 * round + 1));
     }
     one.sort();
     hundred.sort();
-    let (one, hundred) = (one[FEWER_ROUNDS / 2], hundred[FEWER_ROUNDS / 2]);
+    let one = one[FEWER_ROUNDS / 2];
+    let hundred = hundred[FEWER_ROUNDS / 2];
     let ratio = hundred.as_secs_f64() / one.as_secs_f64();
     println!(
         "route change with 1,000 services: {one:?} for one proxy, {hundred:?} for 100 (ratio {ratio:.2})"

@@ -20,8 +20,10 @@ use trireme_proxy_xds::{pack, unpack};
 /// Builds a static Envoy bootstrap from the xDS resources that are generated for `client`. Route configurations are
 /// inlined in their listeners, and endpoints are inlined in their clusters.
 fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
-    let (mut listeners, mut clusters, mut routes, mut loads) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut listeners = Vec::new();
+    let mut clusters = Vec::new();
+    let mut routes = Vec::new();
+    let mut loads = Vec::new();
     for (kind, resource) in all_resources(mesh, client) {
         match kind {
             Kind::Listener => {

@@ -161,7 +161,9 @@ fn object() -> impl Strategy<Value = Value> {
         0..101u32,
     );
     base.prop_map(|(kind, name, namespace, age, variant, to, share)| {
-        let (name, namespace, to) = (NAMES[name], NAMESPACES[namespace], NAMES[to]);
+        let name = NAMES[name];
+        let namespace = NAMESPACES[namespace];
+        let to = NAMES[to];
         match kind {
             0 | 1 => service(name, namespace, age, variant),
             2 => pod(name, namespace, VERSIONS[variant as usize % 2], variant),
@@ -231,7 +233,9 @@ fn referenced_clusters(routes: &route::RouteConfiguration) -> Vec<String> {
 /// the case if the test's `objects` do not define the cluster's service, port or subset.
 fn may_be_unresolved(objects: &BTreeMap<(String, String, String), Value>, cluster: &str) -> bool {
     let parts: Vec<&str> = cluster.split('|').collect();
-    let (port, subset, host) = (parts[1], parts[2], parts[3]);
+    let port = parts[1];
+    let subset = parts[2];
+    let host = parts[3];
     let Some((name, rest)) = host.split_once('.') else {
         return true;
     };

@@ -47,7 +47,9 @@ fn replaced_bytes(
     operations: &[Operation],
     current_bytes: impl Fn(&[u8]) -> Option<usize>,
 ) -> Option<u64> {
-    let (mut replaced, mut written, mut allowance) = (0, 0, 0);
+    let mut replaced = 0;
+    let mut written = 0;
+    let mut allowance = 0;
     for operation in operations {
         let (key, value) = match operation {
             Operation::Get { .. } => continue,

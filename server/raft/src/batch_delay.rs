@@ -38,7 +38,8 @@ pub struct Batcher<T> {
 impl<T> Batcher<T> {
     pub fn new() -> (mpsc::Sender<T>, Self) {
         let (sender, queue) = mpsc::channel(MAX_QUEUED);
-        let (concurrency, last_batch_at) = (0, Instant::now());
+        let concurrency = 0;
+        let last_batch_at = Instant::now();
         (
             sender,
             Batcher {

@@ -105,7 +105,8 @@ impl Core {
         let interval = Duration::from_millis(self.timing.compare_ms);
         let mut leadership = self.leadership.clone();
         let comparing = async {
-            let (mut space, mut start) = (KeySpace::Cluster, Bytes::new());
+            let mut space = KeySpace::Cluster;
+            let mut start = Bytes::new();
             let mut idle_rounds: u32 = 0;
             let mut participants = Participants::default();
             loop {

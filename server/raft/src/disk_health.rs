@@ -99,8 +99,10 @@ impl Core {
 
     /// Checks the disk and updates the disk and network measurements periodically. Runs until the replica stops.
     pub async fn monitor_disk_latency(self: Arc<Self>) {
-        let (mut alarm_since, mut transfer_since) = (None, None);
-        let (mut next_transfer, mut next_probe) = (Instant::now(), Instant::now());
+        let mut alarm_since = None;
+        let mut transfer_since = None;
+        let mut next_transfer = Instant::now();
+        let mut next_probe = Instant::now();
         loop {
             let applied_before = self.applied.progress().index;
             tokio::select! {
@@ -114,7 +116,8 @@ impl Core {
                 measurements.round_trips = self.links.round_trips.current();
             }
             let now = Instant::now();
-            let (median, pending) = (self.log.syncs.median(), self.log.syncs.oldest_pending());
+            let median = self.log.syncs.median();
+            let pending = self.log.syncs.oldest_pending();
             self.update_stall_alarm();
             let is_slow = ALARM_SLOW.is_exceeded(median, &mut alarm_since);
             self.alarms.set(Alarm::DiskSlow, is_slow);
@@ -149,7 +152,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_uninterrupted_slowness_exceeds_a_threshold() {
-        let (slow, fast) = (Duration::from_secs(1), Duration::from_millis(5));
+        let slow = Duration::from_secs(1);
+        let fast = Duration::from_millis(5);
         let mut since = None;
         for latency in [slow, slow, fast, slow, slow] {
             assert!(!ALARM_SLOW.is_exceeded(latency, &mut since));

@@ -115,7 +115,8 @@ impl LeaderStream {
 
     /// Records a message with the sender's vote, and with the RTT that the sender has measured to this server.
     pub fn record(&mut self, vote: &Vote, round_trip_us: u32) {
-        let (from, term) = (vote.leader_id.voted_for, vote.leader_id.term);
+        let from = vote.leader_id.voted_for;
+        let term = vote.leader_id.term;
         self.core.contact.record();
         self.term = term;
         self.messages += 1;

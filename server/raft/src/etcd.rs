@@ -152,7 +152,8 @@ impl Replica {
             ..
         } = &*self.core.etcd;
         let mut pending = locked(pending);
-        let (meta, queue) = (etcd::meta(&pending.0), pending.1.replace(Queue::default()));
+        let meta = etcd::meta(&pending.0);
+        let queue = pending.1.replace(Queue::default());
         drop(pending);
         match queue {
             Some(queue) if !queue.has_gap => {

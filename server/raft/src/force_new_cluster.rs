@@ -52,7 +52,8 @@ pub fn restore_store(
         let message = format!("{} already contains a Raft store", directory.display());
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     }
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for pair in state {
         let (key, value) = pair?;
         bytes += key.len() + value.len();

@@ -76,7 +76,8 @@ fn membership() -> Membership {
 }
 
 fn command() -> Command {
-    let (key, value) = (Bytes::from("/a"), Bytes::from("one"));
+    let key = Bytes::from("/a");
+    let value = Bytes::from("one");
     Command::Txn(Txn {
         compare: vec![
             Compare::ModRevision {
@@ -366,7 +367,8 @@ fn assert_recorded(samples: Vec<Sample>, recording: &str) {
     let recorded: BTreeMap<&str, &str> = lines.map(|line| line.split_once(": ").unwrap()).collect();
     assert_eq!(samples.len(), recorded.len());
     for sample in samples {
-        let (name, expected) = (sample.name, recorded[sample.name]);
+        let name = sample.name;
+        let expected = recorded[sample.name];
         assert_eq!(hex(&sample.bytes), expected, "{name}");
         let reencoded = (sample.reencode)(&bytes(expected)).unwrap();
         assert_eq!(hex(&reencoded), expected, "{name}");

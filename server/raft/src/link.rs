@@ -329,7 +329,8 @@ impl Link {
 
     /// Dials the peer, with a timeout, and publishes the result.
     async fn connect(self: Arc<Self>, result_sender: watch::Sender<DialResult>) {
-        let (start, limit) = (Instant::now(), self.dial_timeout());
+        let start = Instant::now();
+        let limit = self.dial_timeout();
         let member = self.state().member.clone();
         let result = tokio::time::timeout(limit, self.handshake(&member)).await;
         let has_timed_out = result.is_err();

@@ -371,7 +371,8 @@ impl RaftLogStorage<Types> for LogStore {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let mut batch = Vec::with_capacity(entries.len());
         for entry in &entries {
-            let (key, value) = (key(entry.log_id.index), encode(entry));
+            let key = key(entry.log_id.index);
+            let value = encode(entry);
             batch.push(Write::Put {
                 column: Column::Log,
                 key,
@@ -391,7 +392,8 @@ impl RaftLogStorage<Types> for LogStore {
                 self.log_grown.notify_one();
             }
         }
-        let (shared, written) = (self.shared.clone(), self.written.clone());
+        let shared = self.shared.clone();
+        let written = self.written.clone();
         let done = move |result: io::Result<()>| {
             {
                 let mut shared = locked(&shared);

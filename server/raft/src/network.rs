@@ -279,7 +279,8 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
         // A pre-vote is the only RTT sample that is available before a leader exists.
-        let (sent, is_connected) = (Instant::now(), self.link.is_connected());
+        let sent = Instant::now();
+        let is_connected = self.link.is_connected();
         let response = self.vote_message(VoteMessage::PreVote(rpc)).await?;
         if is_connected {
             self.link.record_round_trip(sent.elapsed());
@@ -386,13 +387,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn commit_updates_stop_waiting_after_a_timeout() {
-        let (mut piggyback, start) = (
-            Piggyback {
-                is_expected: true,
-                backoff: 0,
-            },
-            Instant::now(),
-        );
+        let mut piggyback = Piggyback {
+            is_expected: true,
+            backoff: 0,
+        };
+        let start = Instant::now();
         for _ in 0..=PIGGYBACK_BACKOFF {
             assert!(piggyback.wait(std::future::pending::<()>()).await.is_none());
         }

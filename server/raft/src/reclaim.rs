@@ -84,7 +84,8 @@ impl Core {
             swept_bytes: 0,
             free_bytes: u64::MAX,
         };
-        let (mut busy_at, mut appended_at_window_start) = (Instant::now(), 0);
+        let mut busy_at = Instant::now();
+        let mut appended_at_window_start = 0;
         let mut window_start = Instant::now();
         let mut short_at: Option<Instant> = None;
         let mut tuning = Tuning::Normal;
@@ -246,7 +247,8 @@ impl Core {
             Column::Log => MIN_RECLAIM_BYTES,
             Column::Meta | Column::State => CRITICAL_BYTES,
         };
-        let (mut released_at, mut free_when_released) = (Instant::now(), self.space.measure());
+        let mut released_at = Instant::now();
+        let mut free_when_released = self.space.measure();
         let mut next = Some(Bytes::new());
         while let Some(start) = next.filter(|_| self.space.measure() >= required_bytes) {
             next =

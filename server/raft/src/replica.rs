@@ -209,7 +209,8 @@ impl Replica {
                 log.clone(),
                 timing.release.max_cluster_version(),
             )?;
-            let (applied, etcd) = (machine.applied(), machine.etcd.clone());
+            let applied = machine.applied();
+            let etcd = machine.etcd.clone();
             let links = Arc::new(Links::new(dial, timing.clone()));
             let retention = machine.retention();
             let snapshots = SnapshotSource {
@@ -435,7 +436,8 @@ impl Replica {
         end: &[u8],
         revision: Revision,
     ) -> Result<Vec<Arc<trireme_state::Event>>, crate::WatchError> {
-        let (core, encryption) = (&self.core, self.encryption.get().map(Arc::as_ref));
+        let core = &self.core;
+        let encryption = self.encryption.get().map(Arc::as_ref);
         crate::watch::events_at(
             &core.applied,
             &*core.engine,

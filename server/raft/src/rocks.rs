@@ -516,7 +516,8 @@ impl Engine for RocksEngine {
     }
 
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
-        let (store, thread) = (self.inner.directory.clone(), &self.inner.snapshot_io);
+        let store = self.inner.directory.clone();
+        let thread = &self.inner.snapshot_io;
         Ok(Box::new(CheckpointReceiver::new(store, thread)))
     }
 

@@ -169,7 +169,8 @@ impl Raft for RaftService {
             };
             std::future::ready(accepted)
         });
-        let (space, syncs) = (self.core.space.clone(), self.core.log.syncs.clone());
+        let space = self.core.space.clone();
+        let syncs = self.core.log.syncs.clone();
         let responses = self.core.raft.stream_append(requests).map(move |response| {
             let response = payload(&response.map_err(internal)?);
             Ok(Payload {
@@ -373,7 +374,9 @@ pub fn serve_listener(
                 tracing::debug!(%error, "failed to set TCP_NODELAY on a peer connection");
                 continue;
             }
-            let (service, acceptor, stop) = (service.clone(), acceptor.clone(), stop.clone());
+            let service = service.clone();
+            let acceptor = acceptor.clone();
+            let stop = stop.clone();
             connections.spawn(async move {
                 let Some(acceptor) = acceptor else {
                     return serve_connection(service, stream, stop).await;

@@ -58,7 +58,8 @@ impl Core {
         let (term, membership) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let (term, applied) = (metrics.current_term, metrics.last_applied?);
+            let term = metrics.current_term;
+            let applied = metrics.last_applied?;
             // The leader must have applied the entries of earlier terms, and its membership.
             let is_established = metrics.state.is_leader()
                 && applied.leader_id.term == term

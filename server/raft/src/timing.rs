@@ -142,7 +142,8 @@ impl Timing {
             true => LATENCIES_PER_ELECTION_TIMEOUT * latency,
             false => Duration::ZERO,
         };
-        let (min, max) = (min.max(needed), max.max(needed * 5 / 3));
+        let min = min.max(needed);
+        let max = max.max(needed * 5 / 3);
         min + max.saturating_sub(min).mul_f64(jitter)
     }
 

@@ -203,7 +203,8 @@ impl Watch {
                 through,
             } => {
                 self.after = self.after.max(through);
-                let (start, end) = (&self.watcher.start, &self.watcher.end);
+                let start = &self.watcher.start;
+                let end = &self.watcher.end;
                 let encryption = self.encryption.as_deref();
                 self.queue
                     .extend(revision_events.iter().map(|revision_events| {
@@ -223,7 +224,8 @@ impl Watch {
                 })
             }
             BufferPoll::Behind { after } => {
-                let (start, end) = (&self.watcher.start, &self.watcher.end);
+                let start = &self.watcher.start;
+                let end = &self.watcher.end;
                 let page = self.applied.space.read(&*self.engine, |view| {
                     trireme_state::events(view, start, end, after, PAGE_REVISIONS)
                 })?;

@@ -20,7 +20,8 @@ pub struct Watcher {
 impl Watcher {
     /// Returns the watched key, or else the longest prefix that ends with a slash and that all watched keys share.
     fn group(&self) -> Bytes {
-        let (start, end) = (&self.start, &self.end);
+        let start = &self.start;
+        let end = &self.end;
         // A prefix that ends with `/` covers the keys below the same prefix with `0`, the next byte in ASCII.
         let covers = |prefix: &&[u8]| {
             prefix

@@ -233,7 +233,8 @@ async fn deletes_free_space_when_all_disks_are_full() {
     fleet.form_three().await;
     let replica = fleet.at(2);
     let create = |n| replica.propose(put(format!("/big/{n}"), random_bytes(OBJECT_BYTES)));
-    let (mut stored, mut stored_at) = (0, Instant::now());
+    let mut stored = 0;
+    let mut stored_at = Instant::now();
     while stored_at.elapsed() < FULL_PERIOD || stored * OBJECT_BYTES < 64 << 20 {
         assert!(
             stored_at.elapsed() < fleet::TIMEOUT,

@@ -56,11 +56,13 @@ async fn restores_from_a_backup() {
         let put = create(format!("/{number}"), "x".repeat(number * 100));
         fleet.at(1).propose(put).await.unwrap();
     }
-    let (expected, last_revision) = (contents(fleet.at(1)), fleet.at(1).revision());
+    let expected = contents(fleet.at(1));
+    let last_revision = fleet.at(1).revision();
     let copy = state(fleet.at(1));
 
     let scratch = tempfile::tempdir().unwrap();
-    let (owner, member) = (Owner::new(7), Member::default());
+    let owner = Owner::new(7);
+    let member = Member::default();
     force_new_cluster::restore_store(
         scratch.path(),
         &owner,

@@ -40,7 +40,8 @@ async fn follower_that_gets_heartbeats_but_stores_no_entries_is_unready_until_it
     };
     let listener = tokio::net::TcpListener::bind(&fleet.members[&3].peer_address).await;
     fleet.run(config, listener.unwrap()).await;
-    let (intact, stuck) = (fleet.at(1), fleet.at(3));
+    let intact = fleet.at(1);
+    let stuck = fleet.at(3);
     wait_until_healthy(stuck).await;
 
     free_bytes.store(0, Ordering::Relaxed);

@@ -77,7 +77,8 @@ fn is_optional(path: &Path) -> bool {
 /// allowed only if a WAL was truncated, because the tail of a WAL may never have been synced.
 async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
     let intact = contents(store);
-    let (mut rejections, mut prefixes) = (0, 0);
+    let mut rejections = 0;
+    let mut prefixes = 0;
     let original = copy(&intact, store);
     let original = original.path();
     let replica = open(original, id).await.unwrap();
@@ -120,7 +121,8 @@ async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
                         ..Default::default()
                     };
                     if revision >= replica.compacted() {
-                        let (then, now) = (replica.range(&at), opened.range(&at));
+                        let then = replica.range(&at);
+                        let now = opened.range(&at);
                         assert!(then.unwrap().kvs == now.unwrap().kvs, "{case}");
                     }
                     close(opened, damaged.path()).await;

@@ -167,7 +167,8 @@ fn damage_to_synced_records_is_rejected() {
 
 #[test]
 fn a_torn_unsynced_tail_is_discarded() {
-    let (image, later) = (crashed_after(8, 100), crashed_after(9, 100));
+    let image = crashed_after(8, 100);
+    let later = crashed_after(9, 100);
     let wal = &files_with(&image, ".log")[0];
     let record = &later[wal][image[wal].len()..];
     let half = &record[..record.len() / 2];
@@ -424,7 +425,8 @@ fn a_clean_shutdown_during_a_scrub_leaves_an_intact_store() {
     for round in 0..20 {
         let engine = RocksEngine::open(store.path(), &Owner::new(1)).unwrap();
         persist(&engine, Column::State, round, 100_000).unwrap();
-        let (scrubbed, closed) = (mpsc::channel(), mpsc::channel());
+        let scrubbed = mpsc::channel();
+        let closed = mpsc::channel();
         engine.scrub(Box::new(move |result| scrubbed.0.send(result).unwrap()));
         // Close the store at a different point of the scrub in each round.
         std::thread::sleep(Duration::from_micros(300) * round as u32);

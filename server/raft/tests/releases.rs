@@ -148,7 +148,8 @@ const NAMES: [&str; 3] = ["server-1", "server-2", "server-3"];
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     let mut cluster = Cluster::new(FIRST).await;
-    let (first, this) = (timing(Release::First, 0), timing(Release::This, 0));
+    let first = timing(Release::First, 0);
+    let this = timing(Release::This, 0);
     for name in NAMES {
         cluster.start(name, &first).await.unwrap();
     }

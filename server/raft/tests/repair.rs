@@ -263,7 +263,8 @@ async fn repaired_server_replaces_its_old_id_in_one_change() {
     let mut fleet = fleet_with_a_key().await;
     fleet.kill(3).await;
     assert_eq!(intact_quorum(&fleet, 3).await.as_ref(), Ok(&fleet.members));
-    let (id, member) = (new_server_id(), fleet.members[&3].clone());
+    let id = new_server_id();
+    let member = fleet.members[&3].clone();
     fleet.members.insert(id, member.clone());
     fleet.start(id).await;
     fleet.at(2).add_learner(id, member).await.unwrap();

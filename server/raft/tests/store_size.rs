@@ -94,7 +94,8 @@ fn collect_sizes(path: &Path, sizes: &mut BTreeMap<u64, u64>) {
 async fn disk_use_follows_live_data() {
     let mut fleet = Fleet::new(Timing::default());
     fleet.start(1).await;
-    let (replica, path) = (fleet.at(1).clone(), fleet.path(1));
+    let replica = fleet.at(1).clone();
+    let path = fleet.path(1);
     replica.initialize(fleet.members.clone()).await.unwrap();
     let used_mib = || {
         let mut sizes = BTreeMap::new();
@@ -110,7 +111,8 @@ async fn disk_use_follows_live_data() {
     }
     let before = used_mib();
     assert!(before > 150, "{before} MiB");
-    let (kept, revision) = (value(&replica, "/k7").unwrap(), replica.revision());
+    let kept = value(&replica, "/k7").unwrap();
+    let revision = replica.revision();
     assert_eq!(
         replica.compacted(),
         0,

@@ -248,7 +248,8 @@ async fn a_server_rejects_requests_for_its_predecessor_at_the_same_address() {
 
 /// Collects the non-empty batches of a watch until it reaches revision `until`.
 async fn collect(replica: &Arc<Replica>, after: u64, until: u64) -> Vec<WatchBatch> {
-    let (start, end) = (Bytes::from_static(b"/w"), Bytes::from_static(b"/x"));
+    let start = Bytes::from_static(b"/w");
+    let end = Bytes::from_static(b"/x");
     let mut watch = replica.watch(start, end, after).unwrap();
     let mut seen = Vec::new();
     while watch.revision() < until {

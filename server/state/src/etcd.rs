@@ -215,13 +215,11 @@ impl Store<'_> {
     fn alarm(&mut self, request: &pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
         /// Every request reads the list of alarms.
         const MAX_ALARMS: usize = 32;
-        let (alarm, all) = (
-            pb::Alarm {
-                member_id: request.member_id,
-                alarm: request.alarm,
-            },
-            &mut self.state.alarms,
-        );
+        let alarm = pb::Alarm {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        };
+        let all = &mut self.state.alarms;
         let is_any = request.alarm() == pb::alarm::Type::None;
         let alarms = match request.action() {
             pb::AlarmAction::Get => all

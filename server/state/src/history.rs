@@ -54,7 +54,8 @@ pub fn events(
     if after >= meta.revision {
         return Ok(page);
     }
-    let (mut scanned, mut bytes) = (0, 0);
+    let mut scanned = 0;
+    let mut bytes = 0;
     for pair in view
         .scan(&changes_key(after + 1), &changes_end())
         .take(limit)

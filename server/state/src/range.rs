@@ -99,10 +99,8 @@ pub(crate) fn get_at(
     if let Some(live) = get(view, key)?.filter(|live| live.mod_revision <= revision) {
         return Ok(Some(live));
     }
-    let (from, until) = (
-        history_key(key, 0),
-        history_key(key, revision.saturating_add(1)),
-    );
+    let from = history_key(key, 0);
+    let until = history_key(key, revision.saturating_add(1));
     let mut last = None;
     for pair in view.scan(&from, &until) {
         last = Some(pair?);

@@ -56,7 +56,8 @@ fn compact(revision: i64) -> Request {
 
 #[test]
 fn an_expiry_has_no_effect_after_a_renewal_or_a_new_grant() {
-    let (view, id) = (&mut MemoryView::new(), pb::LeaseId { id: 1 });
+    let view = &mut MemoryView::new();
+    let id = pb::LeaseId { id: 1 };
     let expire = |epoch| {
         Request::LeaseExpire(pb::Leases {
             leases: vec![pb::Lease {
@@ -157,7 +158,8 @@ proptest! {
     /// Replicas apply the log in batches of different sizes.
     #[test]
     fn batches_change_nothing_and_all_space_is_freed(requests in prop::collection::vec(request(), 1..80)) {
-        let (view, mut batched) = (&mut MemoryView::new(), MemoryView::new());
+        let view = &mut MemoryView::new();
+        let mut batched = MemoryView::new();
         let mut batch = Transition::new(&batched).unwrap();
         for entry in requests.chunks(3) {
             let commands = entry.iter().map(|it| command(None, it.clone())).collect();

@@ -541,7 +541,8 @@ impl View for WorkloadView<'_> {
             return self.secret(name);
         }
         if kind == Kind::Endpoint {
-            let (mesh, workload) = (self.mesh, &self.generated.workload);
+            let mesh = self.mesh;
+            let workload = &self.generated.workload;
             let scope = self.scope.get_or_insert_with(|| mesh.scope(workload));
             let found = mesh.assignment(scope, workload, name);
             return found.map(|resource| Arc::new(resource_of(kind, resource)));

@@ -171,7 +171,8 @@ fn endpoint_change(services: usize) -> Duration {
 fn endpoint_change_cost_is_independent_of_service_count() {
     // Take the minimum, because other load on the machine can only add time.
     let fastest = |services| (0..3).map(|_| endpoint_change(services)).min().unwrap();
-    let (few, many) = (fastest(100), fastest(2000));
+    let few = fastest(100);
+    let many = fastest(2000);
     println!(
         "endpoint change for one unscoped workload: {few:?} at 100 services, {many:?} at 2,000 ({:.2}x)",
         many.as_secs_f64() / few.as_secs_f64()

@@ -29,7 +29,8 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let (source, may_read) = (MeshSource::new(), Arc::new(AtomicBool::new(false)));
+        let source = MeshSource::new();
+        let may_read = Arc::new(AtomicBool::new(false));
         let rbac = may_read.clone();
         source.set_identifier(Box::new(move |extensions| {
             let rbac = rbac.clone();

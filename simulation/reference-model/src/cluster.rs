@@ -418,7 +418,8 @@ impl World {
             );
         }
         self.view.record_recommendations(&key, &plan.recommended);
-        let (rejected, writes) = (self.rejected, self.writes);
+        let rejected = self.rejected;
+        let writes = self.writes;
         let reached = self.execute_plan(&plan, limit);
         self.timers.remove(&(index, key.clone()));
         if let Some(after) = plan.requeue_after {

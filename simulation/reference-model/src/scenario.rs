@@ -179,13 +179,15 @@ impl Scenario {
                     self.world.create(&kind, object)
                 }
                 ["change", kind, name] => {
-                    let (kind, patch) = (kind_by_resource(kind)?, body()?);
+                    let kind = kind_by_resource(kind)?;
+                    let patch = body()?;
                     let mut object = self.object(&kind, name)?;
                     merge(&mut object, &patch);
                     self.world.update(&kind, object)
                 }
                 ["status", kind, name] => {
-                    let (kind, patch) = (kind_by_resource(kind)?, body()?);
+                    let kind = kind_by_resource(kind)?;
+                    let patch = body()?;
                     let mut object = self.object(&kind, name)?;
                     merge(&mut object["status"], &patch);
                     self.world.update_status(&kind, object)

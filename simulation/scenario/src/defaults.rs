@@ -66,7 +66,8 @@ pub(crate) fn nodes() -> Vec<NodeGroup> {
 }
 
 fn faults(manifests: &Manifests) -> Vec<Fault> {
-    let (mut faults, mut at_ms) = (Vec::new(), PAUSE_MS);
+    let mut faults = Vec::new();
+    let mut at_ms = PAUSE_MS;
     for fault_type in [
         FaultType::NodeLoss,
         FaultType::ZoneLoss,

@@ -56,7 +56,8 @@ pub fn diagnose(
         .map(|it| it.0)
         .collect();
     let mut pending: Vec<_> = failed.iter().filter_map(|it| it.service.clone()).collect();
-    let (mut services, mut serving) = (BTreeSet::new(), BTreeSet::new());
+    let mut services = BTreeSet::new();
+    let mut serving = BTreeSet::new();
     while let Some(service) = pending.pop() {
         for workload in manifests
             .behind(&service)
@@ -178,7 +179,8 @@ impl<'a> Diagnosis<'a> {
 
     /// Covers Services that fail without any fault.
     fn reachability(&mut self, service: &str) {
-        let (manifests, workloads) = (self.manifests, self.manifests.behind(service));
+        let manifests = self.manifests;
+        let workloads = self.manifests.behind(service);
         if let Some(source) = manifests
             .find("Service", service)
             .filter(|_| workloads.iter().all(|it| it.replicas() == 0))
@@ -316,7 +318,8 @@ impl<'a> Diagnosis<'a> {
             .and_then(Value::as_u64)
             .filter(|it| *it > 0)
             .unwrap_or(DEFAULT_EJECTION_PERCENT);
-        let (allowed, errors) = (percent * hosts / 100, self.count(service, &HOST_ERRORS));
+        let allowed = percent * hosts / 100;
+        let errors = self.count(service, &HOST_ERRORS);
         if allowed < impact.lost {
             let effect = if allowed == 0 {
                 "can never eject a host".into()
@@ -343,7 +346,8 @@ impl<'a> Diagnosis<'a> {
 
     /// `needed` is the number of ready replicas that a failed expectation asks for.
     fn replicas(&mut self, workload: &Workload, needed: Option<u64>) {
-        let (object, id) = (workload.object, &workload.id);
+        let object = workload.object;
+        let id = &workload.id;
         for (fault, Impact { lost, ready, .. }) in self.impacts(id) {
             let explanation =
                 format!("The {fault} took {lost} of the {ready} ready replicas of {id}.");
@@ -425,7 +429,8 @@ impl<'a> Diagnosis<'a> {
     }
 
     fn rollout(&mut self, workload: &Workload, needed: Option<u64>) {
-        let (object, container) = (workload.object, &workload.pod_spec()["containers"][0]);
+        let object = workload.object;
+        let container = &workload.pod_spec()["containers"][0];
         let application = self
             .scenario
             .applications

@@ -72,7 +72,8 @@ impl FaultType {
 impl Scenario {
     /// Returns the faults of a seed in time order. Random faults start in the first two thirds of the run.
     pub fn plan(&self, manifests: &Manifests, seed: u64) -> Vec<PlannedFault> {
-        let (mut random, mut planned) = (ChaCha8Rng::seed_from_u64(seed), Vec::new());
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
+        let mut planned = Vec::new();
         for fault in &self.faults {
             let targets = fault
                 .target

@@ -112,7 +112,8 @@ impl Workload<'_> {
 impl Source {
     /// Parses the documents of a file, expands lists, and rejects unknown fields in simulated kinds.
     pub fn parse(file: &str, bytes: &[u8]) -> Result<Vec<Source>, InputError> {
-        let (kinds, mut sources) = (Kinds::built_in(), Vec::new());
+        let kinds = Kinds::built_in();
+        let mut sources = Vec::new();
         for (number, document) in schema::parse_documents(bytes) {
             let location = format!("{file}, document {number}");
             let error = |message| InputError {
@@ -126,7 +127,8 @@ impl Source {
                 vec![object]
             };
             for mut object in objects {
-                let (version, kind) = (meta::api_version(&object), meta::kind(&object));
+                let version = meta::api_version(&object);
+                let kind = meta::kind(&object);
                 if kind.is_empty() && file.ends_with("Chart.yaml") {
                     return Err(error(
                         "this is a Helm chart; pipe the output of `helm template` to `-f -`".into(),
@@ -226,7 +228,8 @@ impl Manifests {
     }
 
     pub(crate) fn add(&mut self, location: &str, mut object: Value) -> Result<(), InputError> {
-        let (kinds, name) = (Kinds::built_in(), meta::kind(&object).to_owned());
+        let kinds = Kinds::built_in();
+        let name = meta::kind(&object).to_owned();
         let error = |message| {
             Err(InputError {
                 location: location.into(),

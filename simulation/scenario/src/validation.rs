@@ -204,7 +204,8 @@ impl Scenario {
         };
         let mut total = 0;
         for (at, call) in each(&format!("applications.{id}.calls"), &application.calls) {
-            let (target, mut most) = (manifests.target(call).map_err(|it| at.error("", &it))?, 0);
+            let target = manifests.target(call).map_err(|it| at.error("", &it))?;
+            let mut most = 0;
             for callee in manifests.behind(&target.service) {
                 at.ensure(
                     !stack.contains(&callee.id),

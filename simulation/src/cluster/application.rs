@@ -73,11 +73,9 @@ pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: Cancellati
         workload,
         model,
     });
-    let (mut listener, mut connections, closing) = (
-        server.sandbox.listen(APPLICATION),
-        JoinSet::new(),
-        CancellationToken::new(),
-    );
+    let mut listener = server.sandbox.listen(APPLICATION);
+    let mut connections = JoinSet::new();
+    let closing = CancellationToken::new();
     let mut stop = std::pin::pin!(async {
         terminate.cancelled().await;
         sleep(server.model.shutdown.duration()).await;
@@ -268,17 +266,17 @@ impl Upstream {
 pub async fn generate_load(sandbox: Rc<Sandbox>, index: usize) -> Option<Infallible> {
     let job = &sandbox.node.world.job;
     let load = job.scenario.load.get(index)?;
-    let (upstream, limit) = (
-        Rc::new(Upstream::new(
-            job.manifests.target(&load.service).ok()?,
-            &sandbox,
-        )),
-        load.timeout.duration(),
-    );
+    let upstream = Rc::new(Upstream::new(
+        job.manifests.target(&load.service).ok()?,
+        &sandbox,
+    ));
+    let limit = load.timeout.duration();
     let mut ticks = tokio::time::interval(Duration::from_secs_f64(1.0 / load.rate));
     loop {
         ticks.tick().await;
-        let (sandbox, upstream, start) = (sandbox.clone(), upstream.clone(), Instant::now());
+        let sandbox = sandbox.clone();
+        let upstream = upstream.clone();
+        let start = Instant::now();
         spawn_local(async move {
             let status = upstream.get(&sandbox, limit).await;
             sandbox.node.world.recorder.borrow_mut().request(

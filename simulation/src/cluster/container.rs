@@ -51,7 +51,8 @@ pub fn is_main(pod: &Pod, container: &str) -> bool {
 impl Container {
     pub fn start(sandbox: Rc<Sandbox>, name: String) -> Container {
         let (sender, state) = watch::channel(ContainerState::Creating);
-        let (terminate, kill) = (CancellationToken::new(), CancellationToken::new());
+        let terminate = CancellationToken::new();
+        let kill = CancellationToken::new();
         let program = kill
             .clone()
             .run_until_cancelled_owned(run(sandbox, name, terminate.clone()));
@@ -84,7 +85,8 @@ impl Container {
 
 /// Runs the container's program. Returns its exit code, or `None` if a signal ended it.
 async fn run(sandbox: Rc<Sandbox>, name: String, terminate: CancellationToken) -> Option<i32> {
-    let (pod, world) = (sandbox.pod(), sandbox.node.world.clone());
+    let pod = sandbox.pod();
+    let world = sandbox.node.world.clone();
     let class = containers(&pod)
         .iter()
         .find(|it| it.container.name == name)?

@@ -42,7 +42,8 @@ impl Samples {
             let Some(instance) = sandbox.proxy.borrow().upgrade() else {
                 continue;
             };
-            let (id, live) = (sandbox.ip.to_bits().into(), instance.shared.live());
+            let id = sandbox.ip.to_bits().into();
+            let live = instance.shared.live();
             for state in live.in_use().filter(|it| it.config.outlier.is_some()) {
                 let name = &state.config.name;
                 let sample = sampler::sample(

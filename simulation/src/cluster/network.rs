@@ -65,10 +65,8 @@ pub struct Sandbox {
 impl Sandbox {
     pub fn new(node: Rc<Node>, pod: Arc<Pod>) -> Rc<Sandbox> {
         let mut all = node.world.network.0.borrow_mut();
-        let (ip, is_meshed) = (
-            Ipv4Addr::from(FIRST_ADDRESS.to_bits() + all.len() as u32),
-            sidecar::is_meshed(&pod),
-        );
+        let ip = Ipv4Addr::from(FIRST_ADDRESS.to_bits() + all.len() as u32);
+        let is_meshed = sidecar::is_meshed(&pod);
         let sandbox = Rc::new(Sandbox {
             node: node.clone(),
             ip,
@@ -198,13 +196,12 @@ impl Sandbox {
 pub async fn serve(node: Rc<Node>) -> io::Result<()> {
     let listener = TcpListener::bind(OVERLAY_PORT)?;
     loop {
-        let ((mut stream, _), node) = (listener.accept().await?, node.clone());
+        let (mut stream, _) = listener.accept().await?;
+        let node = node.clone();
         tokio::task::spawn_local(async move {
-            let (from, to, port) = (
-                stream.read_u32().await?,
-                stream.read_u32().await?,
-                stream.read_u16().await?,
-            );
+            let from = stream.read_u32().await?;
+            let to = stream.read_u32().await?;
+            let port = stream.read_u16().await?;
             let pod = node
                 .world
                 .network

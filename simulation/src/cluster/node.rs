@@ -71,8 +71,9 @@ impl Node {
     async fn run_agent(self: Rc<Self>) -> Exit {
         let backend = SimulatedNode::new(self.clone());
         loop {
-            let (name, client, node) =
-                (self.name.clone(), self.client.clone(), self.object.clone());
+            let name = self.name.clone();
+            let client = self.client.clone();
+            let node = self.object.clone();
             let pods = portable::run_pods(
                 name.clone(),
                 client.clone(),

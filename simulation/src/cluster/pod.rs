@@ -185,7 +185,8 @@ impl PodBackend for SimulatedPod {
     }
 
     fn execute(&mut self, state: &mut PodState, action: Action) {
-        let (resources, mut latency) = (&**self.resources, RUNTIME_LATENCY);
+        let resources = &**self.resources;
+        let mut latency = RUNTIME_LATENCY;
         let report = match action {
             Action::AllocateDevices => Report::DevicesAllocated(Default::default()),
             Action::PrepareVolumes => {
@@ -453,7 +454,8 @@ fn probe(sandbox: &Sandbox, container: &str) -> ProbeOutcome {
 async fn mount_volumes(sandbox: Rc<Sandbox>) -> Option<Report> {
     loop {
         sleep(RUNTIME_LATENCY).await;
-        let (pod, mirror) = (sandbox.pod(), sandbox.node.world.mirror.as_ref());
+        let pod = sandbox.pod();
+        let mirror = sandbox.node.world.mirror.as_ref();
         if pod.metadata.deletion_timestamp.is_some()
             || mirror.is_none_or(|it| it.borrow().model.can_mount_volumes(&serde_json::json!(pod)))
         {

@@ -126,25 +126,19 @@ pub async fn run(world: Rc<World>, machine: u64) -> Exit {
 }
 
 async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
-    let (replica, member, never) = (
-        server::open(server).await?,
-        server::member(server.machine),
-        CancellationToken::new(),
-    );
-    let (tls, dialer, ca) = (
-        world.credentials.client_tls.clone(),
-        dialer(member.name.clone()),
-        world.credentials.ca.clone(),
-    );
+    let replica = server::open(server).await?;
+    let member = server::member(server.machine);
+    let never = CancellationToken::new();
+    let tls = world.credentials.client_tls.clone();
+    let dialer = dialer(member.name.clone());
+    let ca = world.credentials.ca.clone();
     let heartbeats = Arc::new(HeartbeatService::new(
         replica.clone(),
         Peers::with_dialer(tls.clone(), dialer.clone()),
     ));
     tokio::spawn(heartbeats.clone().run_relay());
-    let (mut api, source) = (
-        server::api_config(server, replica.clone())?,
-        MeshSource::new(),
-    );
+    let mut api = server::api_config(server, replica.clone())?;
+    let source = MeshSource::new();
     api.extra_grpc = api
         .extra_grpc
         .with(HeartbeatsServer::new(HeartbeatEndpoint {
@@ -206,11 +200,9 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         TcpListener::bind(API_PORT)?,
     ));
     for number in [TLS_PORT, XDS_PORT] {
-        let (listener, port, world) = (
-            TcpListener::bind(number)?,
-            Port::new(api.clone()),
-            world.clone(),
-        );
+        let listener = TcpListener::bind(number)?;
+        let port = Port::new(api.clone());
+        let world = world.clone();
         spawn_local(async move {
             while let Ok((stream, peer)) = listener.accept().await {
                 spawn_local(serve_connection(

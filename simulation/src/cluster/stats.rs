@@ -33,13 +33,15 @@ impl CpuUsage {
     }
 
     fn pod_stats(&self, sandbox: &Sandbox) -> Option<Value> {
-        let (pod, now) = (json!(sandbox.pod()), trireme_client::now());
+        let pod = json!(sandbox.pod());
+        let now = trireme_client::now();
         let container = &pod["status"]["containerStatuses"][0];
         let started: jiff::Timestamp = container["state"]["running"]["startedAt"]
             .as_str()?
             .parse()
             .ok()?;
-        let (mut until, mut nanoseconds) = (now.as_microsecond(), 0);
+        let mut until = now.as_microsecond();
+        let mut nanoseconds = 0;
         for (since, millicores) in self.0.borrow().get(meta::label(&pod, "app")?)?.iter().rev() {
             let since = started.as_microsecond().max(*since);
             nanoseconds += (until - since) * millicores;
@@ -64,7 +66,8 @@ fn summary(node: &Node) -> String {
 pub async fn serve(node: Rc<Node>) -> std::io::Result<()> {
     let listener = TcpListener::bind(PORT)?;
     loop {
-        let ((stream, _), node) = (listener.accept().await?, node.clone());
+        let (stream, _) = listener.accept().await?;
+        let node = node.clone();
         tokio::task::spawn_local(async move {
             let stream = node.world.credentials.acceptor.accept(stream).await.ok()?;
             let respond =

@@ -316,7 +316,8 @@ impl User<'_> {
         for pod in self.all(kinds::POD, |it| {
             it["spec"]["nodeName"] == node && meta::deletion_timestamp(it).is_none()
         }) {
-            let (namespace, name) = (meta::namespace(&pod), meta::name(&pod));
+            let namespace = meta::namespace(&pod);
+            let name = meta::name(&pod);
             let eviction =
                 json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
             is_empty &= send(async || {

@@ -59,7 +59,8 @@ impl SimulatedCheckpoint {
         let parts = bytes.len().div_ceil(PART_BYTES);
         let mut files = vec![("meta".to_owned(), Bytes::from(write_file(&meta)))];
         files.extend((0..parts).map(|part| {
-            let (start, end) = (part * PART_BYTES, bytes.len().min((part + 1) * PART_BYTES));
+            let start = part * PART_BYTES;
+            let end = bytes.len().min((part + 1) * PART_BYTES);
             (part_name(part, parts), bytes.slice(start..end))
         }));
         let files = Arc::new(files);

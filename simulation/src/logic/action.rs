@@ -68,7 +68,8 @@ impl UserAction {
     pub fn perform(&self, world: &mut World) -> Result<bool, String> {
         let done = match self {
             UserAction::Create(object) => {
-                let (version, name) = (meta::api_version(object), meta::kind(object));
+                let version = meta::api_version(object);
+                let name = meta::kind(object);
                 let kind = Kinds::built_in().find_kind(version, name).cloned();
                 let kind = kind.ok_or_else(|| format!("unknown kind {version} {name}"))?;
                 world.create(&kind, object.clone())

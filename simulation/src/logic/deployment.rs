@@ -64,10 +64,8 @@ fn workload(name: &'static str, objects: Vec<Value>) -> Workload {
 
 fn all_ready(app: &'static str, expected: i64) -> Box<dyn Fn(&World) -> Result<String, String>> {
     Box::new(move |world| {
-        let (pods, ready) = (
-            observe::pods(world, app).len() as i64,
-            observe::ready(world, app),
-        );
+        let pods = observe::pods(world, app).len() as i64;
+        let ready = observe::ready(world, app);
         match pods == expected && ready == expected {
             true => Ok(format!("{ready} pods of {app} are ready")),
             false => Err(format!(
@@ -219,7 +217,8 @@ pub fn resource_quota(random: &mut ChaCha8Rng) -> Workload {
 /// Returns a HorizontalPodAutoscaler test scenario. The pods' CPU usage is first twice the autoscaler's target, and
 /// then almost zero.
 pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
-    let (min_replicas, max_replicas) = (2, random.random_range(5..=8));
+    let min_replicas = 2;
+    let max_replicas = random.random_range(5..=8);
     let autoscaler = json!({
         "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
         "metadata": {"name": "web", "namespace": "default"},
@@ -242,7 +241,8 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
         // Finally, set the CPU usage to the autoscaler's target, so that the replica count stays stable.
         (UserAction::SetCpuUsage("web", 50), Pause::seconds(0)),
     ];
-    let (mut before, mut highest) = (min_replicas, min_replicas);
+    let mut before = min_replicas;
+    let mut highest = min_replicas;
     workload.invariant = invariant(move |world| {
         let Some(web) = world.get(kinds::DEPLOYMENT, "default", "web") else {
             return Ok(());
@@ -269,7 +269,8 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
 
 /// Returns a workload of overlapping rollouts, which must stay within `maxSurge` and `maxUnavailable`.
 pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
-    let (replicas, surge) = (random.random_range(3..=6), random.random_range(0..=2));
+    let replicas = random.random_range(3..=6);
+    let surge = random.random_range(0..=2);
     let unavailable = random.random_range(i64::from(surge == 0)..=1);
     let mut web = deployment("web", replicas, "100m");
     web["spec"]["strategy"] =

@@ -75,7 +75,8 @@ pub fn volume_attachment(random: &mut ChaCha8Rng) -> Workload {
             attached_once(&nodes(world), users).map_err(|it| it.to_string())
         }),
         final_state: Box::new(|world| {
-            let (nodes, ready) = (nodes(world), observe::ready(world, APP));
+            let nodes = nodes(world);
+            let ready = observe::ready(world, APP);
             match nodes == ["n1"] && ready == 1 {
                 true => Ok("the volume is attached for the last pod".to_owned()),
                 false => Err(format!(

@@ -122,7 +122,8 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
 /// Returns a test scenario for a StatefulSet rolling update with a `partition`. Only the pods at or above the partition
 /// may be updated. The partition is counted from `spec.ordinals.start`, which the scenario also varies.
 pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
-    let (replicas, start) = (3, 3 * random.random_range(0..=1));
+    let replicas = 3;
+    let start = 3 * random.random_range(0..=1);
     let first = set(replicas, json!({"ordinals": {"start": start}}));
     let mut workload = workload("partitioned StatefulSet", first);
     let partitions = [random.random_range(1..=2), random.random_range(0..=1)];

@@ -97,7 +97,8 @@ fn check_final_state(world: &World) -> Result<String, String> {
 
 pub fn static_provisioning(random: &mut ChaCha8Rng) -> Workload {
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=60));
-    let (pods, claims) = (kinds::POD, kinds::PERSISTENT_VOLUME_CLAIM);
+    let pods = kinds::POD;
+    let claims = kinds::PERSISTENT_VOLUME_CLAIM;
     let mut owners = Owners::default();
     let mut disks = None;
     let delete_disks = DISKS.map(|name| UserAction::Delete(kinds::PERSISTENT_VOLUME, name));

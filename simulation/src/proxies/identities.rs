@@ -189,10 +189,8 @@ impl World<'_> {
     }
 
     fn new_pod(&mut self, slot: usize, account: &'static str) -> Pod {
-        let (address, seed) = (
-            self.sim.lookup(slot_name(slot)),
-            self.random.random::<u64>(),
-        );
+        let address = self.sim.lookup(slot_name(slot));
+        let seed = self.random.random::<u64>();
         let name = format!("{account}-{:x}", seed >> 32);
         for mut write in objects::pod(&name, address, json!({ "app": account })) {
             let containers =
@@ -317,7 +315,8 @@ impl World<'_> {
     }
 
     fn run_scenario(&mut self) -> Result<()> {
-        let (old, new) = (ca_secret(SELF_SIGNED_CA_SECRET)?, ca_secret("cacerts")?);
+        let old = ca_secret(SELF_SIGNED_CA_SECRET)?;
+        let new = ca_secret("cacerts")?;
         self.set_up(&old)?;
         if self.monitor.permissive.get() {
             self.switch_to_strict()?;
@@ -363,7 +362,8 @@ pub fn run(
         seed: random.random(),
         latency: Duration::from_millis(plan.latency_ms),
     });
-    let (writes, accounts) = (WriteQueue::default(), Accounts::default());
+    let writes = WriteQueue::default();
+    let accounts = Accounts::default();
     let machines = control_plane(&mut sim, plan, &mut random, &writes, &accounts, &record)?;
     let monitor = Rc::new(Monitor {
         record: record.clone(),

@@ -93,7 +93,8 @@ impl Scenarios<'_> {
             bug: self.bug,
             record: self.record.clone(),
         };
-        let (record, results) = (self.record.clone(), self.results.clone());
+        let record = self.record.clone();
+        let results = self.results.clone();
         results.borrow_mut().insert(name.clone(), None);
         self.sim.client(name.clone(), async move {
             let counts = run(scenario).await.unwrap_or_else(|error| {

@@ -66,7 +66,8 @@ impl Sampler {
             if instance.shared.is_ready() {
                 end_outage(*id, record);
             }
-            let (live, received) = (instance.shared.live(), instance.shared.snapshot());
+            let live = instance.shared.live();
+            let received = instance.shared.snapshot();
             // When an update makes an Envoy cluster invalid, a proxy normally keeps the cluster's last valid version. A
             // proxy that started while the cluster was invalid has no such version. Its routes may therefore refer to a
             // missing cluster.
@@ -103,7 +104,8 @@ impl Sampler {
         };
         let seen = |sample: &Sample| (sample.hosts.len(), ejected(sample));
         if before.map(seen) != Some(seen(&sample)) {
-            let (name, hosts) = (key.1, sample.hosts.len());
+            let name = key.1;
+            let hosts = sample.hosts.len();
             let line = format!("{name} has {hosts} hosts, ejected {:?}", ejected(&sample));
             recorded.note(name_of(key.0), line);
         }

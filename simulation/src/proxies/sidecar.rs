@@ -95,7 +95,9 @@ async fn call(
     let caller = caller
         .map(|it| format!("x-caller: {}\r\n", identity(it)))
         .unwrap_or_default();
-    let (host, target, forged) = (host(service), identity(service), identity("admin"));
+    let host = host(service);
+    let target = identity(service);
+    let forged = identity("admin");
     let request = format!(
         "GET / HTTP/1.1\r\nhost: {host}\r\n{caller}x-for: {target}\r\nx-forwarded-client-cert: URI={forged}\r\n\r\n"
     );
@@ -190,7 +192,8 @@ impl Pod {
     }
 
     async fn call_service(self, stream: DuplexStream, service: &str) {
-        let (monitor, was_fault_free) = (&self.monitor, self.monitor.fault_free.get());
+        let monitor = &self.monitor;
+        let was_fault_free = self.monitor.fault_free.get();
         match timeout(CALL_TIMEOUT, call(stream, Some(self.account), service)).await {
             Ok(Ok(response)) if response.starts_with("HTTP/1.1 200") => {
                 monitor.succeeded.set(monitor.succeeded.get() + 1)

@@ -88,7 +88,8 @@ impl World {
             .others(leader)
             .choose(&mut self.random)
             .unwrap_or(&leader);
-        let (host, old_disk) = (name(follower), self.disk(follower)?);
+        let host = name(follower);
+        let old_disk = self.disk(follower)?;
         self.power_cycle(follower, 0);
         self.damage(follower, Damage::TableBitRot)?;
         for other in self.others(follower).into_iter().map(name) {
@@ -112,7 +113,8 @@ impl World {
 
     /// Returns false if the value is rejected at the quota.
     fn put_filler(&mut self, number: u64) -> Checked<bool> {
-        let (key, value) = (filler_key(number), vec![b'x'; FILLER_BYTES].into());
+        let key = filler_key(number);
+        let value = vec![b'x'; FILLER_BYTES].into();
         self.write(&Operation::Put { key, value })
     }
 

@@ -26,7 +26,8 @@ type Version = (Option<u64>, u64);
 /// Runs operations until the process ends. The checkers treat an operation that is pending at that time as unknown.
 pub async fn run(cluster: &Cluster, replica: &Replica) -> Infallible {
     cluster.client_ids.update(|used| used + 1);
-    let (id, record) = (cluster.client_ids.get(), &cluster.record);
+    let id = cluster.client_ids.get();
+    let record = &cluster.record;
     let mut observed: BTreeMap<String, Version> = BTreeMap::new();
     let mut value = id << 32;
     loop {
@@ -73,7 +74,8 @@ async fn read(replica: &Replica, key: &str) -> Option<Version> {
 
 /// Writes a value if the key was last modified at revision `equals`. Returns the revision of a successful write.
 pub async fn swap(replica: &Replica, key: &str, equals: u64, value: u64) -> (Outcome, Option<u64>) {
-    let (key, value) = (Bytes::from(key.to_owned()), value.to_string().into());
+    let key = Bytes::from(key.to_owned());
+    let value = value.to_string().into();
     let txn = Txn {
         compare: vec![Compare::ModRevision {
             key: key.clone(),

@@ -45,10 +45,8 @@ pub async fn serve(replica: Arc<Replica>) -> std::io::Result<()> {
         progress_interval: Duration::from_secs(1),
         retention: None,
     };
-    let (server, listener) = (
-        Server::new(replica, config, CancellationToken::new()),
-        TcpListener::bind(PORT)?,
-    );
+    let server = Server::new(replica, config, CancellationToken::new());
+    let listener = TcpListener::bind(PORT)?;
     spawn_local(server.clone().run());
     loop {
         spawn_local(server.clone().serve_http2(

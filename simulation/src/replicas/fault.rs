@@ -65,7 +65,8 @@ impl World {
 
     fn inject(&mut self, fault: Fault, machine: u64) -> Checked {
         let duration_ms = self.random.random_range(50..MAX_FAULT_MS);
-        let (host, disk) = (name(machine), self.disk(machine)?);
+        let host = name(machine);
+        let disk = self.disk(machine)?;
         let message = format_args!("{fault:?} of {host}, {duration_ms} ms");
         self.cluster.record.fault("random", message);
         match fault {

@@ -177,7 +177,8 @@ impl World {
             HungDisk => self.disk(machine)?.stall(u64::MAX),
             Isolated | CannotSend | CannotReceive | PartlyConnected | SlowLinks => {
                 for other in self.others(machine) {
-                    let (peer, sim) = (name(other), &mut self.sim);
+                    let peer = name(other);
+                    let sim = &mut self.sim;
                     match fault {
                         CannotSend => sim.partition_oneway(&host, peer),
                         CannotReceive => sim.partition_oneway(peer, &host),

@@ -118,7 +118,8 @@ impl Cluster {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let (machine, replica) = (self.machines.leader()?, self.machines.leader_replica()?);
+        let machine = self.machines.leader()?;
+        let replica = self.machines.leader_replica()?;
         let runtime = self.runtimes.borrow().get(&machine)?.clone();
         Some(runtime.spawn(request(replica)))
     }
@@ -156,7 +157,8 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
     let disk = installed(cluster, machine)?.disk;
     cluster.machines.started(machine, replica.clone());
     replica.require_recipient(cluster.directory(machine).is_refilling);
-    let (listener, stop) = (TcpListener::bind(PEER_PORT)?, CancellationToken::new());
+    let listener = TcpListener::bind(PEER_PORT)?;
+    let stop = CancellationToken::new();
     let record = cluster.record.clone();
     tokio::task::spawn_local(serve_peers(replica.service(), listener, stop));
     tokio::task::spawn_local(watch_leadership(replica.clone(), machine, record.clone()));
@@ -210,7 +212,8 @@ fn check_damage(cluster: &Cluster, machine: u64, cause: &str) -> anyhow::Result<
 async fn open(cluster: &Cluster, machine: u64) -> Result<Arc<Replica>, OpenError> {
     let installed = installed(cluster, machine);
     let InstalledServer { id, disk } = installed.map_err(|it| OpenError::Config(it.to_string()))?;
-    let (record, timing) = (&cluster.record, cluster.plan.timing.clone());
+    let record = &cluster.record;
+    let timing = cluster.plan.timing.clone();
     record.note(&name(machine), format_args!("starts as {id}"));
     let engine = match SimulatedEngine::open(disk, timing.release.max_cluster_version()) {
         Ok(engine) => engine,
@@ -234,10 +237,12 @@ async fn replace_store(
     cluster: &Cluster,
     machine: u64,
 ) -> anyhow::Result<Result<(), Unrepairable>> {
-    let (plan, old_id) = (&cluster.plan, installed(cluster, machine)?.id);
+    let plan = &cluster.plan;
+    let old_id = installed(cluster, machine)?.id;
     let mut members = cluster.directory(machine).members.clone();
     if plan.bug != Some(Bug::WipedUnconfirmed) {
-        let (listener, stop) = (TcpListener::bind(PEER_PORT)?, CancellationToken::new());
+        let listener = TcpListener::bind(PEER_PORT)?;
+        let stop = CancellationToken::new();
         let _close_connections = stop.clone().drop_guard();
         let dial = cluster.dial();
         let confirmed = tokio::select! {

@@ -127,7 +127,8 @@ impl World {
             Remedy::Resume(machine) => self.sim.set_paused(name(machine), false),
             Remedy::RestoreLinks(machine) => {
                 for other in self.others(machine) {
-                    let (one, other) = (name(machine), name(other));
+                    let one = name(machine);
+                    let other = name(other);
                     self.sim.repair(&one, &other);
                     self.sim.set_link_fail_rate(&one, &other, 0.0);
                     self.sim.set_link_bandwidth(&one, &other, None);

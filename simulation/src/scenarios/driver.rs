@@ -130,14 +130,12 @@ impl Driver {
 
     /// Waits for the workloads, then starts a pod for each entry of the load. Returns the names of those pods.
     pub async fn start_load(&self, node: Option<&str>) -> Result<Vec<String>> {
-        let (
-            Job {
-                manifests,
-                scenario,
-                ..
-            },
-            mut names,
-        ) = (&*self.job, Vec::new());
+        let Job {
+            manifests,
+            scenario,
+            ..
+        } = &*self.job;
+        let mut names = Vec::new();
         self.wait_until_ready(&names).await?;
         for (index, load) in scenario.load.iter().enumerate() {
             let target = manifests
@@ -239,7 +237,8 @@ impl Driver {
             .max();
         let timeout = self.start_timeout()
             + Duration::from_secs(probe_delay.unwrap_or(0)).min(MAX_PROBE_DELAY);
-        let (mut fewest, mut since) = (u64::MAX, Instant::now());
+        let mut fewest = u64::MAX;
+        let mut since = Instant::now();
         loop {
             let unready = self.unready(pods);
             let Some((name, count)) = unready.first() else {
@@ -311,10 +310,9 @@ impl Driver {
                     .object;
                 let annotations =
                     json!({"kubectl.kubernetes.io/restartedAt": trireme_client::now()});
-                let (kind, patch) = (
-                    kind_of(object)?,
-                    json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}),
-                );
+                let kind = kind_of(object)?;
+                let patch =
+                    json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
                 retry(async || {
                     self.client
                         .patch(

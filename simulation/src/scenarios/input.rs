@@ -77,7 +77,9 @@ fn is_in_snapshot(object: &Value) -> bool {
 
 /// Reads the nodes, and the objects of one namespace or of all. Secrets are not read.
 pub async fn snapshot(rest: &Rest, all_namespaces: bool) -> Result<Manifests> {
-    let (kinds, mut sources, mut notes) = (Kinds::built_in(), Vec::new(), Vec::new());
+    let kinds = Kinds::built_in();
+    let mut sources = Vec::new();
+    let mut notes = Vec::new();
     let own = if all_namespaces {
         String::new()
     } else {

@@ -68,7 +68,8 @@ pub fn prepare(
 
 /// Runs the faults of the report's simulated seed, and adds the result to the report.
 pub async fn run(rest: Rest, job: Job, report: &mut Report) -> Result<()> {
-    let (job, faults) = (Rc::new(job), report.simulated.faults.clone());
+    let job = Rc::new(job);
+    let faults = report.simulated.faults.clone();
     let recorder = Rc::new(RefCell::new(Recorder::new(job.clone())));
     let driver = Driver {
         client: rest.access.client(FIELD_MANAGER)?,
@@ -80,10 +81,8 @@ pub async fn run(rest: Rest, job: Job, report: &mut Report) -> Result<()> {
     let _pods = live
         .driver
         .watch_pods(Some(job.manifests.namespace.clone()));
-    let (mut interrupt, mut terminate) = (
-        signal(SignalKind::interrupt())?,
-        signal(SignalKind::terminate())?,
-    );
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     progress("Waiting for the workloads and the load generators");
     let result = tokio::select! {
         result = live.observe(&faults) => result,
@@ -166,7 +165,8 @@ impl Live {
             "failed to read the log of pod {pod}: {}",
             response.status()
         );
-        let (mut body, mut text) = (response.into_body(), String::new());
+        let mut body = response.into_body();
+        let mut text = String::new();
         while let Some(Ok(frame)) = body.frame().await {
             text += &String::from_utf8_lossy(&frame.into_data().unwrap_or_default());
             let complete = text.drain(..text.rfind('\n').map_or(0, |it| it + 1));
@@ -237,8 +237,9 @@ impl Live {
 
     /// Returns an error when someone stops the experiments, or when one has no effect.
     async fn supervise(&self) -> Result<()> {
-        let (client, namespace, mut confirmed) =
-            (&self.driver.client, &self.rest.namespace, Vec::new());
+        let client = &self.driver.client;
+        let namespace = &self.rest.namespace;
+        let mut confirmed = Vec::new();
         loop {
             let object = timeout(API_TIMEOUT, client.get(kinds::NAMESPACE, "", namespace))
                 .await
@@ -252,10 +253,8 @@ impl Live {
                 let Ok(current) = client.get(kind, namespace, meta::name(object)).await else {
                     continue;
                 };
-                let (name, injected) = (
-                    format!("{} {}", kind.kind(), meta::name(object)),
-                    super::recorder::condition(&current, "AllInjected"),
-                );
+                let name = format!("{} {}", kind.kind(), meta::name(object));
+                let injected = super::recorder::condition(&current, "AllInjected");
                 ensure!(
                     meta::annotation(&current, trireme_chaos::PAUSE_ANNOTATION) != Some("true"),
                     "{name} was paused"
@@ -292,7 +291,8 @@ impl Platform for Live {
         driver: &'a Driver,
         fault: &'a PlannedFault,
     ) -> LocalBoxFuture<'a, Result<()>> {
-        let (nodes, namespace) = (fault.nodes(&driver.job.manifests), &self.rest.namespace);
+        let nodes = fault.nodes(&driver.job.manifests);
+        let namespace = &self.rest.namespace;
         let pods: Vec<_> = driver
             .recorder
             .borrow()

@@ -114,7 +114,8 @@ pub fn sweep(job: &Job, mut seeds: Range<u64>, only: Option<&[usize]>) -> Result
         notes: manifests.notes.iter().cloned().collect(),
         ..Report::default()
     };
-    let (total, started) = (seeds.end.saturating_sub(seeds.start), Instant::now());
+    let total = seeds.end.saturating_sub(seeds.start);
+    let started = Instant::now();
     ensure!(total > 0, "the range of seeds is empty");
     progress(&format!(
         "Simulating {total} seed(s) of {} with {count} fault(s)",
@@ -181,7 +182,9 @@ fn shrink(job: &Job, mut best: Run) -> Result<Run> {
             .collect::<Vec<_>>()
     };
     let kept = failures(&best).iter().position(|it| *it).unwrap_or(0);
-    let (mut group, mut start, mut tried) = (best.faults.len(), 0, Vec::new());
+    let mut group = best.faults.len();
+    let mut start = 0;
+    let mut tried = Vec::new();
     while group > 0 && tried.len() < MAX_SHRINK_RUNS {
         if start >= best.faults.len() {
             (group, start) = (if group == 1 { 0 } else { group.div_ceil(2) }, 0);

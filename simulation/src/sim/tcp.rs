@@ -162,7 +162,8 @@ impl Network {
 
     /// Handles a packet that has arrived at its destination.
     pub fn arrive(&mut self, event: Event) {
-        let (id, side) = (event.connection, event.side);
+        let id = event.connection;
+        let side = event.side;
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
@@ -191,7 +192,8 @@ impl Network {
             Packet::Reset => {
                 let pipes = &mut connection.pipes;
                 pipes.iter_mut().for_each(|pipe| pipe.reset = true);
-                let (reader, writer) = (pipes[side].reader.take(), pipes[1 - side].writer.take());
+                let reader = pipes[side].reader.take();
+                let writer = pipes[1 - side].writer.take();
                 self.wake(to, reader);
                 self.wake(to, writer);
             }

@@ -85,7 +85,8 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     let data = tempfile::Builder::new()
         .prefix("bench-api-")
         .tempdir_in(&options.directory)?;
-    let (program, ports) = (mesh::sibling_binary("trireme")?, release::free_ports()?);
+    let program = mesh::sibling_binary("trireme")?;
+    let ports = release::free_ports()?;
     let plane = ControlPlane::start(&program, data.path(), Ipv4Addr::LOCALHOST, &ports).await?;
     let mut load = Load::new(plane, options.listed).await?;
     eprintln!("bench: started three servers with {} objects", load.objects);
@@ -121,7 +122,8 @@ fn median(mut values: Vec<f64>) -> f64 {
 async fn creates(options: &Options, load: &mut Load) -> anyhow::Result<Vec<Metric>> {
     let mut costs: Vec<Cost> = Vec::new();
     for _ in 0..options.rounds {
-        let (clients, time) = (options.clients.into(), Duration::from_secs(options.seconds));
+        let clients = options.clients.into();
+        let time = Duration::from_secs(options.seconds);
         costs.push(load.write(Write::Create, clients, time).await?);
     }
     let median_of = |part: fn(&Cost) -> f64| median(costs.iter().map(part).collect());

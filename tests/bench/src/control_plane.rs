@@ -167,7 +167,8 @@ impl ControlPlane {
         let deadline = Instant::now() + TIMEOUT;
         let mut before = f64::INFINITY;
         loop {
-            let (begin, spent) = (Instant::now(), self.cpu_nanos()?);
+            let begin = Instant::now();
+            let spent = self.cpu_nanos()?;
             tokio::time::sleep(WINDOW).await;
             #[allow(clippy::cast_precision_loss)]
             let used = (self.cpu_nanos()? - spent) as f64 / begin.elapsed().as_secs_f64();

@@ -95,7 +95,8 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     drop(pods);
 
     metrics.extend(rollout::measure(&cluster, options.replicas, options.rate).await?);
-    let (services, changes) = (options.services, options.endpoint_changes);
+    let services = options.services;
+    let changes = options.endpoint_changes;
     metrics.extend(services::measure(&cluster, services, changes).await?);
     Ok(metrics)
 }

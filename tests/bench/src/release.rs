@@ -144,9 +144,11 @@ async fn idle(options: &Options, sides: &[Load], report: &mut Report) -> anyhow:
                 .map(|side| side.plane.cpu_nanos())
                 .collect::<anyhow::Result<Vec<u64>>>()
         };
-        let (begin, before) = (Instant::now(), used()?);
+        let begin = Instant::now();
+        let before = used()?;
         tokio::time::sleep(IDLE_WINDOW).await;
-        let (seconds, after) = (begin.elapsed().as_secs_f64(), used()?);
+        let seconds = begin.elapsed().as_secs_f64();
+        let after = used()?;
         for side in 0..sides.len() {
             let percent = (after[side] - before[side]) as f64 / 1e7 / seconds;
             let name = format!("idle with {} objects: % of a core", options.objects);

@@ -111,11 +111,13 @@ async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<BindR
         workload.name, options.nodes, workload.before, workload.measured
     );
     plane.settle().await?;
-    let (begin, spent) = (Instant::now(), plane.cpu_nanos()?);
+    let begin = Instant::now();
+    let spent = plane.cpu_nanos()?;
     cluster.enable_scheduler().await?;
     let preemptor_task = cluster.spawn_preemptors();
     cluster.wait_until_all_bound().await?;
-    let (seconds, spent) = (begin.elapsed().as_secs_f64(), plane.cpu_nanos()? - spent);
+    let seconds = begin.elapsed().as_secs_f64();
+    let spent = plane.cpu_nanos()? - spent;
     match preemptor_task.is_finished() {
         true => preemptor_task.await??,
         false => preemptor_task.abort(),

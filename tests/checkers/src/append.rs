@@ -145,7 +145,8 @@ fn check_read_lengths(
         .map(|(read, list)| (read.invoked, list.len()))
         .collect();
     started.sort_unstable();
-    let (mut ended, mut acknowledged) = (ended.iter().peekable(), acknowledged.iter().peekable());
+    let mut ended = ended.iter().peekable();
+    let mut acknowledged = acknowledged.iter().peekable();
     let mut before = 0;
     // `required` is the list index and value of the last element that the current read must contain. An acknowledged
     // value that no read returned has no index, so it is treated as the last element.

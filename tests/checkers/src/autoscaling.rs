@@ -40,7 +40,8 @@ mod tests {
         assert_eq!(step(16, 1, 1, 20), Ok(()));
         assert!(matches!(step(2, 7, 1, 20), Err(Violation::TooFast { .. })));
         assert!(matches!(step(8, 17, 1, 20), Err(Violation::TooFast { .. })));
-        let (least, most) = (2, 6);
+        let least = 2;
+        let most = 6;
         for size in [1, 7] {
             let found = step(6, size, least, most);
             assert_eq!(found, Err(Violation::OutOfBounds { size, least, most }));

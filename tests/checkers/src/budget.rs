@@ -45,7 +45,8 @@ mod tests {
     fn enough_pods_are_left() {
         assert_eq!(within_disruption_budget(2, 2), Ok(()));
         let found = within_disruption_budget(1, 2);
-        let (healthy, desired) = (1, 2);
+        let healthy = 1;
+        let desired = 2;
         assert_eq!(found, Err(Violation::TooFewPods { healthy, desired }));
     }
 

@@ -42,7 +42,8 @@ pub enum Violation {
 
 /// Checks the decisions of one circuit breaker, in order. Returns the number of rejections, or the first violation.
 pub fn check(limit: Limit, decisions: &[Decision]) -> Result<u64, Violation> {
-    let (mut rejections, mut refilled) = (0, false);
+    let mut rejections = 0;
+    let mut refilled = false;
     for decision in decisions {
         let Decision { at_ms, usage, .. } = *decision;
         let limit = match limit {

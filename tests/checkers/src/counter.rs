@@ -86,7 +86,8 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     let mut ended = ended.iter().peekable();
     let mut before = 0;
     for (invoked, returned, found) in reads {
-        let (least, most) = (certain.before(invoked), possible.before(returned));
+        let least = certain.before(invoked);
+        let most = possible.before(returned);
         if found < least {
             return Err(Violation::Lost { found, least });
         }

@@ -85,7 +85,8 @@ mod tests {
     fn pods_by_node(pods: &[(i64, i64)]) -> BTreeMap<String, NodePods> {
         let by_node = pods.iter().enumerate();
         let by_node = by_node.map(|(number, (pods, ready))| {
-            let (pods, ready) = (*pods, *ready);
+            let pods = *pods;
+            let ready = *ready;
             (format!("n{number}"), NodePods { pods, ready })
         });
         by_node.collect()

@@ -87,10 +87,8 @@ pub fn check_state(stored: &[Write], state: &BTreeMap<String, u64>) -> Result<()
         .copied()
         .chain(state.keys().map(String::as_str))
     {
-        let (found, expected) = (
-            state.get(key).copied(),
-            expected.get(key).copied().flatten(),
-        );
+        let found = state.get(key).copied();
+        let expected = expected.get(key).copied().flatten();
         if found != expected {
             return Err(Violation::State {
                 key: key.to_string(),

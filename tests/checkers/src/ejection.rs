@@ -285,7 +285,8 @@ impl Model<'_> {
     }
 
     fn external_result(&mut self, host: usize, status: u16, step: &Step) -> Result<(), Violation> {
-        let (failed, gateway_failed) = (status >= 500, matches!(status, 502..=504));
+        let failed = status >= 500;
+        let gateway_failed = matches!(status, 502..=504);
         self.hosts[host].external.add(failed);
         let reason = Reason::ConsecutiveGatewayFailure;
         let threshold = self.settings.consecutive_gateway_failure;
@@ -337,7 +338,8 @@ impl Model<'_> {
                 at_ms,
             });
         }
-        let (base_ms, max_ms) = (settings.base_ejection_ms, settings.max_ejection_ms);
+        let base_ms = settings.base_ejection_ms;
+        let max_ms = settings.max_ejection_ms;
         let state = &mut self.hosts[host];
         if state.multiplier * base_ms < max_ms + base_ms {
             state.multiplier += 1;

@@ -67,13 +67,11 @@ impl Observation {
 }
 
 pub fn check(observations: impl IntoIterator<Item = Observation>) -> Result<(), Violation> {
-    let (mut list, mut tenures, mut guarded, mut watched, mut changes) = (
-        Vec::new(),
-        Vec::new(),
-        Vec::new(),
-        Vec::new(),
-        BTreeSet::new(),
-    );
+    let mut list = Vec::new();
+    let mut tenures = Vec::new();
+    let mut guarded = Vec::new();
+    let mut watched = Vec::new();
+    let mut changes = BTreeSet::new();
     for observation in observations {
         match observation {
             Observation::Copies([one, other]) if one != other => {

@@ -60,7 +60,8 @@ pub fn check(tenures: &[Tenure], guarded: &[Guarded]) -> Result<(), Violation> {
     let mut in_order: Vec<&Tenure> = tenures.iter().collect();
     in_order.sort_by_key(|tenure| (tenure.from_ms, tenure.until_ms));
     for pair in in_order.windows(2) {
-        let (earlier, later) = (pair[0], pair[1]);
+        let earlier = pair[0];
+        let later = pair[1];
         if later.from_ms < earlier.until_ms {
             return Err(Violation::Overlap {
                 one: earlier.clone(),

@@ -26,7 +26,8 @@ mod tests {
         for placed in [0, 3, 4] {
             assert_eq!(all_or_none(placed, 3), Ok(()));
         }
-        let (placed, least) = (2, 3);
+        let placed = 2;
+        let least = 3;
         assert_eq!(
             all_or_none(placed, least),
             Err(PartialGang { placed, least })

@@ -208,7 +208,8 @@ mod tests {
 
     #[test]
     fn the_outcome_is_final() {
-        let (complete, failed) = (Some(Verdict::Complete), Some(Verdict::Failed));
+        let complete = Some(Verdict::Complete);
+        let failed = Some(Verdict::Failed);
         assert_eq!(is_final(None, complete), Ok(()));
         assert_eq!(is_final(complete, complete), Ok(()));
         assert!(is_final(complete, failed).is_err());

@@ -162,7 +162,8 @@ fn valid_executions_are_accepted() {
 
 #[test]
 fn agrees_with_brute_force_on_corrupted_executions() {
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     for seed in 0..4000 {
         let mut history = execution(seed, 4, 9, 2, 25);
         let mut random = Random(seed + 17);

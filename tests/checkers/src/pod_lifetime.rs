@@ -41,7 +41,8 @@ pub fn check(lifetimes: &[ProcessLifetime], gone: &[Deletion]) -> Result<(), Vio
     let mut lifetimes: Vec<&ProcessLifetime> = lifetimes.iter().collect();
     lifetimes.sort_by(|a, b| (&a.pod, a.from_ms).cmp(&(&b.pod, b.from_ms)));
     for pair in lifetimes.windows(2) {
-        let (one, other) = (pair[0], pair[1]);
+        let one = pair[0];
+        let other = pair[1];
         if one.pod == other.pod && other.from_ms <= one.until_ms {
             return Err(Violation::Twice {
                 one: one.clone(),

@@ -158,7 +158,8 @@ mod tests {
 
     #[test]
     fn a_volume_is_attached_where_it_is_used_and_nowhere_else() {
-        let (one, two) = ("n1".to_owned(), "n2".to_owned());
+        let one = "n1".to_owned();
+        let two = "n2".to_owned();
         assert_eq!(attached_once(&[], []), Ok(()));
         let there = [one.clone()];
         assert_eq!(attached_once(&there, [("db-0", "n1")]), Ok(()));

@@ -325,7 +325,9 @@ impl<'a> Timeline<'a> {
     }
 
     fn check_arrival(&self, arrival: &Arrival) -> Result<(), Violation> {
-        let (at_ms, request, proxy) = (arrival.at_ms, arrival.request, arrival.proxy);
+        let at_ms = arrival.at_ms;
+        let request = arrival.request;
+        let proxy = arrival.proxy;
         let from_ms = self.earliest_selection(arrival);
         let samples = self.between(from_ms, at_ms);
         if samples.first().is_none_or(|first| first.at_ms > from_ms) {
@@ -433,7 +435,9 @@ impl<'a> Timeline<'a> {
     fn check_transitions(&self) -> Result<(), Violation> {
         let mut max_active = 0;
         for (index, sample) in self.samples.iter().enumerate() {
-            let (at_ms, proxy, cluster) = (sample.at_ms, sample.proxy, sample.cluster.clone());
+            let at_ms = sample.at_ms;
+            let proxy = sample.proxy;
+            let cluster = sample.cluster.clone();
             if let Some(missing) = &sample.dangling {
                 return Err(Violation::DanglingCluster {
                     at_ms,
@@ -467,7 +471,8 @@ impl<'a> Timeline<'a> {
             if (before.instance, before.configuration) != (sample.instance, sample.configuration) {
                 continue;
             }
-            let (ejected, hosts) = (count(sample), sample.hosts.len() as u64);
+            let ejected = count(sample);
+            let hosts = sample.hosts.len() as u64;
             let percent = self.bounds.max_ejection_percent;
             if ejected > count(before) && 100 * ejected > percent * hosts {
                 return Err(Violation::MaxEjectionExceeded {
@@ -651,7 +656,8 @@ pub fn check_idle<'a>(
 ) -> Vec<Violation> {
     let mut found = Vec::new();
     for sample in samples {
-        let (proxy, cluster) = (sample.proxy, sample.cluster.clone());
+        let proxy = sample.proxy;
+        let cluster = sample.cluster.clone();
         let taken = BreakerCounts {
             connections: 0,
             ..sample.counts

@@ -28,7 +28,8 @@ fn open(path: &Path) -> io::Result<File> {
 
 /// Attaches the file to a free loop device and returns the device path.
 fn attach(file: &Path) -> io::Result<PathBuf> {
-    let (file, control) = (open(file)?, open(Path::new("/dev/loop-control"))?);
+    let file = open(file)?;
+    let control = open(Path::new("/dev/loop-control"))?;
     loop {
         // SAFETY: the control device is open.
         let number = unsafe { loop_ctl_get_free(control.as_raw_fd()) }?;

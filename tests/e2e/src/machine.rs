@@ -100,7 +100,8 @@ impl Rack {
     /// Adds a machine and boots it. `files` are copied to its `/root`.
     pub fn add(&mut self, name: &str, address: &str, files: &[&Path]) -> Result<()> {
         let home = self.scratch.path().join(name);
-        let (changes, root) = (home.join("changes"), home.join("root"));
+        let changes = home.join("changes");
+        let root = home.join("root");
         for folder in ["changes/root", "work", "root", "stored"] {
             fs::create_dir_all(home.join(folder))?;
         }
@@ -149,7 +150,8 @@ impl Rack {
         }
         // Each /24 has its own bridge, on which the test's network namespace is the router.
         let subnet = address.rsplit_once('.').context("not an IPv4 address")?.0;
-        let (bridge, gateway) = (format!("rack{subnet}"), format!("{subnet}.1"));
+        let bridge = format!("rack{subnet}");
+        let gateway = format!("{subnet}.1");
         if run("ip", &["link", "show", &bridge]).is_err() {
             run(
                 "ip",

@@ -28,7 +28,8 @@ impl Servers {
             let path = tls.join(name);
             std::fs::read_to_string(&path).with_context(|| path.display().to_string())
         };
-        let (certificate, key) = (read("admin.pem")?, read("admin-key.pem")?);
+        let certificate = read("admin.pem")?;
+        let key = read("admin-key.pem")?;
         let config = trireme_client::client_config(&read("ca.pem")?, Some((&certificate, &key)))?;
         let state = cluster.state()?;
         let machines = state["machines"].as_array().context("machines")?;
@@ -38,10 +39,8 @@ impl Servers {
         let text = |value: &serde_json::Value| value.as_str().map(str::to_owned).context("text");
         let names = servers.clone().map(|server| text(&server["name"]));
         let addresses = servers.map(|server| Ok(format!("{}:6443", text(&server["address"])?)));
-        let (names, addresses) = (
-            names.collect::<Result<_>>()?,
-            addresses.collect::<Result<_>>()?,
-        );
+        let names = names.collect::<Result<_>>()?;
+        let addresses = addresses.collect::<Result<_>>()?;
         // The client's connections are driven by tasks on this runtime.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

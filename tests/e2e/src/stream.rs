@@ -181,7 +181,8 @@ impl Watch {
             rest.server
         );
         let reader = std::thread::spawn({
-            let (shared, rest) = (shared.clone(), rest.clone());
+            let shared = shared.clone();
+            let rest = rest.clone();
             move || run_watch(&shared, &rest, &url)
         });
         Self {

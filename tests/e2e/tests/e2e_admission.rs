@@ -87,7 +87,8 @@ impl Webhook {
 fn handle_review(config: Arc<ServerConfig>, stream: TcpStream) -> Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut stream = BufReader::new(StreamOwned::new(ServerConnection::new(config)?, stream));
-    let (mut path, mut length) = (String::new(), 0);
+    let mut path = String::new();
+    let mut length = 0;
     loop {
         let mut line = String::new();
         stream.read_line(&mut line)?;
@@ -166,7 +167,8 @@ fn check_all(cluster: &Cluster) -> Result<()> {
 }
 
 fn check_webhooks(cluster: &Cluster) -> Result<()> {
-    let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
+    let new = cluster.kubectl("1.37")?;
+    let old = cluster.kubectl("1.20")?;
     let webhook = Webhook::start(cluster)?;
     check_mutation(&new, &old, &webhook)?;
     check_validation(&new, &webhook)
@@ -178,7 +180,8 @@ fn run(kubectl: &Kubectl, name: &str) -> Result<std::process::Output> {
 
 /// Checks that a mutating webhook behind a Service applies to pods created by users and by controllers.
 fn check_mutation(new: &Kubectl, old: &Kubectl, webhook: &Webhook) -> Result<()> {
-    let (address, port) = (webhook.address.ip(), webhook.address.port());
+    let address = webhook.address.ip();
+    let port = webhook.address.port();
     let family = if address.is_ipv6() { "IPv6" } else { "IPv4" };
     new.apply(&format!(
         "

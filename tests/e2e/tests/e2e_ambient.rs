@@ -322,7 +322,8 @@ spec:
 }
 
 fn telemetry(mesh: &Mesh) -> Result<()> {
-    let (caller, web) = (mesh.pod(CALLER)?, mesh.pod(WEB)?);
+    let caller = mesh.pod(CALLER)?;
+    let web = mesh.pod(WEB)?;
     for (pod, reporter, source, code) in [
         (&caller, "source", "caller", 200),
         (&web, "destination", "caller", 200),
@@ -409,7 +410,8 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
     mesh.expect_mtls(CALLER, LATE)?;
     // While the node agent is down, nothing restarts a killed node proxy. Traffic must then fail closed, including
     // plaintext traffic that was allowed before.
-    let (outsider, late) = (mesh.pod(OUTSIDER)?, mesh.pod(LATE)?);
+    let outsider = mesh.pod(OUTSIDER)?;
+    let late = mesh.pod(LATE)?;
     let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
     // Use IP addresses instead of names, because DNS is served by the stopped node agent.
     let both_ways = || {
@@ -594,7 +596,8 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
     )?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl("-n istio-system annotate secret istio-ca-secret mesh.trireme.io/rotate=now")?;
-    let (caller, mut failures) = (mesh.pod(CALLER)?, Vec::new());
+    let caller = mesh.pod(CALLER)?;
+    let mut failures = Vec::new();
     eventually("only the new root is trusted", 4 * TIMEOUT, || {
         let responses = (0..4).map(|_| mesh.call(&caller, WEB));
         failures.extend(responses.filter(|it| !it.as_ref().is_ok_and(|it| it.status == 200)));

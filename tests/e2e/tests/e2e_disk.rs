@@ -133,7 +133,8 @@ fn a_server_recovers_from_a_write_that_failed_for_lack_of_space() -> Result<()> 
     let create = |number: &u32| std::fs::File::create(fillers.join(number.to_string())).is_ok();
     let value = cluster.scratch().join("value");
     std::fs::write(&value, "x".repeat(1_000_000))?;
-    let (from_file, mut writes) = (format!("--from-file={}", value.display()), 0);
+    let from_file = format!("--from-file={}", value.display());
+    let mut writes = 0;
     eventually("a write fails", TIMEOUT, || {
         (0..).take_while(create).for_each(drop);
         writes += 1;

@@ -268,7 +268,8 @@ fn check_policies(kubectl: &Kubectl) -> Result<()> {
         let second = "jsonpath={.status.podIPs[1].ip}";
         kubectl.ok(&["get", "pod", pod, "-o", second])
     };
-    let (web, guest) = (address_of("web")?, address_of("guest")?);
+    let web = address_of("web")?;
+    let guest = address_of("guest")?;
     let allow = |peers: &str| {
         kubectl.apply(&format!(
             "apiVersion: networking.k8s.io/v1

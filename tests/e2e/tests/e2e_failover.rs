@@ -85,7 +85,8 @@ struct Fixture<'a> {
 impl<'a> Fixture<'a> {
     fn new(cluster: &'a Cluster) -> Result<Self> {
         let read = |name| std::fs::read_to_string(cluster.data().join("server-1/tls").join(name));
-        let (certificate, key) = (read("admin.pem")?, read("admin-key.pem")?);
+        let certificate = read("admin.pem")?;
+        let key = read("admin-key.pem")?;
         let kubectl = cluster.kubectl("1.37")?;
         let (token, _) = eventually("a token is issued for the proxy", TIMEOUT, || {
             kubectl.ok(&["create", "token", "default"])
@@ -284,7 +285,8 @@ impl<'a> Fixture<'a> {
         self.restart_node(&self.api_address(server)?)?;
         self.wait_for_pod_status(&healthy, &format!("before-{server}"), TIMEOUT)?;
         let writers = (0..4).map(|writer| {
-            let (client, server) = (healthy.clone(), server.to_owned());
+            let client = healthy.clone();
+            let server = server.to_owned();
             self.runtime.spawn(async move {
                 for number in 0_u64.. {
                     let name = format!("load-{server}-{writer}-{number}");
@@ -300,7 +302,9 @@ impl<'a> Fixture<'a> {
             .block_on(healthy.watch(NODE, &WatchOptions::default()))?;
 
         self.isolate(server)?;
-        let (start, mut slowest, mut pods) = (Instant::now(), Duration::ZERO, 0);
+        let start = Instant::now();
+        let mut slowest = Duration::ZERO;
+        let mut pods = 0;
         while start.elapsed() < duration {
             let created = Instant::now();
             self.wait_for_pod_status(

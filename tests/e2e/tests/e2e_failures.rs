@@ -238,7 +238,8 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let watch = Watch::start(kubectl)?;
     let stop = Arc::new(AtomicBool::new(false));
     let writer = std::thread::spawn({
-        let (kubectl, stop) = (kubectl.clone(), stop.clone());
+        let kubectl = kubectl.clone();
+        let stop = stop.clone();
         move || write_until(&kubectl, &stop)
     });
     let mut outages = Vec::new();

@@ -123,7 +123,8 @@ fn the_installed_python_package_passes_its_tests() -> Result<()> {
 #[test]
 fn apply_is_atomic() -> Result<()> {
     let (cluster, config) = start_cluster()?;
-    let (kubectl, directory) = (cluster.kubectl(KUBECTL)?, cluster.scratch().join("release"));
+    let kubectl = cluster.kubectl(KUBECTL)?;
+    let directory = cluster.scratch().join("release");
     std::fs::create_dir(&directory)?;
     let apply = |flags: &[&str]| {
         run(Command::new(trireme()?)

@@ -43,7 +43,8 @@ fn status(cluster: &Cluster) -> Result<Value> {
 
 /// Checks that all three sources report a server as healthy, or that all report it as unhealthy.
 fn check_verdict(cluster: &Cluster, index: usize, is_healthy: bool) -> Result<()> {
-    let (status, server) = (status(cluster)?, SERVERS[index]);
+    let status = status(cluster)?;
+    let server = SERVERS[index];
     ensure!(
         status["servers"][index]["healthy"] == is_healthy,
         "{status}"

@@ -90,7 +90,8 @@ fn https_get(gateway: IpAddr, path: &str, trusted: &Path) -> Result<String> {
 #[test]
 fn ingresses_and_gateways_share_their_ports() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
-    let (old, new) = (cluster.kubectl("1.20")?, cluster.kubectl("1.37")?);
+    let old = cluster.kubectl("1.20")?;
+    let new = cluster.kubectl("1.37")?;
     for (name, port) in [("blog-service", 3000), ("blog-api", 8080), ("rest", 80)] {
         new.apply(&backend(name, port).to_string())?;
     }

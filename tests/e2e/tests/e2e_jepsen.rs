@@ -67,7 +67,8 @@ fn ensure_valid(machines: &Machines, round: &Round) -> Result<()> {
         .iter()
         .find(|it| !matches!(it.verdict, Verdict::Valid(_)));
     if let Some(result) = failed {
-        let (fault, logs) = (round.fault, machines.cluster.logs());
+        let fault = round.fault;
+        let logs = machines.cluster.logs();
         bail!("{fault} {} {}\n{logs}", result.workload, result.verdict);
     }
     Ok(())
@@ -101,7 +102,8 @@ fn histories_are_consistent_under_server_faults() -> Result<()> {
 
 #[test]
 fn power_loss_discards_only_unsynced_writes() -> Result<()> {
-    let (scratch, servers) = (tempfile::tempdir_in("/var/tmp")?, ["server-1".to_owned()]);
+    let scratch = tempfile::tempdir_in("/var/tmp")?;
+    let servers = ["server-1".to_owned()];
     let disks = Disks::mount(scratch.path(), &servers)?;
     let path = scratch.path().join("cluster/server-1/file");
     let mut file = File::create(&path)?;
@@ -168,7 +170,8 @@ fn plant_missing_fsync(machines: &Machines) -> Result<()> {
 #[test]
 #[ignore = "runs up to three rounds"]
 fn power_loss_finds_a_missing_fsync() -> Result<()> {
-    let (machines, fault) = (Machines::start(3, 0, false)?, named("power-loss")?);
+    let machines = Machines::start(3, 0, false)?;
+    let fault = named("power-loss")?;
     ensure_valid(&machines, &run(&machines, fault, &["set"], SEED)?)?;
     for number in 1..=MAX_ROUNDS_TO_FIND_MISSING_FSYNC {
         plant_missing_fsync(&machines)?;

@@ -47,7 +47,8 @@ fn events(kubectl: &Kubectl, reason: &str) -> Result<String> {
 
 /// Checks that a server's dashboard explains a pending pod without listing all `pods`.
 fn explains_without_listing(cluster: &Cluster, server: &str, pod: &str, pods: usize) -> Result<()> {
-    let (kubectl, machine) = (cluster.kubectl("1.37")?, cluster.machine(server)?);
+    let kubectl = cluster.kubectl("1.37")?;
+    let machine = cluster.machine(server)?;
     let address = machine["address"].as_str().context("no address")?;
     let get = |path: &str| {
         kubectl.ok(&[
@@ -182,10 +183,8 @@ fn a_new_leader_continues_from_its_standby_view() -> Result<()> {
 #[test]
 fn an_exhausted_cluster_cidr_is_reported_and_can_be_extended() -> Result<()> {
     let registry = Registry::start(72, None)?;
-    let (image, host) = (
-        registry.push_busybox("busybox", "v1", None)?,
-        registry.host(),
-    );
+    let image = registry.push_busybox("busybox", "v1", None)?;
+    let host = registry.host();
     let mirrors = json!({"mirrors": {&host: {"endpoint": [format!("http://{host}")]}}});
     let mirrors = registry.scratch_file("open.yaml", &mirrors.to_string())?;
     let mirrors = format!("--registries={}", mirrors.display());

@@ -118,7 +118,8 @@ fn owners(address: Ipv4Addr) -> Result<BTreeSet<MacAddress>> {
     )?;
     let probe = Packet::probe(address, socket.hardware()?, None);
     socket.send(&probe)?;
-    let (started, mut owners) = (Instant::now(), BTreeSet::new());
+    let started = Instant::now();
+    let mut owners = BTreeSet::new();
     while started.elapsed() < ATTEMPT_TIMEOUT {
         if let Some(packet) = socket.receive()?
             && packet.operation == Operation::Reply

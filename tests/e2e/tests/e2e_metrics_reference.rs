@@ -42,7 +42,8 @@ fn table(scrape: &str, page: &str) -> Result<String> {
         let lines = scrape.lines().filter_map(|line| line.strip_prefix(keyword));
         lines.filter_map(|rest| rest.split_once(' ')).collect()
     };
-    let (types, help) = (comments("# TYPE "), comments("# HELP "));
+    let types = comments("# TYPE ");
+    let help = comments("# HELP ");
     ensure!(!types.is_empty(), "no metrics in: {scrape}");
     let mut table = String::from("| Metric | Type | Description |\n|---|---|---|\n");
     for (name, metric_type) in types {

@@ -37,10 +37,8 @@ fn network_policies_control_reachability() -> Result<()> {
 fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
     let nodes = kubectl.json(&["get", "nodes"])?;
     let node = |number: usize| nodes["items"][number]["metadata"]["name"].as_str();
-    let (first, second) = (
-        node(0).context("cluster has no node")?,
-        node(1).context("cluster has no second node")?,
-    );
+    let first = node(0).context("cluster has no node")?;
+    let second = node(1).context("cluster has no second node")?;
     let pod = |name: &str, namespace: &str, node: &str, command: &str| {
         format!(
             "---

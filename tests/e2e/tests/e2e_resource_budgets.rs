@@ -93,14 +93,18 @@ fn check_idle_usage(cluster: &Cluster) -> Result<()> {
         }
     }
     for server in &servers {
-        let (name, percent, resident) = (server.name, server.percent, server.resident()?);
+        let name = server.name;
+        let percent = server.percent;
+        let resident = server.resident()?;
         println!(
             "{name} idle: {:.1} MB resident (limit 100), {percent:.2} % of a core (limit 3)",
             resident as f64 / 1e6
         );
     }
     for server in servers {
-        let (name, percent, resident) = (server.name, server.percent, server.resident()?);
+        let name = server.name;
+        let percent = server.percent;
+        let resident = server.resident()?;
         ensure!(
             resident <= MEMORY_LIMIT_BYTES,
             "{name} uses {resident} bytes"
@@ -205,7 +209,8 @@ fn client(cluster: &Cluster) -> Result<Client> {
         let path: PathBuf = tls.join(name);
         std::fs::read_to_string(&path).with_context(|| path.display().to_string())
     };
-    let (certificate, key) = (read("admin.pem")?, read("admin-key.pem")?);
+    let certificate = read("admin.pem")?;
+    let key = read("admin-key.pem")?;
     let config = trireme_client::client_config(&read("ca.pem")?, Some((&certificate, &key)))?;
     let servers = ["server-1", "server-2", "server-3"]
         .iter()

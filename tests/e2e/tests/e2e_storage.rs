@@ -235,7 +235,8 @@ fn volume_data_survives_a_restore_and_is_never_recreated_empty() -> Result<()> {
     // Check that `trireme down` does not delete too much. When it is given a directory that contains only a copy of the
     // state file `up.json`, it must delete that directory and leave the cluster's data alone. When it is given the real
     // data directory, it must keep any files that Trireme did not create.
-    let (data, copy) = (cluster.data(), cluster.scratch().join("copy"));
+    let data = cluster.data();
+    let copy = cluster.scratch().join("copy");
     std::fs::create_dir(&copy)?;
     std::fs::copy(data.join("up.json"), copy.join("up.json"))?;
     run(&cluster, None, &["down", "--data", &copy.to_string_lossy()])?;
@@ -253,10 +254,8 @@ fn volume_data_survives_a_restore_and_is_never_recreated_empty() -> Result<()> {
 
 fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
-    let (server, node) = (
-        cluster.data().join("server-1"),
-        cluster.data().join("node-1"),
-    );
+    let server = cluster.data().join("server-1");
+    let node = cluster.data().join("node-1");
     let backup = text(cluster.scratch().join("backup"));
     let kubectl = cluster.kubectl(KUBECTL)?;
     let create = |kubectl: &Kubectl, name: &str| -> Result<PathBuf> {
@@ -269,17 +268,16 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
         std::fs::write(directory.join("rows"), name)?;
         Ok(directory)
     };
-    let (intact, lost) = (create(&kubectl, "intact")?, create(&kubectl, "lost")?);
+    let intact = create(&kubectl, "intact")?;
+    let lost = create(&kubectl, "lost")?;
     let save = ["backup", "save", &backup, "--data", &text(cluster.data())];
     run(cluster, None, &save)?;
     let newer = create(&kubectl, "newer")?;
 
     let agent = cluster.stop_machine("node-1", Signal::SIGTERM)?;
     let cgroup_root = agent.iter().skip_while(|it| *it != "--cgroup-root").nth(1);
-    let (node_data, cgroup_root) = (
-        text(node.clone()),
-        cgroup_root.context("node agent has no --cgroup-root argument")?,
-    );
+    let node_data = text(node.clone());
+    let cgroup_root = cgroup_root.context("node agent has no --cgroup-root argument")?;
     let leave = ["leave", "--data", &node_data, "--cgroup-root", cgroup_root];
     let report = run(cluster, Some("node-1"), &leave)?;
     ensure!(
@@ -292,10 +290,8 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
     let args = cluster.stop_machine("server-1", Signal::SIGTERM)?;
     std::fs::remove_dir_all(&server)?;
     let address = cluster.machine("server-1")?["address"].clone();
-    let (address, data) = (
-        address.as_str().context("machine has no address")?,
-        text(server.clone()),
-    );
+    let address = address.as_str().context("machine has no address")?;
+    let data = text(server.clone());
     let restore = ["backup", "restore", &backup, "--data", &data];
     let identity = ["--name", "server-1", "--address", address];
     run(cluster, None, &[&restore[..], &identity].concat())?;

@@ -33,7 +33,8 @@ fn network() -> u8 {
 }
 
 fn address(block: u8, number: usize, port: u16) -> SocketAddr {
-    let (high, low) = (number / 250, number % 250);
+    let high = number / 250;
+    let low = number % 250;
     let octet = |value: usize| u8::try_from(value).unwrap_or(u8::MAX);
     // The last octet is never 0 or 255.
     let ip = Ipv4Addr::new(127, network(), block + octet(high), octet(low) + 1);

@@ -287,7 +287,8 @@ async fn serve(at: SocketAddr, source: StaticSource, resources: &Resources) -> R
     let service = ads.into_service();
     tokio::spawn(async move {
         while let Some(Ok((stream, _))) = ended.run_until_cancelled(listener.accept()).await {
-            let (service, ended) = (service.clone(), ended.clone());
+            let service = service.clone();
+            let ended = ended.clone();
             let handler = service_fn(move |request| service.clone().call(request));
             let connection = http2::Builder::new(TokioExecutor::new())
                 .serve_connection(TokioIo::new(stream), handler);

@@ -22,7 +22,8 @@ pub fn two_samples(one: &BTreeMap<String, u64>, other: &BTreeMap<String, u64>) -
     #[expect(clippy::cast_precision_loss, reason = "counts of a few thousand")]
     let number = |count: u64| count as f64;
     let total = |sample: &BTreeMap<String, u64>| number(sample.values().sum::<u64>());
-    let (all_one, all_other) = (total(one), total(other));
+    let all_one = total(one);
+    let all_other = total(other);
     let mut classes: Vec<&String> = one.keys().chain(other.keys()).collect();
     classes.sort();
     classes.dedup();
@@ -30,7 +31,8 @@ pub fn two_samples(one: &BTreeMap<String, u64>, other: &BTreeMap<String, u64>) -
     for class in &classes {
         let count =
             |sample: &BTreeMap<String, u64>| number(sample.get(*class).copied().unwrap_or(0));
-        let (a, b) = (count(one), count(other));
+        let a = count(one);
+        let b = count(other);
         let share = (a + b) / (all_one + all_other);
         for (observed, expected) in [(a, share * all_one), (b, share * all_other)] {
             if expected > 0.0 {

@@ -105,7 +105,8 @@ impl Worker {
     }
 
     async fn append(&mut self, client: &Client) -> Option<()> {
-        let (invoked, [one, other]) = ((self.now_ms)() as usize, ["a", "b"].map(|it| self.key(it)));
+        let invoked = (self.now_ms)() as usize;
+        let [one, other] = ["a", "b"].map(|it| self.key(it));
         let kvs = call(client.range(pb::RangeRequest {
             range_end: self.key("c"),
             ..get(one.clone())
@@ -129,7 +130,8 @@ impl Worker {
             returned: (self.now_ms)() as usize + 1,
             step: append::Step::Read(list),
         }));
-        let (invoked, value) = ((self.now_ms)() as usize, self.random.random::<u64>());
+        let invoked = (self.now_ms)() as usize;
+        let value = self.random.random::<u64>();
         let write = |key| {
             Operation::RequestPut(put(
                 key,
@@ -250,7 +252,8 @@ impl Worker {
             ..Default::default()
         }))
         .await?;
-        let (from_ms, token) = ((self.now_ms)(), header?.revision as u64);
+        let from_ms = (self.now_ms)();
+        let token = header?.revision as u64;
         let write = guarded(
             pb::Compare::equals(key.clone(), Operand::Lease(lease)),
             [Operation::RequestPut(put(

@@ -21,7 +21,8 @@ impl CostEstimator<'_> {
     pub(super) fn call(&mut self, of: &Expression, call: &Call) -> Range {
         let costs: Vec<Range> = call.arguments.iter().map(|it| self.cost(it)).collect();
         if let ("dyn", [argument]) = (call.name.as_str(), call.arguments.as_slice()) {
-            let (size, entry) = (self.known_size(argument), self.entry(argument));
+            let size = self.known_size(argument);
+            let entry = self.entry(argument);
             let known = self.node_mut(of);
             (known.size, known.entry) = (size, entry);
             return costs[0].plus(Range::ONE);

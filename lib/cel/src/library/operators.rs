@@ -10,7 +10,8 @@ use crate::meter::{EvalError, Meter};
 use crate::value::{EvalResult, Value};
 
 pub fn run<'a>(call: &Call, mut values: Vec<Value<'a>>, meter: &Meter) -> EvalResult<'a> {
-    let (last, first) = (values.pop(), values.pop());
+    let last = values.pop();
+    let first = values.pop();
     match (first, last) {
         (None, Some(value)) => unary(call, value),
         (Some(one), Some(other)) => binary(call, one, other, meter),

@@ -87,7 +87,8 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
                 let message = format!("invalid substring range. start: {start}, end: {end}");
                 return Err(EvalError::Error(message));
             }
-            let (start, end) = (checked_index(*start, length)?, checked_index(end, length)?);
+            let start = checked_index(*start, length)?;
+            let end = checked_index(end, length)?;
             let part: String = text.chars().skip(start).take(end - start).collect();
             Ok(Value::text(part))
         }

@@ -138,7 +138,8 @@ impl ClusterAccess {
     }
 
     fn dialer(&self) -> Dialer {
-        let (address, tls_address) = (self.address.clone(), self.tls_address.clone());
+        let address = self.address.clone();
+        let tls_address = self.tls_address.clone();
         let verifies_server = self.verifies_server;
         let tcp = tcp_dialer();
         Arc::new(move |requested: String| {

@@ -130,10 +130,8 @@ impl Credentials {
             },
             Source::Plugin(plugin) => {
                 let credential = plugin.run().await?;
-                let (chain, key) = (
-                    credential.client_certificate_data,
-                    credential.client_key_data,
-                );
+                let chain = credential.client_certificate_data;
+                let key = credential.client_key_data;
                 let certificate = (!chain.is_empty()).then_some((chain, key));
                 let expires = credential.expiration_timestamp.map(|at| at - EXPIRY_MARGIN);
                 self.load(&credential.token, certificate, expires)?
@@ -223,7 +221,8 @@ impl ResolvesClientCert for Credentials {
 impl Fields {
     fn new(entry: &Entry<User>) -> Result<Fields, KubeconfigError> {
         let user = &entry.value;
-        let (path, data) = (&user.client_certificate, &user.client_certificate_data);
+        let path = &user.client_certificate;
+        let data = &user.client_certificate_data;
         let certificate = match entry.pem("client-certificate", path, data)? {
             Some(chain) => {
                 let key = entry.pem("client-key", &user.client_key, &user.client_key_data)?;

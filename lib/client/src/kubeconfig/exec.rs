@@ -127,7 +127,8 @@ impl Plugin {
         let text = file::decode_text(output).map_err(|_| self.failed("printed invalid UTF-8"))?;
         let credential: ExecCredential = file::parse(&text)
             .map_err(|error| self.failed(format!("printed an invalid {KIND}: {error}")))?;
-        let (version, kind) = (&credential.api_version, &credential.kind);
+        let version = &credential.api_version;
+        let kind = &credential.kind;
         if kind != KIND || *version != self.exec.api_version {
             return Err(self.failed(format!(
                 "printed kind {kind:?} with apiVersion {version:?}; expected {KIND} with {}",

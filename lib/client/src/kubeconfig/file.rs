@@ -182,7 +182,8 @@ pub(super) fn load(path: &Path) -> Result<Kubeconfig, KubeconfigError> {
 
 fn from_text(text: &str, file: PathBuf) -> serde_json::Result<Kubeconfig> {
     let document: Document = parse(text)?;
-    let (version, kind) = (document.api_version.as_str(), document.kind.as_str());
+    let version = document.api_version.as_str();
+    let kind = document.kind.as_str();
     if !matches!((version, kind), ("" | "v1", "" | "Config")) {
         return Err(serde_json::Error::custom(format!(
             "expected apiVersion \"v1\" and kind \"Config\", found {version:?} and {kind:?}"

@@ -208,7 +208,8 @@ async fn a_load_balancer_is_kept_and_redialled_when_members_are_unreachable() {
     set_members(&cluster, &[0, 1, 2]);
     let balancer = "s3:7000";
     let mut config = config(&cluster, vec![balancer.to_owned()]);
-    let (direct, connections) = (cluster.dialer(), AtomicUsize::new(0));
+    let direct = cluster.dialer();
+    let connections = AtomicUsize::new(0);
     config.dialer = Arc::new(move |address| {
         if address != balancer {
             return Box::pin(std::future::pending());

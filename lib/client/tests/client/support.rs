@@ -410,7 +410,8 @@ impl Resources for Service {
             return Err(grpc_error(Code::OutOfRange, &expired));
         }
         let (events, receiver) = mpsc::channel(16);
-        let (store, mut changed) = (self.store.clone(), self.changed.subscribe());
+        let store = self.store.clone();
+        let mut changed = self.changed.subscribe();
         let faults = self.faults.clone();
         tokio::spawn(async move {
             loop {

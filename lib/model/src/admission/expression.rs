@@ -188,7 +188,8 @@ pub(crate) fn compile(
 
 fn object(fields: Vec<(&str, Shape)>) -> Shape {
     let fields = fields.into_iter().map(|(name, shape)| {
-        let (name, shape) = (name.to_owned(), Arc::new(shape));
+        let name = name.to_owned();
+        let shape = Arc::new(shape);
         (name.clone(), Field { name, shape })
     });
     Shape::of(ShapeKind::Object(fields.collect::<BTreeMap<_, _>>()))

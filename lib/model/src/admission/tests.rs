@@ -118,7 +118,8 @@ fn policy_cost_budget_is_enforced() {
 fn false_condition_takes_precedence_over_error() {
     let evaluate = |conditions: Value| {
         let read = Conditions::for_webhook(&conditions);
-        let (object, request) = (deployment(1), request());
+        let object = deployment(1);
+        let request = request();
         read.evaluate(&admission_input(&object, &request, &NULL))
     };
     let condition = |expression: &str| json!({"name": "x", "expression": expression});
@@ -135,7 +136,8 @@ fn false_condition_takes_precedence_over_error() {
 fn expressions_can_query_the_authorizer() {
     let evaluate = |expression: &str| {
         let conditions = json!([{"name": "x", "expression": expression}]);
-        let (object, request) = (deployment(1), request());
+        let object = deployment(1);
+        let request = request();
         Conditions::for_webhook(&conditions).evaluate(&admission_input(&object, &request, &NULL))
     };
     for (expression, allowed) in [
@@ -169,7 +171,8 @@ fn pod() -> Value {
 
 fn mutated(mutation: Value) -> Result<Value, String> {
     let policy = Mutating::compile(&json!({ "mutations": [mutation] }));
-    let (object, request) = (pod(), request());
+    let object = pod();
+    let request = request();
     policy
         .mutate(kinds::POD, &admission_input(&object, &request, &NULL))
         .map_err(|error| error.to_string())

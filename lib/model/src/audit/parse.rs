@@ -223,7 +223,8 @@ fn resources(fields: &mut Fields<'_>) -> Vec<Resources> {
         if !resources.group.is_empty() {
             let problems = subdomain(&resources.group);
             if !problems.is_empty() {
-                let (path, group) = (entry.path("group"), resources.group.as_str());
+                let path = entry.path("group");
+                let group = resources.group.as_str();
                 let error = FieldError::invalid(path, group, problems.join(","));
                 entry.errors.push(error);
             }

@@ -76,11 +76,13 @@ pub(super) fn configuration(
             }
         }
     };
-    let (mut urls, mut discovery_urls) = (BTreeSet::new(), BTreeSet::new());
+    let mut urls = BTreeSet::new();
+    let mut discovery_urls = BTreeSet::new();
     let mut issuers = Vec::new();
     for (index, jwt) in file.jwt.into_iter().enumerate() {
         let path = format!("jwt[{index}]");
-        let (url, discovery_url) = (jwt.issuer.url.clone(), jwt.issuer.discovery_url.clone());
+        let url = jwt.issuer.url.clone();
+        let discovery_url = jwt.issuer.discovery_url.clone();
         issuers.push(issuer(jwt, cluster_issuer, &path, errors));
         if !urls.insert(url.clone()) {
             errors.push(FieldError::duplicate(format!("{path}.issuer.url"), url));
@@ -292,7 +294,8 @@ fn claim_rules(
 }
 
 fn user_rules(rules: Vec<UserRule>, path: &str, errors: &mut Errors) -> Vec<Rule> {
-    let (mut compiled, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut compiled = Vec::new();
+    let mut seen = BTreeSet::new();
     for (index, rule) in rules.into_iter().enumerate() {
         let path = format!("{path}[{index}].expression");
         if rule.expression.is_empty() {

@@ -92,7 +92,9 @@ fn parse_comparison(text: &str) -> Option<LogCondition> {
     const OPERATOR_CHARS: [char; 4] = ['=', '!', '<', '>'];
     let (left, rest) = text.split_at(text.find(OPERATOR_CHARS)?);
     let (operator, right) = rest.split_at(rest.find(|it| !OPERATOR_CHARS.contains(&it))?);
-    let (left, right, equal) = (left.trim(), right.trim(), operator == "==");
+    let left = left.trim();
+    let right = right.trim();
+    let equal = operator == "==";
     if left == "response.code" {
         let code = u32::from(right.parse::<u16>().ok()?);
         return match operator {

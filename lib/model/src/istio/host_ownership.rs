@@ -116,7 +116,8 @@ pub fn ingress_class(ingress: &Value) -> Option<&str> {
 /// Returns the hostnames that an object such as an Ingress or a VirtualService claims, each with its gateway or
 /// listener. `object` must be in its stored form. Returns `None` if there are more than [`MAX_CLAIMS`] claims.
 pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
-    let (spec, namespace) = (&object["spec"], meta::namespace(object));
+    let spec = &object["spec"];
+    let namespace = meta::namespace(object);
     let mut all = BTreeSet::new();
     let mut count = 0;
     let mut add = |host: &str, target: &str, listener: &str| {

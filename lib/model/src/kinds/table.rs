@@ -159,7 +159,8 @@ impl Kinds {
             let position = positions.get(kind.group()).copied();
             (position, priority(kind.version()))
         });
-        let (mut by_resource, mut by_kind) = (BTreeMap::new(), BTreeMap::new());
+        let mut by_resource = BTreeMap::new();
+        let mut by_kind = BTreeMap::new();
         let mut groups: Vec<Range<usize>> = Vec::new();
         for (index, kind) in all.iter().enumerate() {
             let index_by = |map: &mut BTreeMap<String, Vec<usize>>, name: &str| {
@@ -242,7 +243,8 @@ impl Kinds {
     pub fn watchable(&self) -> Vec<Kind> {
         let is_representative = |kind: &Kind| {
             let stored = kind.stored();
-            let (group, plural) = (stored.group(), stored.plural());
+            let group = stored.group();
+            let plural = stored.plural();
             // A CRD's storage version might not be served. In that case, use the preferred version.
             let served_storage_version = self.find(group, stored.version(), plural);
             served_storage_version.or_else(|| self.find(group, "", plural)) == Some(kind)

@@ -75,7 +75,9 @@ mod tests {
     #[test]
     fn kubernetes_resources_are_served_or_have_an_alternative() {
         let kinds = Kinds::built_in();
-        let (mut group, mut version, mut served) = ("", "", 0);
+        let mut group = "";
+        let mut version = "";
+        let mut served = 0;
         for line in KUBERNETES.lines() {
             let Some(resource) = line.strip_prefix(' ') else {
                 (group, version) = line.split_once('/').unwrap_or(("", line));

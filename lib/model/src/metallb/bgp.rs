@@ -144,7 +144,8 @@ impl Peer {
             spec.number(field, u32::MAX)?
                 .ok_or_else(|| spec.invalid(field, "is required"))
         };
-        let (local_asn, peer_asn) = (asn("myASN")?, asn("peerASN")?);
+        let local_asn = asn("myASN")?;
+        let peer_asn = asn("peerASN")?;
         let address = spec
             .address("peerAddress")?
             .ok_or_else(|| spec.invalid("peerAddress", "is required"))?;
@@ -174,10 +175,8 @@ impl Peer {
 }
 
 fn community(text: &Value) -> Option<Vec<u8>> {
-    let (short, long) = (
-        |it: &str| it.parse().map(u16::to_be_bytes).ok(),
-        |it: &str| it.parse().map(u32::to_be_bytes).ok(),
-    );
+    let short = |it: &str| it.parse().map(u16::to_be_bytes).ok();
+    let long = |it: &str| it.parse().map(u32::to_be_bytes).ok();
     match text.as_str()?.split(':').collect::<Vec<_>>()[..] {
         [asn, value] => Some([short(asn)?, short(value)?].concat()),
         ["large", asn, first, second] => Some([long(asn)?, long(first)?, long(second)?].concat()),

@@ -56,7 +56,8 @@ pub fn document(document_info: &Value, chunks: impl Iterator<Item = Value>) -> V
     put_string(&mut info, 1, document_info.get("title"));
     put_string(&mut info, 2, document_info.get("version"));
     put_bytes(&mut out, 2, &info);
-    let (mut paths, mut definitions) = (Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut definitions = Vec::new();
     for chunk in chunks {
         for (path, item) in entries(chunk.get("paths")) {
             put_bytes(&mut paths, 2, &named_message(path, &path_item(item)));

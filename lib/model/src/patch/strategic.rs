@@ -344,7 +344,8 @@ impl Order<'_> {
     /// preceded in the original list. New items are placed as early as possible.
     fn sort(&self, items: Vec<Value>) -> Vec<Value> {
         let mut sorted = Vec::with_capacity(items.len());
-        let (mut mentioned, mut others) = (Vec::new(), Vec::new());
+        let mut mentioned = Vec::new();
+        let mut others = Vec::new();
         let ranks = positions(self.desired.iter().map(|it| identity(it, self.key)));
         for item in items {
             let item_identity = identity(&item, self.key);

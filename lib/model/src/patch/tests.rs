@@ -166,10 +166,8 @@ fn directives_delete_and_replace() {
 #[test]
 fn replaced_list_may_have_duplicate_keys() {
     let address = |kind: &str, address: &str| json!({"type": kind, "address": address});
-    let (ipv4, ipv6) = (
-        address("InternalIP", "10.0.0.5"),
-        address("InternalIP", "fd00::5"),
-    );
+    let ipv4 = address("InternalIP", "10.0.0.5");
+    let ipv6 = address("InternalIP", "fd00::5");
     let name = address("Hostname", "n1");
     let replace = json!({"$patch": "replace"});
     let node = |addresses: &[&Value]| json!({"status": {"addresses": addresses}});

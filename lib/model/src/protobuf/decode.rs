@@ -108,7 +108,8 @@ fn decode_field(
             }
         }
         Container::Map => {
-            let (mut key, mut value) = (String::new(), None);
+            let mut key = String::new();
+            let mut value = None;
             for entry in wire::fields(raw.bytes().map_err(with_field_name)?) {
                 match entry.map_err(with_field_name)? {
                     (1, raw) => key = raw.text().map_err(with_field_name)?,
@@ -202,7 +203,9 @@ fn decode_union(
     bytes: &[u8],
     depth: usize,
 ) -> Result<Value, String> {
-    let (mut object, mut allows, mut list) = (None, false, Vec::new());
+    let mut object = None;
+    let mut allows = false;
+    let mut list = Vec::new();
     for field in wire::fields(bytes) {
         match (field?, alternative) {
             ((1, value), Alternative::Bool) => allows = value.varint()? != 0,
@@ -235,7 +238,9 @@ fn first_string(bytes: &[u8]) -> Result<String, String> {
 }
 
 fn int_or_string(bytes: &[u8]) -> Result<Value, String> {
-    let (mut kind, mut number, mut text) = (0, 0, String::new());
+    let mut kind = 0;
+    let mut number = 0;
+    let mut text = String::new();
     for field in wire::fields(bytes) {
         match field? {
             (1, value) => kind = value.varint()?,
@@ -256,7 +261,8 @@ fn time(bytes: &[u8], shape: Shape) -> Result<Value, String> {
     if bytes.is_empty() {
         return Ok(Value::Null);
     }
-    let (mut seconds, mut nanoseconds) = (0, 0);
+    let mut seconds = 0;
+    let mut nanoseconds = 0;
     for field in wire::fields(bytes) {
         match field? {
             (1, value) => seconds = value.varint()? as i64,

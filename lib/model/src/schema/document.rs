@@ -51,7 +51,8 @@ pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     match result.and_then(|value| input.end().map(|()| value)) {
         Ok(value) => Ok((value, duplicates)),
         Err(error) if error.to_string().starts_with("recursion limit exceeded") => {
-            let (line, column) = (error.line(), error.column());
+            let line = error.line();
+            let column = error.column();
             let cause = format!(
                 "nesting exceeds the limit of {MAX_DEPTH} levels at line {line} column {column}"
             );

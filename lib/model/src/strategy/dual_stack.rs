@@ -72,7 +72,8 @@ pub fn init_ip_families(
         ("clusterIPs", "cluster IP", "cluster IPs"),
         ("ipFamilies", "IP family", "IP families"),
     ] {
-        let (old_count, new_count) = (items(&before[field]).len(), items(&spec[field]).len());
+        let old_count = items(&before[field]).len();
+        let new_count = items(&spec[field]).len();
         if policy != SINGLE {
             if (1..old_count).contains(&new_count) {
                 reject(&format!(

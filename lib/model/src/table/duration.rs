@@ -10,8 +10,10 @@ pub fn human_duration(duration: jiff::SignedDuration) -> String {
         return "<invalid>".to_string();
     }
     let seconds = seconds.max(0);
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
-    let (days, years) = (hours / 24, hours / 24 / 365);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = hours / 24;
+    let years = hours / 24 / 365;
     let pair = |major: i64, major_unit: char, minor: i64, minor_unit: char| {
         if minor == 0 {
             format!("{major}{major_unit}")

@@ -114,7 +114,8 @@ fn source(source: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::required(format!("{path}.{part}"), ""));
         }
     }
-    let (group, kind) = (text(source, "apiGroup"), text(source, "kind"));
+    let group = text(source, "apiGroup");
+    let kind = text(source, "kind");
     if group.is_empty() && kind != "PersistentVolumeClaim" {
         let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
         errors.push(FieldError::invalid(path, kind, detail));

@@ -87,7 +87,8 @@ pub(crate) fn check_names(names: &Value, path: &str, errors: &mut Errors) {
             label(format!("{list}[{index}]"), input, false);
         }
     }
-    let (kind, list) = (text(names, "kind"), text(names, "listKind"));
+    let kind = text(names, "kind");
+    let list = text(names, "listKind");
     if !kind.is_empty() && kind == list {
         let detail = "kind and listKind may not be the same";
         errors.push(FieldError::invalid(

@@ -9,12 +9,14 @@ use crate::status::FieldError;
 
 /// Validates a container's `volumeDevices` against the pod's `volumes`.
 pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut Errors) {
-    let (mut names, mut device_paths) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut device_paths = BTreeSet::new();
     let [mount_names, mount_paths] =
         ["name", "mountPath"].map(|field| index_by(&container["volumeMounts"], field));
     for (index, device) in items(&container["volumeDevices"]).iter().enumerate() {
         let field = |name: &str| format!("{path}.volumeDevices[{index}].{name}");
-        let (name, device_path) = (text(device, "name"), text(device, "devicePath"));
+        let name = text(device, "name");
+        let device_path = text(device, "devicePath");
         let mut reject = |field_name: &str, value: &str, detail: &str| {
             errors.push(FieldError::invalid(field(field_name), value, detail));
         };

@@ -68,7 +68,8 @@ pub fn environment(container: &Value, path: &str, errors: &mut Errors) {
     }
     for (index, source) in items(&container["envFrom"]).iter().enumerate() {
         let path = format!("{path}.envFrom[{index}]");
-        let (config, secret) = (&source["configMapRef"], &source["secretRef"]);
+        let config = &source["configMapRef"];
+        let secret = &source["secretRef"];
         match (config.is_null(), secret.is_null()) {
             (true, true) => {
                 let detail = "must specify one of: `configMapRef` or `secretRef`";

@@ -75,7 +75,8 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
         "creationTimestamp",
         "deletionTimestamp",
     ] {
-        let (before, after) = (&old["metadata"][field], &new["metadata"][field]);
+        let before = &old["metadata"][field];
+        let after = &new["metadata"][field];
         if before != after {
             errors.push(FieldError::invalid(
                 format!("metadata.{field}"),

@@ -359,7 +359,8 @@ fn readiness_gates(spec: &Value, path: &str, errors: &mut Errors) {
 /// shorten `activeDeadlineSeconds`. While the pod has scheduling gates, an update may also narrow its node selector and
 /// node affinity.
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
-    let (new, old) = (&new["spec"], &old["spec"]);
+    let new = &new["spec"];
+    let old = &old["spec"];
     if new == old {
         return;
     }

@@ -79,7 +79,8 @@ fn claims(pod: &Value, errors: &mut Errors) {
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let first = &new["status"]["hostIPs"][0];
     if !first.is_null() && text(first, "ip") != text(&new["status"], "hostIP") {
-        let (field, detail) = ("status.hostIPs[0].ip", "must be equal to `hostIP`");
+        let field = "status.hostIPs[0].ip";
+        let detail = "must be equal to `hostIP`";
         errors.push(FieldError::invalid(field, text(first, "ip"), detail));
     }
     claims(new, errors);

@@ -134,7 +134,8 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
 
 /// Validates pod-level `resources` against those of the containers.
 pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
-    let (pod_resources, containers) = (&spec["resources"], items(&spec["containers"]));
+    let pod_resources = &spec["resources"];
+    let containers = items(&spec["containers"]);
     for side in ["limits", "requests"] {
         for (resource, value) in pod_resources[side].as_object().into_iter().flatten() {
             let field = format!("{path}.resources.{side}[{resource}]");

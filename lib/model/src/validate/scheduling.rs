@@ -32,11 +32,9 @@ pub fn tolerations(list: &Value, path: &str, errors: &mut Errors) {
 }
 
 fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
-    let (key, operator, value) = (
-        text(toleration, "key"),
-        text(toleration, "operator"),
-        text(toleration, "value"),
-    );
+    let key = text(toleration, "key");
+    let operator = text(toleration, "operator");
+    let value = text(toleration, "value");
     if !key.is_empty() {
         for message in name::qualified(key) {
             errors.push(FieldError::invalid(format!("{path}.key"), key, message));
@@ -353,11 +351,9 @@ pub fn taints(list: &Value, path: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, taint) in items(list).iter().enumerate() {
         let path = format!("{path}[{index}]");
-        let (key, value, effect) = (
-            text(taint, "key"),
-            text(taint, "value"),
-            text(taint, "effect"),
-        );
+        let key = text(taint, "key");
+        let value = text(taint, "value");
+        let effect = text(taint, "effect");
         for message in name::qualified(key) {
             errors.push(FieldError::invalid(format!("{path}.key"), key, message));
         }

@@ -71,8 +71,9 @@ fn external_name(spec: &Value, errors: &mut Errors) {
 fn ports(spec: &Value, errors: &mut Errors) {
     let all = items(&spec["ports"]);
     let kind = text(spec, "type");
-    let (mut names, mut numbers, mut node_ports) =
-        (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut numbers = BTreeSet::new();
+    let mut node_ports = BTreeSet::new();
     for (index, port) in all.iter().enumerate() {
         let path = format!("spec.ports[{index}]");
         let port_name = text(port, "name");
@@ -218,10 +219,8 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     for (index, family) in families.iter().enumerate() {
-        let (field, family) = (
-            format!("spec.ipFamilies[{index}]"),
-            family.as_str().unwrap_or(""),
-        );
+        let field = format!("spec.ipFamilies[{index}]");
+        let family = family.as_str().unwrap_or("");
         if family != "IPv4" && family != "IPv6" {
             errors.push(FieldError::not_supported(field, family, &["IPv4", "IPv6"]));
         } else if !seen.insert(family) {
@@ -303,7 +302,8 @@ pub fn ingress(entry: &Value, path: &str, errors: &mut Errors) {
 /// Validates a Service update. Cluster IPs are immutable, with two exceptions. The type may change to or from
 /// ExternalName, and a secondary cluster IP may be added or removed.
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
-    let (new, old) = (&new["spec"], &old["spec"]);
+    let new = &new["spec"];
+    let old = &old["spec"];
     if text(old, "type") == "ExternalName" || text(new, "type") == "ExternalName" {
         return;
     }
@@ -311,7 +311,8 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     if [new, old].iter().all(|spec| spec["type"] == "LoadBalancer")
         && *class != old["loadBalancerClass"]
     {
-        let (path, detail) = ("spec.loadBalancerClass", "may not change once set");
+        let path = "spec.loadBalancerClass";
+        let detail = "may not change once set";
         errors.push(FieldError::invalid(path, class.clone(), detail));
     }
     let [after, before] = [new, old].map(|spec| spec["healthCheckNodePort"].as_i64().unwrap_or(0));
@@ -322,7 +323,8 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         ));
     }
     let mut check_unchanged = |field: &str, unset_detail: &str| {
-        let (before, after) = (items(&old[field]), items(&new[field]));
+        let before = items(&old[field]);
+        let after = items(&new[field]);
         for (index, stored) in before.iter().enumerate() {
             let detail = match after.get(index) {
                 Some(now) if now == stored => continue,

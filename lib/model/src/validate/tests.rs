@@ -25,10 +25,8 @@ fn job_status_must_be_consistent() {
         let one = |name| json!({"type": name, "status": "True"});
         types.iter().map(one).collect()
     };
-    let (complete, failed) = (
-        true_conditions(&["SuccessCriteriaMet", "Complete"]),
-        true_conditions(&["FailureTarget", "Failed"]),
-    );
+    let complete = true_conditions(&["SuccessCriteriaMet", "Complete"]);
+    let failed = true_conditions(&["FailureTarget", "Failed"]);
     let cases = [
         (
             json!({"active": 2, "ready": 2, "completedIndexes": "0,2-4"}),

@@ -73,7 +73,8 @@ pub fn template_for(spec: &Value, is_selected: impl Fn(&Value) -> bool, errors: 
 /// Validates the pod template in the `template` field of `spec`, without comparing its labels to a selector. `path` is
 /// the field path of `spec`, and is empty if `template` is a top-level field.
 pub fn template_of(spec: &Value, path: &str, errors: &mut Errors) {
-    let (template, path) = (&spec["template"], format!("{path}.template"));
+    let template = &spec["template"];
+    let path = format!("{path}.template");
     let path = path.trim_start_matches('.').to_owned();
     if template.is_null() {
         errors.push(FieldError::required(path, ""));

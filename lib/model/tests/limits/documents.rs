@@ -57,7 +57,8 @@ fn json_and_yaml_have_the_same_depth_limit() {
 #[test]
 fn wide_and_deep_yaml_is_bounded() {
     let text = |items| "[".repeat(100) + &"1,".repeat(items) + &"]".repeat(100);
-    let (within, past) = (text(79_000), text(MAX_BODY_BYTES / 2));
+    let within = text(79_000);
+    let past = text(MAX_BODY_BYTES / 2);
     capped(30, 64, || parse_yaml(within.as_bytes())).expect("within the limit");
     assert_rejected(
         capped(20, 1, || parse_yaml(past.as_bytes())),

@@ -82,7 +82,8 @@ fn a_policy_compiles_each_variable_a_constant_number_of_times() {
 #[track_caller]
 fn check(schema: Value, spec: Value, old: Option<Value>) -> Vec<FieldError> {
     let schema = Structural::read(&json!({"type": "object", "properties": {"spec": schema}}));
-    let (new, old) = (json!({"spec": spec}), old.map(|old| json!({"spec": old})));
+    let new = json!({"spec": spec});
+    let old = old.map(|old| json!({"spec": old}));
     let mut errors = Vec::new();
     capped(60, 128, || {
         schema.check(&new, old.as_ref(), Part::Whole, &mut errors)
@@ -150,7 +151,8 @@ fn the_regular_expressions_of_an_object_are_limited_together() {
         json!({"metadata": {"name": "a", "namespace": "a"},
             "spec": {"hosts": ["a"], "http": [{"match": matches, "route": [{"destination": {"host": "a"}}]}]}})
     };
-    let (ordinary, costly) = (service(1_000, "[a-z]+/.*"), service(20_000, "a{1000}"));
+    let ordinary = service(1_000, "[a-z]+/.*");
+    let costly = service(20_000, "a{1000}");
     assert_eq!(capped(60, 64, || validate::create(kind, &ordinary)), []);
     let errors = messages(&capped(5, 8, || validate::create(kind, &costly)));
     assert!(errors.contains("limit of 4000000"), "{errors}");

@@ -133,7 +133,8 @@ fn apply_takes_linear_time_on_long_lists_below_long_keys() {
             |it| json!({"name": format!("v{it}"), "value": value}),
         )
     };
-    let (first, second) = (pod(&name, env("1")), pod(&name, env("2")));
+    let first = pod(&name, env("1"));
+    let second = pod(&name, env("2"));
     let apply = |live, applied, manager, force| {
         capped(40, 256, || {
             apply::apply(POD, live, applied, manager, force, now())

@@ -137,7 +137,9 @@ fn validation_takes_linear_time_in_the_length_of_every_list() {
     const SHORT: usize = 250;
     const LONG: usize = 16 * SHORT;
     let kinds = Kinds::built_in();
-    let (mut visited, mut quadratic, mut count) = (BTreeSet::new(), Vec::new(), 0);
+    let mut visited = BTreeSet::new();
+    let mut quadratic = Vec::new();
+    let mut count = 0;
     for kind in [kinds::POD].into_iter().chain(kinds.all()) {
         let mut lists = Vec::new();
         if let Some(root) = tree().index(&kind.openapi_name()) {

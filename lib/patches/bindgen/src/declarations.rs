@@ -12,7 +12,8 @@ pub fn translate(header: &str) -> ParseResult<String> {
         tokens: tokens(header),
         next: 0,
     };
-    let (mut types, mut functions) = (String::new(), String::new());
+    let mut types = String::new();
+    let mut functions = String::new();
     while parser.next < parser.tokens.len() {
         if parser.consume_if("typedef") {
             types += &parser.opaque()?;

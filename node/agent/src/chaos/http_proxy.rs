@@ -87,7 +87,8 @@ impl Proxy {
     }
 
     async fn forward(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>> {
-        let (fault, (mut head, mut body)) = (&self.fault, request.map(Either::Left).into_parts());
+        let fault = &self.fault;
+        let (mut head, mut body) = request.map(Either::Left).into_parts();
         let matches = fault.matches_request(&head.method, head.uri.path(), &head.headers);
         if matches && !fault.on_response {
             body = self.apply(&mut head.headers, body).await?;

@@ -207,9 +207,11 @@ impl Injection {
     async fn report_results(&self) {
         let mut results = self.result.subscribe();
         loop {
-            let (pod, result) = (self.pod(), results.borrow_and_update().clone());
+            let pod = self.pod();
+            let result = results.borrow_and_update().clone();
             if !result.is_empty() && reported_result(&pod, &self.id) != Some(&result) {
-                let (metadata, key) = (&pod.metadata, format!("{RESULT_PREFIX}{}", self.id));
+                let metadata = &pod.metadata;
+                let key = format!("{RESULT_PREFIX}{}", self.id);
                 let [namespace, name] = [&metadata.namespace, &metadata.name]
                     .map(|it| it.as_deref().unwrap_or_default());
                 let patch = json!({"metadata": {"resourceVersion": metadata.resource_version, "annotations": {key: result}}});

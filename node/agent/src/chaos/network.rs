@@ -83,10 +83,8 @@ async fn resolve(peers: &[String]) -> Result<Vec<Peer>, String> {
 }
 
 pub(super) async fn impair(injection: Arc<Injection>, fault: NetworkFault) -> Result<(), String> {
-    let (egress, ingress) = (
-        resolve(&fault.egress).await?,
-        resolve(&fault.ingress).await?,
-    );
+    let egress = resolve(&fault.egress).await?;
+    let ingress = resolve(&fault.ingress).await?;
     in_pod_network(injection, async move |injection| {
         let rules = match &fault.qdisc {
             None => FaultRules::partition(&injection.id, &egress, &ingress),

@@ -27,7 +27,8 @@ struct Work {
 }
 
 pub(super) async fn run(injection: &Injection, stress: &Stress) -> Result<(), String> {
-    let (pod, mut children) = (injection.pod(), Vec::new());
+    let pod = injection.pod();
+    let mut children = Vec::new();
     let first = pod
         .spec
         .iter()

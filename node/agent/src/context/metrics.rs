@@ -91,7 +91,8 @@ pub(crate) async fn time<T, E>(
     name: &str,
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let (start, labels) = (Instant::now(), operation(name));
+    let start = Instant::now();
+    let labels = operation(name);
     let result = call.await;
     OPERATION_DURATION.observe(&labels, start.elapsed().as_secs_f64());
     OPERATIONS.add(&labels, 1);

@@ -124,7 +124,8 @@ impl ObjectCache {
             field_selector: format!("metadata.name={}", reference.name),
             ..InformerOptions::default()
         };
-        let (client, changes) = (self.client.clone(), self.changes.clone());
+        let client = self.client.clone();
+        let changes = self.changes.clone();
         let reference = reference.clone();
         let task = tokio::spawn(async move {
             let (_informer, mut receiver) = Informer::start(client, reference.kind.kind(), options);

@@ -168,7 +168,8 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
 
 /// Returns the spec files and their content, and a message about a file that cannot be read.
 fn read_specs(directories: &[impl AsRef<Path>]) -> (Vec<(PathBuf, Value)>, String) {
-    let (mut files, mut read_error) = (Vec::new(), String::new());
+    let mut files = Vec::new();
+    let mut read_error = String::new();
     let entries = directories
         .iter()
         .flat_map(std::fs::read_dir)

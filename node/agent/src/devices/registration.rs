@@ -133,7 +133,8 @@ async fn register(registrar: Arc<Registrar>, message: Vec<u8>) -> Result<Vec<u8>
 }
 
 async fn connect_plugin(registrar: Arc<Registrar>, request: RegisterRequest) -> Result<(), String> {
-    let (resource, endpoint) = (request.resource_name, request.endpoint);
+    let resource = request.resource_name;
+    let endpoint = request.endpoint;
     validate_registration(&request.version, &resource, &endpoint)?;
     let socket = short_socket_path(&registrar.directory, &endpoint);
     let plugin = Plugin::connect(&resource, &socket, Timeouts::DEFAULT).await?;

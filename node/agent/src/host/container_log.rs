@@ -26,7 +26,9 @@ pub(crate) struct LogOptions {
 /// text.
 fn parse_line(line: &[u8]) -> Option<(&[u8], &[u8], bool, &[u8])> {
     let mut parts = line.splitn(4, |byte| *byte == b' ');
-    let (time, stream, tag) = (parts.next()?, parts.next()?, parts.next()?);
+    let time = parts.next()?;
+    let stream = parts.next()?;
+    let tag = parts.next()?;
     let text = parts.next().unwrap_or_default();
     Some((time, stream, tag != b"P", text))
 }

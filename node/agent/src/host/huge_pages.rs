@@ -69,7 +69,8 @@ impl Pool {
             )
             .ok()
         };
-        let (mut running, mut peak) = (0u64, 0);
+        let mut running = 0u64;
+        let mut peak = 0;
         let init = spec
             .init_containers
             .iter()

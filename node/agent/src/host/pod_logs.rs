@@ -51,7 +51,8 @@ fn try_publish(
 ) -> io::Result<()> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let (root, uid) = (log_dir(directory.data()), directory.uid());
+    let root = log_dir(directory.data());
+    let uid = directory.uid();
     create_directories(directory.data())?;
     let relative = Path::new(PODS).join(file_name(
         &format!("{namespace}_"),

@@ -9,10 +9,8 @@ use std::path::{Path, PathBuf};
 /// Opens a regular file or directory at `path` below `root`. Symlinks cannot escape `root`, and devices and FIFOs are
 /// never opened.
 pub(crate) fn open(root: &Path, path: &str) -> io::Result<File> {
-    let (open_flags, resolve_flags) = (
-        OFlags::PATH | OFlags::CLOEXEC,
-        ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
-    );
+    let open_flags = OFlags::PATH | OFlags::CLOEXEC;
+    let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let found = rustix::fs::openat2(
         File::open(root)?,
         format!("/{path}"),
@@ -40,7 +38,8 @@ mod tests {
     #[test]
     fn opens_only_regular_files_inside_root() {
         let outer = tempfile::tempdir().unwrap();
-        let (root, other) = (outer.path().join("root"), outer.path().join("other"));
+        let root = outer.path().join("root");
+        let other = outer.path().join("other");
         std::fs::create_dir(&root).unwrap();
         std::fs::write(&other, "").unwrap();
         std::fs::write(root.join("own"), "x").unwrap();

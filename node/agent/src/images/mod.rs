@@ -50,7 +50,8 @@ pub(crate) fn go_duration_ms(milliseconds: i64) -> String {
     if milliseconds < 1000 {
         return format!("{milliseconds}ms");
     }
-    let (minutes, rest) = (milliseconds / 60_000, milliseconds % 60_000);
+    let minutes = milliseconds / 60_000;
+    let rest = milliseconds % 60_000;
     let mut seconds = format!("{}.{:03}", rest / 1000, rest % 1000);
     while seconds.ends_with('0') {
         seconds.pop();

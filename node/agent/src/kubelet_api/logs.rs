@@ -195,7 +195,8 @@ fn start_reader(
         .get(&uid)
         .filter(|_| options.follow && is_running(&snapshot, container, attempt));
     let (sender, chunks) = mpsc::channel::<Bytes>(MAX_BUFFERED_CHUNKS);
-    let (stop, name) = (server.shutdown.clone(), container.to_owned());
+    let stop = server.shutdown.clone();
+    let name = container.to_owned();
     tokio::spawn(async move {
         let reading = read(&path, options, follow, &name, attempt, &sender);
         tokio::select! {

@@ -153,7 +153,9 @@ pub(crate) async fn serve(
             );
             continue;
         };
-        let (server, acceptor, stop) = (server.clone(), acceptor.clone(), shutdown.clone());
+        let server = server.clone();
+        let acceptor = acceptor.clone();
+        let stop = shutdown.clone();
         connections.spawn(async move {
             tokio::select! {
                 () = connection(server, acceptor, stream) => {}
@@ -218,7 +220,8 @@ async fn handle_request(
         );
     }
     if !allowed {
-        let (method, headers) = (request.method(), request.headers());
+        let method = request.method();
+        let headers = request.headers();
         let context = &server.context;
         if let Err(rejection) = server.access.check(context, method, &path, headers).await {
             return rejection;

@@ -42,7 +42,8 @@ impl NodeNetwork {
 
     /// Waits until the node has its pod CIDRs. Returns the IPv4 pod CIDR, or `None` in an IPv6-only cluster.
     pub async fn pod_cidr(&self) -> Option<Cidr> {
-        let (mut range, mut ipv6) = (self.ipv4_pod_cidr.subscribe(), self.ipv6.subscribe());
+        let mut range = self.ipv4_pod_cidr.subscribe();
+        let mut ipv6 = self.ipv6.subscribe();
         while !self.has_pod_cidrs() {
             // `changed` cannot fail, because `self` owns both senders.
             tokio::select! {

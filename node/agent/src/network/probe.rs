@@ -114,7 +114,8 @@ async fn receive(socket: &UdpSocket) -> io::Result<(Message, SocketAddr)> {
 
 impl Prober {
     async fn run(mut self) {
-        let (nonces, mut far) = (RandomState::new(), Ipv4Addr::UNSPECIFIED);
+        let nonces = RandomState::new();
+        let mut far = Ipv4Addr::UNSPECIFIED;
         for round in 0u64.. {
             let targets = self.targets(&mut far);
             let samples = self
@@ -154,7 +155,8 @@ impl Prober {
                 let _ = socket.try_send_to(&request, (*to, PROBE_PORT).into());
             }
         }
-        let (deadline, mut replies) = (Instant::now() + INTERVAL, BTreeMap::new());
+        let deadline = Instant::now() + INTERVAL;
+        let mut replies = BTreeMap::new();
         let [outer, inner] = &self.sockets;
         loop {
             let (socket, received) = tokio::select! {

@@ -51,7 +51,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         InformerOptions::default(),
     );
     let mut peers: BTreeMap<String, Peer> = BTreeMap::new();
-    let (mut own_node, mut settings) = (network.context.node.clone(), None);
+    let mut own_node = network.context.node.clone();
+    let mut settings = None;
     let mut listed = false;
     let mut delay = RESYNC_INTERVAL;
     loop {
@@ -107,7 +108,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         if let Some(ipv6) = ipv6 {
             routes = routes.with_ipv6(ipv6.pods, ipv6.services);
         }
-        let (backend, mtu) = (network.backend(settings, &peers).await, settings.mtu);
+        let backend = network.backend(settings, &peers).await;
+        let mtu = settings.mtu;
         let written = tokio::task::spawn_blocking(move || {
             routes
                 .with_backend(backend?, mtu)

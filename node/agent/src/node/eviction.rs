@@ -169,7 +169,8 @@ fn eviction_candidates(manager: &EvictionManager) -> Vec<(PodHandle, PodSnapshot
 }
 
 async fn measure(manager: &Arc<EvictionManager>, snapshot: &PodSnapshot, files: bool) -> Usage {
-    let (manager, snapshot) = (manager.clone(), snapshot.clone());
+    let manager = manager.clone();
+    let snapshot = snapshot.clone();
     let measured = tokio::task::spawn_blocking(move || measure_now(&manager, &snapshot, files));
     measured.await.unwrap_or_default()
 }

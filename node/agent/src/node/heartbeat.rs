@@ -45,7 +45,8 @@ fn ticker() -> Interval {
 }
 
 async fn run_heartbeats(context: &Heartbeat, renew_interval: watch::Sender<Duration>) {
-    let (client, mut ticker) = (&context.client, ticker());
+    let client = &context.client;
+    let mut ticker = ticker();
     let sender = HeartbeatSender::new(client.clone());
     loop {
         ticker.tick().await;
@@ -75,7 +76,8 @@ async fn run_heartbeats(context: &Heartbeat, renew_interval: watch::Sender<Durat
 
 async fn run_lease_renewals(context: &Heartbeat, mut renew_interval: watch::Receiver<Duration>) {
     let mut ticker = ticker();
-    let (mut renewed_at, mut promised_interval) = (Instant::now(), INTERVAL);
+    let mut renewed_at = Instant::now();
+    let mut promised_interval = INTERVAL;
     loop {
         let now = ticker.tick().await;
         let interval = *renew_interval.borrow_and_update();
@@ -126,7 +128,8 @@ fn lease(name: &str, node_uid: Option<&str>, interval: Duration) -> Value {
 }
 
 async fn renew_lease(context: &Heartbeat, interval: Duration) -> Result<Value, Error> {
-    let (client, name) = (&context.client, &context.name);
+    let client = &context.client;
+    let name = &context.name;
     let node = context.node.borrow().clone();
     let uid = node.as_ref().and_then(|it| it.metadata.uid.as_deref());
     let lease = lease(name, uid, interval);
@@ -151,7 +154,8 @@ mod tests {
         for (delays, moves, expected) in
             [([1, 1], false, 1), ([60, 1], true, 4), ([5, 60], true, 5)]
         {
-            let (moved, start) = (std::cell::Cell::new(false), tokio::time::Instant::now());
+            let moved = std::cell::Cell::new(false);
+            let start = tokio::time::Instant::now();
             let attempt = || {
                 let delay = Duration::from_secs(delays[usize::from(moved.get())]);
                 async move {

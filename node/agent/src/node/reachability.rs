@@ -69,7 +69,8 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
 
 async fn annotate(context: &NodeContext, reachable: Option<&str>) {
     let patch = json!({"metadata": {"annotations": {REACHABLE_SERVERS_ANNOTATION: reachable}}});
-    let (client, name) = (&context.client, &context.config.name);
+    let client = &context.client;
+    let name = &context.config.name;
     let patched = client.patch(kinds::NODE, "", name, "", PatchType::StrategicMerge, &patch);
     match (patched.await, reachable) {
         (Ok(_), Some(reachable)) => {

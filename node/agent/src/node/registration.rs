@@ -477,7 +477,8 @@ fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
     let Some(status) = &node.status else {
         return BTreeMap::new();
     };
-    let (capacity, allocatable) = (&status.capacity, &status.allocatable);
+    let capacity = &status.capacity;
+    let allocatable = &status.allocatable;
     let names = [capacity, allocatable].into_iter().flatten().flatten();
     names
         .map(|(name, _)| name)

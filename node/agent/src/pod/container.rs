@@ -56,7 +56,8 @@ fn quota(milli: i128) -> Option<u64> {
 /// Returns the cgroup limits from a container's own resources.
 fn limits(container: &Container) -> Limits {
     let resources = container.resources.clone().unwrap_or_default();
-    let (limits, requests) = (resources.limits.as_ref(), resources.requests.as_ref());
+    let limits = resources.limits.as_ref();
+    let requests = resources.requests.as_ref();
     let cpu_limit = amount(limits, "cpu").map(|q| q.milli()).filter(|m| *m > 0);
     let cpu_request = amount(requests, "cpu")
         .map(|q| q.milli())

@@ -40,7 +40,8 @@ pub async fn run_pods(
     backend: Box<dyn NodeBackend>,
 ) {
     let (events, writer) = events::channel(client.clone(), &name);
-    let (index, (_, manifests)) = (PodIndexWriter::default(), mpsc::channel(1));
+    let index = PodIndexWriter::default();
+    let (_, manifests) = mpsc::channel(1);
     let context = WorkerContext::new(name, client, events, node, index.index());
     tokio::join!(
         writer.run(),

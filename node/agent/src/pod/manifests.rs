@@ -172,10 +172,8 @@ impl Watcher {
             Err(cause) => {
                 if file.last_error != cause {
                     tracing::warn!(path = %display_path, cause, "invalid static pod manifest");
-                    let (node, message) = (
-                        &self.context.config.name,
-                        format!("{display_path}: {cause}"),
-                    );
+                    let node = &self.context.config.name;
+                    let message = format!("{display_path}: {cause}");
                     let events = &self.context.events;
                     events.node(node, EventType::Warning, "InvalidManifest", message);
                     file.last_error = cause;

@@ -88,7 +88,8 @@ impl MirrorSyncer {
                 && let Err(error) = self.sync(&status).await
             {
                 if last_error != error {
-                    let (namespace, pod) = (meta::namespace(&self.pod), meta::name(&self.pod));
+                    let namespace = meta::namespace(&self.pod);
+                    let pod = meta::name(&self.pod);
                     tracing::info!(
                         namespace,
                         pod,
@@ -149,7 +150,8 @@ impl MirrorSyncer {
             return Ok(());
         };
         let patch = json!({"metadata": {"uid": meta::uid(&cached)}, "status": changes});
-        let (namespace, name) = (meta::namespace(&cached), meta::name(&cached));
+        let namespace = meta::namespace(&cached);
+        let name = meta::name(&cached);
         let client = &self.context.client;
         let kind = PatchType::StrategicMerge;
         let patched = client.patch(kinds::POD, namespace, name, "status", kind, &patch);
@@ -179,7 +181,8 @@ impl MirrorSyncer {
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": self.context.name,
             "uid": uid, "controller": true});
         meta::set_owner_references(&mut object, vec![owner]);
-        let (namespace, name) = (meta::namespace(&self.pod), meta::name(&self.pod));
+        let namespace = meta::namespace(&self.pod);
+        let name = meta::name(&self.pod);
         let client = &self.context.client;
         match client.create(kinds::POD, namespace, &object).await {
             Ok(created) => return Ok(Arc::new(created)),
@@ -209,7 +212,8 @@ async fn remove(client: &Client, object: &Value) -> Result<(), String> {
         uid: meta::uid(object).to_owned(),
         ..DeleteOptions::default()
     };
-    let (namespace, name) = (meta::namespace(object), meta::name(object));
+    let namespace = meta::namespace(object);
+    let name = meta::name(object);
     match client.delete(kinds::POD, namespace, name, &options).await {
         Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.to_string()),
         _ => Ok(()),

@@ -189,7 +189,8 @@ impl Dispatcher {
             }
             // Reap finished background tasks.
             while self.background.try_join_next().is_some() {}
-            let (context, shutdown) = (self.context.clone(), self.shutdown.clone());
+            let context = self.context.clone();
+            let shutdown = self.shutdown.clone();
             self.background.spawn(async move {
                 tokio::select! {
                     () = mirror_pod::remove_with_retry(context, object) => {}

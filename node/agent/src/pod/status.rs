@@ -284,7 +284,8 @@ pub(crate) fn status_patch(old: &Value, new: &Value) -> Option<Value> {
 
 fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
     let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
-    let (old, new) = (list(old), list(Some(new)));
+    let old = list(old);
+    let new = list(Some(new));
     let mut changed = Vec::new();
     // Delete the resize conditions and the ambient mesh condition if the new status no longer has them. A strategic
     // merge patch would otherwise keep them.

@@ -382,7 +382,8 @@ impl Worker {
     }
 
     fn handle_pod_update(&mut self, pod: Arc<Pod>) {
-        let (old, new) = (&self.state.pod.metadata, &pod.metadata);
+        let old = &self.state.pod.metadata;
+        let new = &pod.metadata;
         let metadata_changed = old.labels != new.labels || old.annotations != new.annotations;
         let spec_changed = self.state.pod.spec != pod.spec;
         let deletion_changed = old.deletion_timestamp != new.deletion_timestamp
@@ -411,7 +412,8 @@ impl Worker {
             return;
         };
         let flushed = writer.flushed();
-        let (client, pod) = (self.context.client.clone(), self.state.pod.clone());
+        let client = self.context.client.clone();
+        let pod = self.state.pod.clone();
         self.state.spawn(async move {
             flushed.await;
             delete_object(&client, &pod).await

@@ -54,7 +54,9 @@ pub(crate) async fn prepare(
     let others = pods.admitted().into_iter();
     let others: Vec<Arc<Pod>> = others.map(|snapshot| snapshot.allocated).collect();
     let shm = (!sandbox.spec.host_ipc).then(|| sandbox.shm.clone());
-    let (pod, container, directory) = (pod.clone(), container.clone(), directory.clone());
+    let pod = pod.clone();
+    let container = container.clone();
+    let directory = directory.clone();
     let mut layers = layers.to_vec();
     let work = move || {
         let categories = categories(&directory, &others)?;

@@ -140,7 +140,8 @@ pub(super) async fn prepare(
     let block = is_block(&persistent);
     block::check(pod, &volume.name, block)?;
     if exclusive::is_exclusive(&claim) {
-        let (directory, uid) = (directory.clone(), claim.metadata.uid.clone());
+        let directory = directory.clone();
+        let uid = claim.metadata.uid.clone();
         blocking(move || exclusive::reserve(&directory, &uid.unwrap_or_default())).await?;
     }
     let own = volume.persistent_volume_claim.as_ref();
@@ -207,7 +208,9 @@ async fn provision(
     path: &Path,
 ) -> Result<(), String> {
     let records = Records::of(&manager.context.config.data);
-    let (pod, volume, path) = (pod.clone(), volume.clone(), path.to_owned());
+    let pod = pod.clone();
+    let volume = volume.clone();
+    let path = path.to_owned();
     let ensured = tokio::task::spawn_blocking(move || records.ensure(&volume, &pod, &path)).await;
     let ensured = ensured.map_err(|error| error.to_string())?;
     if let Err(error @ local_path::Error::Missing { .. }) = &ensured {
@@ -240,7 +243,8 @@ fn bound_volume<'a>(
     }
     let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
     let name = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
-    let (phase, name) = (phase.unwrap_or_default(), name.unwrap_or_default());
+    let phase = phase.unwrap_or_default();
+    let name = name.unwrap_or_default();
     if phase != "Bound" || name.is_empty() {
         return Err(format!(
             "PVC has non-bound phase ({phase:?}) or empty pvc.Spec.VolumeName ({name:?})"

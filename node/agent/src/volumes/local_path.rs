@@ -161,7 +161,8 @@ mod tests {
     #[test]
     fn new_directory_is_created_once() {
         let data = tempfile::tempdir().unwrap();
-        let (records, path) = (Records::of(data.path()), data.path().join("volumes/pvc-1"));
+        let records = Records::of(data.path());
+        let path = data.path().join("volumes/pvc-1");
         records.record_first_list(&BTreeSet::new()).unwrap();
         // Simulate an agent restart before the volume's first mount. The restarted agent lists the volumes again, and
         // that second list must be ignored.
@@ -182,7 +183,8 @@ mod tests {
     fn preexisting_volume_is_created_only_for_first_consumer() {
         for listed in [false, true] {
             let data = tempfile::tempdir().unwrap();
-            let (records, path) = (Records::of(data.path()), data.path().join("pvc-1"));
+            let records = Records::of(data.path());
+            let path = data.path().join("pvc-1");
             if listed {
                 records
                     .record_first_list(&["pvc-1".to_owned()].into())
@@ -200,7 +202,8 @@ mod tests {
     #[test]
     fn volume_recreated_for_another_claim_requires_existing_directory() {
         let data = tempfile::tempdir().unwrap();
-        let (records, path) = (Records::of(data.path()), data.path().join("pvc-1"));
+        let records = Records::of(data.path());
+        let path = data.path().join("pvc-1");
         records.record_first_list(&BTreeSet::new()).unwrap();
         let ensure = || records.ensure(&volume("2"), &pod(BEFORE, None), &path);
         assert!(ensure().is_err());

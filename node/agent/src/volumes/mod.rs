@@ -117,7 +117,8 @@ async fn set_up(
     sources: &Sources<'_>,
     volume: &Volume,
 ) -> Result<(), String> {
-    let (pod, name) = (sources.pod, &volume.name);
+    let pod = sources.pod;
+    let name = &volume.name;
     let start = std::time::Instant::now();
     let result = match Remote::of_pod(pod, volume) {
         Some(remote) => {
@@ -344,7 +345,8 @@ pub(crate) async fn tear_down(
     pod: Option<&Pod>,
     directory: &PodDirectory,
 ) {
-    let (mut last_error, mut backoff) = (String::new(), INITIAL_REMOVE_BACKOFF);
+    let mut last_error = String::new();
+    let mut backoff = INITIAL_REMOVE_BACKOFF;
     loop {
         // Attempt to release both the DRA claims and the CSI volumes before checking for errors. A failing DRA driver
         // then does not block the release of CSI volumes, and vice versa.

@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn applies_group_only_inside_volume() {
         let root = tempfile::tempdir().unwrap();
-        let (volume, outside) = (root.path().join("volume"), root.path().join("outside"));
+        let volume = root.path().join("volume");
+        let outside = root.path().join("outside");
         std::fs::create_dir_all(volume.join("below")).unwrap();
         std::fs::write(volume.join("below/file"), "").unwrap();
         std::fs::create_dir(&outside).unwrap();

@@ -89,7 +89,8 @@ async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), String> {
         "resourceVersion": meta::resource_version(volume),
         "finalizers": finalizers,
     }});
-    let (kind, name) = (kinds::PERSISTENT_VOLUME, meta::name(volume));
+    let kind = kinds::PERSISTENT_VOLUME;
+    let name = meta::name(volume);
     let client = &context.client;
     match client
         .patch(kind, "", name, "", PatchType::Merge, &patch)
@@ -235,7 +236,8 @@ mod tests {
         }
         let root = tempfile::tempdir().unwrap();
         let data = root.path();
-        let (disk, volume) = (data.join("disk"), data.join("volumes/pvc-1_default_data"));
+        let disk = data.join("disk");
+        let volume = data.join("volumes/pvc-1_default_data");
         let points = [volume.join("below"), data.join("pods/u/driver")];
         std::fs::create_dir(&disk).unwrap();
         std::fs::write(disk.join("rows"), "").unwrap();

@@ -239,7 +239,8 @@ impl Api {
         let acceptor = tokio_rustls::TlsAcceptor::from(tls);
         loop {
             let (stream, _) = listener.accept().await.unwrap();
-            let (service, acceptor) = (service.clone(), acceptor.clone());
+            let service = service.clone();
+            let acceptor = acceptor.clone();
             tokio::spawn(async move {
                 let Ok(stream) = acceptor.accept(stream).await else {
                     return;
@@ -359,7 +360,8 @@ impl Resources for Api {
         let request = request.into_inner();
         let (kind, _) = kind(&request.resource);
         let change: Value = serde_json::from_slice(&request.patch).unwrap();
-        let (namespace, name) = (&request.namespace, &request.name);
+        let namespace = &request.namespace;
+        let name = &request.name;
         let patched = self.change(&kind, namespace, name, |object| match request.r#type() {
             patch_request::Type::Merge => patch::merge(object, &change),
             _ => patch::strategic(&kind, object, &change),

@@ -90,7 +90,8 @@ async fn running_pod_is_resized() {
         let is_done =
             |pod: &Value| limit(pod) == cpu && condition(pod, "PodResizeInProgress").is_empty();
         let after = fixture.wait("resized", "web", is_done).await;
-        let (before, after) = (container(&first, "app"), container(&after, "app"));
+        let before = container(&first, "app");
+        let after = container(&after, "app");
         assert_eq!(before["containerID"], after["containerID"]);
         assert_eq!(after["allocatedResources"], json!({"cpu": "10m"}));
     }

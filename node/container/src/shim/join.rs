@@ -95,7 +95,8 @@ impl NamespaceFds {
             let own = std::fs::metadata(path("self", kind))?;
             Ok((ns_file.metadata()?.ino() != own.ino()).then_some(ns_file))
         };
-        let (users, processes) = (ns_file("user")?, ns_file("pid")?);
+        let users = ns_file("user")?;
+        let processes = ns_file("pid")?;
         let mut others = Vec::new();
         for (kind, flag) in NAMESPACE_KINDS {
             others.extend(ns_file(kind)?.map(|ns_file| (ns_file, flag)));
@@ -168,7 +169,8 @@ fn enter(
     //
     // SAFETY: `close_range` takes no pointers.
     unsafe {
-        let (first, last) = (3, libc::c_int::MAX);
+        let first = 3;
+        let last = libc::c_int::MAX;
         libc::syscall(
             libc::SYS_close_range,
             first,
@@ -201,7 +203,8 @@ fn become_user(process: &Process) -> nix::Result<()> {
     let user = process.user();
     let groups = user.additional_gids().iter().flatten();
     let groups: Vec<Gid> = groups.map(|it| Gid::from_raw(*it)).collect();
-    let (uid, gid) = (Uid::from_raw(user.uid()), Gid::from_raw(user.gid()));
+    let uid = Uid::from_raw(user.uid());
+    let gid = Gid::from_raw(user.gid());
     setgroups(&groups)?;
     // Keep the capabilities across the UID change. They are dropped later.
     prctl::set_keepcaps(true)?;

@@ -109,7 +109,8 @@ fn run_child(spec: &SandboxSpec, outside: &OwnedFd) {
 /// Switches to UID and GID 0 in the user namespace. A process that has just entered a user namespace still has its host
 /// IDs, which are not mapped there.
 fn become_root() -> std::io::Result<()> {
-    let (user, group) = (Uid::from_raw(0), Gid::from_raw(0));
+    let user = Uid::from_raw(0);
+    let group = Gid::from_raw(0);
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;
     Ok(())

@@ -79,7 +79,8 @@ fn compile(profile: &Value) -> Result<ScmpFilterContext, Box<dyn Error>> {
         if action == default_action {
             continue;
         }
-        let (mut conditions, mut arguments) = (Vec::new(), BTreeSet::new());
+        let mut conditions = Vec::new();
+        let mut arguments = BTreeSet::new();
         for condition in items(&rule["args"]) {
             let number = |field: &str| condition[field].as_u64().unwrap_or(0);
             let operator = match text(&condition["op"]).parse()? {

@@ -53,7 +53,8 @@ async fn exec_returns_streams_and_exit_code() {
         stdin.write_all(copy.as_bytes()).await.expect("write");
         drop(stdin);
     });
-    let (mut out, mut err) = (String::new(), String::new());
+    let mut out = String::new();
+    let mut err = String::new();
     let (a, b, status) = tokio::join!(
         stdout.read_to_string(&mut out),
         stderr.read_to_string(&mut err),

@@ -83,7 +83,8 @@ async fn bidirectional_mounts_propagate_both_ways() {
 }
 
 fn mount_tmpfs(at: &Path) {
-    let (kind, none) = (Some("tmpfs"), None::<&str>);
+    let kind = Some("tmpfs");
+    let none = None::<&str>;
     let flags = MsFlags::empty();
     nix::mount::mount(kind, at, kind, flags, none).expect("mount");
 }

@@ -37,7 +37,8 @@ async fn limits_change_without_a_restart() {
         .create_and_start(&spec)
         .await
         .expect("start");
-    let (pod, container_cgroup) = (sandbox.cgroup_parent.clone(), spec.cgroup_path());
+    let pod = sandbox.cgroup_parent.clone();
+    let container_cgroup = spec.cgroup_path();
     let read_limits = |path: &str| {
         (
             read_cgroup("memory", path, "memory.limit_in_bytes"),

@@ -34,15 +34,18 @@ pub(super) async fn acquire(
 ) -> Result<CacheMount, String> {
     let store = &builder.store.inner;
     let failed = |error: io::Error| format!("failed to lock the cache {}: {error}", mount.id);
-    let (mut instance, mut is_waiting) = (0, false);
+    let mut instance = 0;
+    let mut is_waiting = false;
     loop {
         let directory = store
             .root
             .join(DIRECTORY)
             .join(format!("{}-{instance}", key.file_name()));
         if !directory.exists() {
-            let (store, directory) = (store.clone(), directory.clone());
-            let (mount, files) = (mount.clone(), initial_files.clone());
+            let store = store.clone();
+            let directory = directory.clone();
+            let mount = mount.clone();
+            let files = initial_files.clone();
             run_blocking(move || create(&store, &directory, &mount, &files)).await?;
         }
         let lock = File::open(&directory).map_err(failed)?;
@@ -93,7 +96,8 @@ fn create(store: &Inner, directory: &Path, mount: &Mount, files: &Files) -> Resu
 
 /// Deletes all caches, and returns their size. No build may be running.
 pub(crate) fn prune(store: &Inner) -> Result<u64, ImageError> {
-    let (directory, trash) = (store.root.join(DIRECTORY), store.layers.temporary("trash"));
+    let directory = store.root.join(DIRECTORY);
+    let trash = store.layers.temporary("trash");
     // Rename first, so that an interruption leaves no partial cache.
     match fs::rename(&directory, &trash) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
@@ -105,7 +109,8 @@ pub(crate) fn prune(store: &Inner) -> Result<u64, ImageError> {
 }
 
 fn size_bytes(root: &Path) -> u64 {
-    let (mut bytes, mut pending) = (0, vec![root.to_owned()]);
+    let mut bytes = 0;
+    let mut pending = vec![root.to_owned()];
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             match entry.metadata() {

@@ -69,7 +69,8 @@ impl Input {
                 });
             }
         };
-        let (scratch, options) = (Scratch::new(&builder.store.inner)?, builder.options);
+        let scratch = Scratch::new(&builder.store.inner)?;
+        let options = builder.options;
         let mut tree = SourceTree {
             owner: Owner::ROOT,
             ..SourceTree::image(vec![scratch.path().to_owned()])

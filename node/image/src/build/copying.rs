@@ -185,7 +185,8 @@ impl<'a> Copier<'a> {
     ) -> Result<(), String> {
         let message = |e: io::Error| format!("/{}: {e}", source.display());
         for name in from.root.list(source).map_err(message)? {
-            let (path, relative) = (source.join(&name), relative.join(&name));
+            let path = source.join(&name);
+            let relative = relative.join(&name);
             // Skip sockets that running processes have created in the build context.
             if let Some(found) = from.root.lookup(&path).map_err(message)?
                 && !found.metadata.file_type().is_socket()

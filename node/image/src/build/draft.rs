@@ -160,7 +160,8 @@ impl Draft {
         match kind {
             InstructionKind::Env(pairs) => {
                 for (name, value) in pairs {
-                    let (name, value) = (expand(name)?, expand(value)?);
+                    let name = expand(name)?;
+                    let value = expand(value)?;
                     if name.is_empty() || name.contains('=') {
                         return Err(format!("invalid variable name {name:?}"));
                     }
@@ -176,7 +177,8 @@ impl Draft {
             }
             InstructionKind::Label(pairs) => {
                 for (name, value) in pairs {
-                    let (name, value) = (expand(name)?, expand(value)?);
+                    let name = expand(name)?;
+                    let value = expand(value)?;
                     object(self.config(), "Labels").insert(name, value.into());
                 }
             }

@@ -402,7 +402,8 @@ impl StageBuilder {
             self.draft.record(instruction_text, found);
             return Ok(true);
         }
-        let (store, max_mtime) = (builder.store.inner.clone(), builder.source_date_epoch);
+        let store = builder.store.inner.clone();
+        let max_mtime = builder.source_date_epoch;
         let layer = run_blocking(move || {
             let files = files()?;
             let layer = match files.is_empty() {

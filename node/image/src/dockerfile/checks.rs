@@ -28,7 +28,8 @@ pub(super) fn run(
     let Some((number, settings)) = directive(text, "check") else {
         return Ok(Vec::new());
     };
-    let (mut checker, mut is_fatal) = (Checker::default(), false);
+    let mut checker = Checker::default();
+    let mut is_fatal = false;
     for setting in settings.split(';').filter(|it| !it.trim().is_empty()) {
         let invalid =
             |cause| DockerfileError::new(number, format!("invalid check directive: {cause}"));

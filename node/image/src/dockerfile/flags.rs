@@ -15,7 +15,8 @@ impl Flags {
         escape: char,
         known: &[&str],
     ) -> Result<(Flags, &'a str), String> {
-        let (mut flags, mut rest) = (Flags(Vec::new()), text);
+        let mut flags = Flags(Vec::new());
+        let mut rest = text;
         for word in words::split(text, escape) {
             let Some(flag) = word.strip_prefix("--") else {
                 break;

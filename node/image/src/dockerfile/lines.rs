@@ -87,7 +87,8 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
         let (keyword, rest) = joined
             .split_once(char::is_whitespace)
             .unwrap_or((joined, ""));
-        let (spelling, keyword) = (keyword.to_owned(), keyword.to_uppercase());
+        let spelling = keyword.to_owned();
+        let keyword = keyword.to_uppercase();
         let rest = rest.trim_start().to_owned();
         let mut heredocs = Vec::new();
         if allows_heredocs(&keyword, &rest) {
@@ -142,7 +143,8 @@ fn allows_heredocs(keyword: &str, rest: &str) -> bool {
 
 /// Splits `text` into words, of which a heredoc marker is one even if it is written as `<< EOF`.
 pub(super) fn arguments(text: &str, escape: char) -> Vec<String> {
-    let (mut arguments, mut is_arithmetic) = (Vec::<String>::new(), false);
+    let mut arguments = Vec::<String>::new();
+    let mut is_arithmetic = false;
     for word in words::split(text, escape) {
         // Within `$(( a << b ))`, the operator is a shift.
         let was_arithmetic = is_arithmetic;

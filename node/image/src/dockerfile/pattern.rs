@@ -123,7 +123,8 @@ pub(super) fn replace(
         return Ok(value.to_owned());
     }
     let part = compile(&expression(pattern, ".")?, pattern)?;
-    let (mut replaced, mut copied) = (String::new(), 0);
+    let mut replaced = String::new();
+    let mut copied = 0;
     for found in part.find_iter(value).take(if all { usize::MAX } else { 1 }) {
         reserve(other.len())?;
         replaced.push_str(&value[copied..found.start()]);

@@ -22,7 +22,8 @@ impl Session {
         let mut file = tokio::fs::File::create(target)
             .await
             .map_err(|e| self.unwritable(&e))?;
-        let (mut hash, mut failures) = (Hashing::new(std::io::sink()), 0);
+        let mut hash = Hashing::new(std::io::sink());
+        let mut failures = 0;
         while hash.bytes < blob.size {
             let before = hash.bytes;
             let Err(error) = self
@@ -58,7 +59,9 @@ impl Session {
         hash: &mut Hashing<Sink>,
         reached: &mut impl FnMut(u64),
     ) -> Result<(), RegistryError> {
-        let (url, offset, size) = (self.url("blobs", &blob.digest)?, hash.bytes, blob.size);
+        let url = self.url("blobs", &blob.digest)?;
+        let offset = hash.bytes;
+        let size = blob.size;
         let invalid = |cause: String| {
             self.other(format!(
                 "{}: blob {} {cause}",

@@ -37,7 +37,8 @@ impl RunningBuild {
             "Dockerfile",
             format!("FROM scratch\nWORKDIR /a\nRUN --mount={mount} x"),
         );
-        let (store, mut options) = (fixture.store.clone(), fixture.options("x"));
+        let store = fixture.store.clone();
+        let mut options = fixture.options("x");
         options
             .ssh_agents
             .insert("default".into(), fixture.scratch.path().join("agent"));

@@ -58,8 +58,9 @@ impl Network {
             if self.firewalled || !self.is_connected(index, before) {
                 continue;
             }
-            let (predecessor_holds, also_holds, now_ms) =
-                (self.holds(before), self.holds(index), self.now_ms);
+            let predecessor_holds = self.holds(before);
+            let also_holds = self.holds(index);
+            let now_ms = self.now_ms;
             let Some(node) = &mut self.nodes[before] else {
                 continue;
             };

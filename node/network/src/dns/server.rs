@@ -70,7 +70,8 @@ pub fn claim_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     let loopback = netlink.link("lo")?;
     netlink.set_up(loopback.index)?;
-    let (link, scope) = (loopback.index, AddressScope::Host);
+    let link = loopback.index;
+    let scope = AddressScope::Host;
     match address.into() {
         IpAddr::V4(address) => netlink.add_address(link, Cidr::single(address), scope),
         IpAddr::V6(address) => netlink.add_address(link, Cidr::single(address), scope),
@@ -199,7 +200,8 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
                 measurement.finish(&bytes);
             }
             None => {
-                let (socket, shared) = (socket.clone(), shared.clone());
+                let socket = socket.clone();
+                let shared = shared.clone();
                 waiting.spawn(async move {
                     let limit = request.udp_bytes();
                     let bytes = forward(&shared, request, Some(limit)).await;
@@ -452,7 +454,8 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     let mut best = encode(&message.truncate());
     // Use binary search to find how many answers fit. Because of name compression, a message's size is only known after
     // it is encoded.
-    let (mut fitting, mut too_many) = (0, answers.len());
+    let mut fitting = 0;
+    let mut too_many = answers.len();
     while fitting + 1 < too_many {
         let count = fitting.midpoint(too_many);
         message.answers = answers[..count].to_vec();

@@ -32,7 +32,9 @@ pub(super) fn admit<A: Address>(
     pods: Cidr<A>,
     dns: Option<A>,
 ) -> Result<Vec<String>, NetworkError> {
-    let (existing, pods, mut changed) = (rules::<A>(), pods.subnet(), Vec::new());
+    let existing = rules::<A>();
+    let pods = pods.subnet();
+    let mut changed = Vec::new();
     let mut wanted = vec![
         ("FORWARD", format!("-s {pods}")),
         ("FORWARD", format!("-d {pods}")),

@@ -76,7 +76,9 @@ pub(super) fn read_route<A: Address>(reply: &Reply, own_table: Option<u8>) -> Op
         return None;
     }
     let header = reply.body.get(..12)?;
-    let (prefix, table, found_protocol) = (header[1], header[4], header[5]);
+    let prefix = header[1];
+    let table = header[4];
+    let found_protocol = header[5];
     if own_table
         .is_some_and(|required_table| required_table != table || found_protocol != ROUTE_PROTOCOL)
     {

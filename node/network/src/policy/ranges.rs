@@ -58,7 +58,8 @@ mod tests {
         for a in boundary_ranges() {
             for b in boundary_ranges() {
                 for c in boundary_ranges() {
-                    let (all, difference) = (union(vec![a, b, c]), without(a, vec![b, c]));
+                    let all = union(vec![a, b, c]);
+                    let difference = without(a, vec![b, c]);
                     for found in [&all, &difference] {
                         let is_disjoint = found.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0);
                         assert!(is_disjoint, "{a:?} {b:?} {c:?}: {found:?}");

@@ -19,7 +19,8 @@ pub(super) struct Frontend<A> {
 impl<A: Address> Frontend<A> {
     /// Describes the frontend for a log message. `Display` writes the nftables syntax instead.
     fn describe(&self) -> String {
-        let (protocol, port) = (self.protocol.name(), self.port);
+        let protocol = self.protocol.name();
+        let port = self.port;
         match self.address {
             Some(address) => format!("{protocol} port {port} of {address}"),
             None => format!("{protocol} port {port} of the node"),

@@ -60,7 +60,8 @@ impl<A: Address> Desired<A> {
     fn partial_diff(&self, rules: &[Arc<ServiceRule<A>>]) -> Option<Difference<A>> {
         let pairs = self.rules.iter().zip(rules);
         let first = pairs.take_while(|(old, new)| old == new).count();
-        let (old, new) = (&self.rules[first..], &rules[first..]);
+        let old = &self.rules[first..];
+        let new = &rules[first..];
         let pairs = old.iter().rev().zip(new.iter().rev());
         let last = pairs.take_while(|(old, new)| old == new).count();
         let [old, new] = [old, new].map(|part| Desired::new(part[..part.len() - last].to_vec()));
@@ -164,7 +165,8 @@ mod tests {
 
     #[test]
     fn incremental_updates_match_full_computation() {
-        let (mut partial_updates, mut full_updates) = (0, 0);
+        let mut partial_updates = 0;
+        let mut full_updates = 0;
         for seed in 0..200 {
             let mut rng = Rng(seed);
             let mut rules: Vec<Arc<ServiceRule>> = (0..6).map(|_| rng.rule()).collect();

@@ -217,7 +217,8 @@ impl<A: Address> ServiceRules<A> {
         };
         let source_filters = desired.source_filters.clone();
         let difference = desired.update(rules);
-        let (removed, added) = (&difference.removed, &difference.added);
+        let removed = &difference.removed;
+        let added = &difference.added;
         let needed = Chains::for_all(added.iter().filter_map(|(_, value)| value.chain()));
         if removed.len() + added.len() > MAX_BATCH_ELEMENTS
             || !chains.covers(&needed)
@@ -248,7 +249,8 @@ impl<A: Address> ServiceRules<A> {
     }
 
     fn rebuild(&mut self, desired: Desired<A>) -> Result<SyncReport, NetworkError> {
-        let (elements, source_filters) = (&desired.elements, &desired.source_filters);
+        let elements = &desired.elements;
+        let source_filters = &desired.source_filters;
         let chains = Chains::for_all(elements.values().filter_map(Value::chain));
         let apply = |affinity: &str| {
             let script = table::script(

@@ -242,7 +242,8 @@ pub(super) fn script<A: Address>(
         cluster_cidr,
         service_cidr,
     } = config;
-    let (pod_cidr, service_cidr) = (pod_cidr.subnet(), service_cidr.subnet());
+    let pod_cidr = pod_cidr.subnet();
+    let service_cidr = service_cidr.subnet();
     let cluster_cidrs = [cluster_cidr].into_iter().chain(additional_cidrs);
     let cluster_cidrs: Vec<String> = cluster_cidrs
         .map(|cidr| cidr.subnet().to_string())

@@ -37,7 +37,8 @@ async fn session<const N: usize>(
     });
     let ports = ours.keys().copied().collect();
     let (client, server) = tokio::io::duplex(2 * FLOOD_MESSAGES * CHUNK_BYTES);
-    let (options, pod) = (PortForwardOptions::default(), Pod(Mutex::new(ours)));
+    let options = PortForwardOptions::default();
+    let pod = Pod(Mutex::new(ours));
     tokio::spawn(serve_channels(
         server,
         "v4.channel.k8s.io",

@@ -377,10 +377,8 @@ impl FrameReader {
                 }
             }
             WINDOW_UPDATE => {
-                let (stream, bytes) = (
-                    number(0)? & 0x7fff_ffff,
-                    i64::from(number(4)? & 0x7fff_ffff),
-                );
+                let stream = number(0)? & 0x7fff_ffff;
+                let bytes = i64::from(number(4)? & 0x7fff_ffff);
                 self.shared.flow_control.store(true, Ordering::Release);
                 if stream == 0 {
                     self.shared.window.add(bytes);

@@ -228,7 +228,8 @@ mod tests {
     #[test]
     fn dictionary_matches_specification() {
         // Check the dictionary's Adler-32 checksum, which every SPDY/3 peer sends before its first block.
-        let (mut a, mut b) = (1u32, 0u32);
+        let mut a = 1u32;
+        let mut b = 0u32;
         for byte in dictionary() {
             a = (a + u32::from(byte)) % 65521;
             b = (b + a) % 65521;
@@ -239,7 +240,8 @@ mod tests {
 
     #[test]
     fn blocks_share_one_zlib_stream() {
-        let (mut encoder, mut decoder) = (Encoder::new().unwrap(), Decoder::new());
+        let mut encoder = Encoder::new().unwrap();
+        let mut decoder = Decoder::new();
         for round in 0..50 {
             let headers: Headers = (0..round)
                 .map(|header| {

@@ -153,7 +153,8 @@ impl PriorityHealth {
                 .map(|(index, value)| if excluded(index) { 0 } else { *value })
                 .collect()
         };
-        let (health, degraded) = (keep(&self.health), keep(&self.degraded));
+        let health = keep(&self.health);
+        let degraded = keep(&self.degraded);
         let total = total_availability(&health, &degraded);
         if total == 0 {
             return self.loads.clone();

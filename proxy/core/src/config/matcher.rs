@@ -28,7 +28,8 @@ impl Regex {
         let anchored = trireme_re2::compile_full_match(source).map_err(failed)?;
         let unanchored =
             trireme_re2::compile_with_limit(source, trireme_re2::MAX_PROXY_COMPILED_BYTES);
-        let (anchored, unanchored) = (Arc::new(anchored), Arc::new(unanchored.map_err(failed)?));
+        let anchored = Arc::new(anchored);
+        let unanchored = Arc::new(unanchored.map_err(failed)?);
         Ok(Regex {
             source: Arc::from(source),
             anchored,

@@ -29,7 +29,9 @@ impl Origin {
     pub fn parts(&self) -> Option<(&str, &str, &str)> {
         let (_, rest) = self.0.split_once("/namespaces/")?;
         let mut parts = rest.splitn(3, '/');
-        let (namespace, kind, name) = (parts.next()?, parts.next()?, parts.next()?);
+        let namespace = parts.next()?;
+        let kind = parts.next()?;
+        let name = parts.next()?;
         Some((kind, namespace, name))
     }
 }

@@ -90,7 +90,8 @@ impl Exchange {
     /// Builds the rejection for a JWT error, with a `www-authenticate` challenge (RFC 6750, section 3).
     fn challenge(&self, error: JwtError, path: &str) -> LocalReply {
         let path = &path[..path.floor_char_boundary(MAX_REALM_PATH_BYTES)];
-        let (scheme, authority) = (self.head.scheme(), self.head.authority());
+        let scheme = self.head.scheme();
+        let authority = self.head.authority();
         let mut challenge = format!("Bearer realm=\"{scheme}://{authority}{path}\"");
         if error != JwtError::Missing {
             challenge.push_str(", error=\"invalid_token\"");

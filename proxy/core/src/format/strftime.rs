@@ -14,7 +14,9 @@ pub fn strftime(format: &str, unix_nanos: u64, out: &mut String) {
     let seconds = unix_nanos / 1_000_000_000;
     let fraction = unix_nanos % 1_000_000_000;
     let (year, month, day) = civil(seconds / 86_400);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     let mut chars = format.chars();
     while let Some(ch) = chars.next() {
         if ch != '%' {

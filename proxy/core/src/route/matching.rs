@@ -153,7 +153,8 @@ fn starts_with(text: &str, prefix: &str, ignore_case: bool) -> bool {
     } else {
         // The route prefixes of one virtual host usually differ in their last byte. Comparing that byte first rejects
         // most prefixes without a `memcmp` call.
-        let (text, prefix) = (text.as_bytes(), prefix.as_bytes());
+        let text = text.as_bytes();
+        let prefix = prefix.as_bytes();
         text.get(..prefix.len())
             .is_some_and(|start| start.last() == prefix.last() && start == prefix)
     }

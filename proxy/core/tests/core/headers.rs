@@ -9,9 +9,11 @@ const NAMES: [&str; 4] = ["host", "cookie", "x-a", "x-ab"];
 proptest! {
     #[test]
     fn header_list_behaves_like_header_map(steps in prop::collection::vec((0..4, 0..NAMES.len()), 0..40)) {
-        let (mut list, mut map) = (Headers::new(), HeaderMap::new());
+        let mut list = Headers::new();
+        let mut map = HeaderMap::new();
         for (turn, (step, name)) in steps.into_iter().enumerate() {
-            let (name, value) = (HeaderName::from_static(NAMES[name]), HeaderValue::from(turn));
+            let name = HeaderName::from_static(NAMES[name]);
+            let value = HeaderValue::from(turn);
             match step {
                 0 => prop_assert_eq!(list.remove(&name), map.remove(&name)),
                 1 => {

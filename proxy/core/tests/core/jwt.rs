@@ -61,10 +61,8 @@ fn header_count_after_auth(
 
 #[test]
 fn cached_token_still_expires() {
-    let (rules, query) = (
-        rules(KEYS),
-        format!("a={}", token(json!({"nbf": 1000, "exp": 2000}))),
-    );
+    let rules = rules(KEYS);
+    let query = format!("a={}", token(json!({"nbf": 1000, "exp": 2000})));
     let verdicts = [940, 939, 2060, 2061].map(|now| header_count_after_auth(&rules, &query, now));
     assert_eq!(
         verdicts,

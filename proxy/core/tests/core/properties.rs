@@ -146,7 +146,9 @@ pub fn random_event(driver: &mut Driver, setting: &Parameters) {
         usize::try_from(driver.rng.next_u64() % bound.max(1) as u64)
             .expect("the value should fit in a usize")
     };
-    let (event_kind, random_index, random_extra) = (random(20), random(1 << 16), random(1 << 16));
+    let event_kind = random(20);
+    let random_index = random(1 << 16);
+    let random_extra = random(1 << 16);
     let active = driver.active();
     let open = driver.open();
     match event_kind {

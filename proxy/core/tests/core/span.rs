@@ -44,7 +44,8 @@ fn sampling_decision_propagates_in_either_header_format() {
 
 #[test]
 fn incoming_context_is_honored_and_invalid_context_starts_new_trace() {
-    let (trace, span) = (format!("{:032x}", 10), format!("{:016x}", 11));
+    let trace = format!("{:032x}", 10);
+    let span = format!("{:016x}", 11);
     // Each case has a header name, a header value and the expected result. `None` means that no span is started.
     // `Some(None)` means that the span starts a new trace. `Some(Some(id))` means that the span has the parent `id`.
     for (name, value, expected) in [

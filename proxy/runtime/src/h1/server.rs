@@ -425,8 +425,10 @@ where
         };
         deadline.set(None);
         served += 1;
-        let (method, upgrade_requested) = (head.method.clone(), head.upgrade);
-        let (mut close, http_10) = (head.close, head.http_10);
+        let method = head.method.clone();
+        let upgrade_requested = head.upgrade;
+        let mut close = head.close;
+        let http_10 = head.http_10;
         let sequence = {
             let mut shared = shared.borrow_mut();
             shared.sequence += 1;

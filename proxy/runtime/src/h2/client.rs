@@ -144,7 +144,8 @@ impl Sender {
         extra: Option<(&HeaderName, &HeaderValue)>,
         body: Body,
     ) -> Result<ResponseFuture, Body> {
-        let (end, length) = (body.is_end_stream(), body.size_hint().exact());
+        let end = body.is_end_stream();
+        let length = body.size_hint().exact();
         let mut connection = self.0.borrow_mut();
         let connection = &mut *connection;
         let Some(stream_id) = connection.open(head.method.clone()) else {

@@ -194,7 +194,8 @@ pub fn finish_headers(out: &mut Vec<u8>, at: usize, stream: u32, end_stream: boo
     let block = out.split_off(at + HEAD_BYTES);
     out.truncate(at);
     let mut fragments = block.chunks(MAX_PAYLOAD_BYTES).peekable();
-    let (mut kind, mut flags) = (kind::HEADERS, end);
+    let mut kind = kind::HEADERS;
+    let mut flags = end;
     while let Some(fragment) = fragments.next() {
         if fragments.peek().is_none() {
             flags |= flag::END_HEADERS;

@@ -241,8 +241,10 @@ mod tests {
     #[test]
     fn only_inbound_source_maps_across_ip_families() {
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let (v4, v6) = (at("10.42.0.5:80"), at("[fd42::5]:80"));
-        let (from_v4, from_v6) = (at("127.0.0.6:0"), at("[::6]:0"));
+        let v4 = at("10.42.0.5:80");
+        let v6 = at("[fd42::5]:80");
+        let from_v4 = at("127.0.0.6:0");
+        let from_v6 = at("[::6]:0");
         for source in [from_v4, from_v6] {
             assert_eq!(source_for(v4, source), Some(from_v4));
             assert_eq!(source_for(v6, source), Some(from_v6));

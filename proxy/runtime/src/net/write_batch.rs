@@ -103,7 +103,8 @@ impl Unsent {
 fn send_later(message: &Message) -> io::Result<()> {
     let mut unsent = message.borrow_mut();
     let socket = TcpStream::from_std(unsent.duplicate_socket()?.into())?;
-    let (message, is_orphaned) = (message.clone(), unsent.orphaned.is_some());
+    let message = message.clone();
+    let is_orphaned = unsent.orphaned.is_some();
     let task = tokio::task::spawn_local(async move {
         let sending = socket.async_io(Interest::WRITABLE, || message.borrow_mut().send());
         let _ = tokio::time::timeout(
@@ -324,7 +325,8 @@ mod tests {
     fn accepted_bytes_arrive_before_eof() {
         for dropped in [false, true] {
             connected(async |mut socket, mut other| {
-                let (mut accepted, mut arrived) = (fill(&mut socket).await, Vec::new());
+                let mut accepted = fill(&mut socket).await;
+                let mut arrived = Vec::new();
                 let ending = async {
                     if !dropped {
                         socket.write_all(&[1; 5000]).await.unwrap();

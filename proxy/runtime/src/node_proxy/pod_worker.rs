@@ -98,7 +98,8 @@ impl PodWorker {
         chroot_thread(&self.directory.join("root"))
             .context("failed to chroot to the pod's root directory")?;
         let variable = |name: &str| enrollment["variables"][name].as_str().unwrap_or_default();
-        let (namespace, name) = (variable("POD_NAMESPACE"), variable("POD_NAME"));
+        let namespace = variable("POD_NAMESPACE");
+        let name = variable("POD_NAME");
         let _span = tracing::error_span!("pod", namespace, name).entered();
         cli::runtime()?.block_on(self.serve(&enrollment))
     }
@@ -222,7 +223,8 @@ mod tests {
             return;
         }
         let directory = tempfile::tempdir().unwrap();
-        let (root, key) = (directory.path().join("root"), directory.path().join("key"));
+        let root = directory.path().join("root");
+        let key = directory.path().join("key");
         std::fs::create_dir(&root).unwrap();
         std::fs::write(root.join("token"), "own").unwrap();
         std::fs::write(&key, "the machine's").unwrap();

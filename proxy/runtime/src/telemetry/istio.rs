@@ -45,8 +45,11 @@ impl Peer {
     pub fn parse(text: &str) -> Self {
         let mut parts = text.split(';').map(str::to_owned);
         let mut next = || parts.next().unwrap_or_default();
-        let (workload, namespace, canonical_service, canonical_revision, cluster) =
-            (next(), next(), next(), next(), next());
+        let workload = next();
+        let namespace = next();
+        let canonical_service = next();
+        let canonical_revision = next();
+        let cluster = next();
         Self {
             app: canonical_service.clone(),
             version: canonical_revision.clone(),

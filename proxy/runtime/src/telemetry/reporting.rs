@@ -95,7 +95,8 @@ impl Reports {
         let failed = is_failure(labels);
         let label = outcome_label(labels);
         let head = exchange.head();
-        let (method, path) = (head.method.as_str(), head.path.path());
+        let method = head.method.as_str();
+        let path = head.path.path();
         let address = match key.inbound {
             true => Some(exchange.remote()),
             false => exchange.host().map(|host| host.address),

@@ -123,7 +123,8 @@ async fn export(worker: &Worker, collector: &Collector, spans: Vec<Span>) -> Res
             }],
         }],
     };
-    let (callee, path) = (&collector.service, collector.http_path.as_deref());
+    let callee = &collector.service;
+    let path = collector.http_path.as_deref();
     let mut head = callout::head(callee, path.unwrap_or(PATH), &StreamInfo::default())?;
     if path.is_none() {
         return callout::grpc(worker, callee, head, &message).await;
@@ -157,7 +158,8 @@ fn span(
     info: &StreamInfo<'_>,
     labels: &Labels,
 ) -> Option<Span> {
-    let (ids, head) = (exchange.span()?, exchange.head());
+    let ids = exchange.span()?;
+    let head = exchange.head();
     let (kind, default_name) = match labels.reporter {
         Reporter::Source => (SpanKind::Client, format!("egress {}", head.authority())),
         Reporter::Destination => (SpanKind::Server, "ingress".to_owned()),

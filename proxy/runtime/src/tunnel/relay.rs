@@ -133,7 +133,8 @@ fn forward_ready(
     scratch: &mut [u8],
     messages: &mut Vec<Message>,
 ) {
-    let (mut events, now) = (events.iter().peekable(), Instant::now());
+    let mut events = events.iter().peekable();
+    let now = Instant::now();
     while events.peek().is_some() {
         let mut used = 0;
         while let Some(event) = events.next_if(|_| used + MAX_MESSAGE_BYTES <= scratch.len()) {
@@ -157,7 +158,8 @@ fn forward_ready(
 }
 
 async fn run(mut poll: AsyncFd<mio::Poll>, pairs: Pairs) {
-    let (mut events, mut messages) = (Events::with_capacity(MAX_EVENTS), Vec::new());
+    let mut events = Events::with_capacity(MAX_EVENTS);
+    let mut messages = Vec::new();
     while let Ok(mut ready) = poll.readable_mut().await {
         // The result is ignored, because a poll with a zero timeout cannot be interrupted and has no other way to fail.
         let _ = ready
@@ -190,7 +192,8 @@ impl Relay {
         if let Some(relay) = RELAY.with_borrow(Weak::upgrade) {
             return Ok(relay);
         }
-        let (poll, pairs) = (mio::Poll::new()?, Pairs::default());
+        let poll = mio::Poll::new()?;
+        let pairs = Pairs::default();
         let registry = poll.registry().try_clone()?;
         // SAFETY: `mio::Poll` owns its descriptor and keeps it open until it is dropped.
         let poll = unsafe { AsyncFd::register_with_interest(poll, Interest::READABLE) }?;
@@ -321,7 +324,8 @@ pub async fn lend(
     if let Some(failure) = pair.failed {
         return Err(failure);
     }
-    let ([first, second], [for_first, for_second]) = (pair.sockets, pair.unsent);
+    let [first, second] = pair.sockets;
+    let [for_first, for_second] = pair.unsent;
     let sides = both([into_side(first, for_first), into_side(second, for_second)])?;
     Ok((sides, pair.last_activity))
 }

@@ -34,7 +34,8 @@ fn sds(source: &SecretSource, into: &mut BTreeSet<Arc<str>>) {
 }
 
 fn listener_dependencies(listener: &Listener) -> (BTreeSet<Arc<str>>, BTreeSet<Arc<str>>) {
-    let (mut routes, mut secrets) = (BTreeSet::new(), BTreeSet::new());
+    let mut routes = BTreeSet::new();
+    let mut secrets = BTreeSet::new();
     for chain in listener
         .filter_chains
         .iter()

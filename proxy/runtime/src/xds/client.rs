@@ -129,7 +129,8 @@ pub async fn run_tracking_members(
     options: Options,
     state_file: Option<PathBuf>,
 ) {
-    let (options, seed) = (Rc::new(options), shared.random_u64().to_le_bytes()[0]);
+    let options = Rc::new(options);
+    let seed = shared.random_u64().to_le_bytes()[0];
     let servers = Servers::new(net.clone(), options.clone(), Some(seed), state_file);
     run_on(shared, net, options, Rc::new(servers)).await;
 }
@@ -320,7 +321,8 @@ impl Client {
             Some(sender) => sender,
             None => dial(&self.net, &self.options, server).await?,
         };
-        let (servers, usable) = (self.servers.clone(), CancellationToken::new());
+        let servers = self.servers.clone();
+        let usable = CancellationToken::new();
         let mut failover = Box::pin(servers.wait_for_failover(server, &sender, &usable));
         if self.listeners_received {
             // The proxy already has a configuration, so wait for this server to report that it has quorum before
@@ -349,7 +351,8 @@ impl Client {
             .send(&self.subscription(Kind::Listener, &BTreeSet::new()))
             .await?;
         self.subscribe(&requests).await?;
-        let (shared, node) = (self.shared.clone(), self.options.node.clone());
+        let shared = self.shared.clone();
+        let node = self.options.node.clone();
         tokio::select! {
             biased;
             ended = self.receive_responses(&requests, responses, key) => ended.map(|()| None),

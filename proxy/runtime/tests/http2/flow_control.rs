@@ -148,7 +148,8 @@ fn every_data_byte_returns_to_the_connection_window_once() {
     options.connection_window = 65_535;
     let seen = test_decoder::decode_as_server([&bytes[..]], options);
     assert_eq!(seen.error, None);
-    let (mut rest, mut returned) = (&seen.output[..], 0);
+    let mut rest = &seen.output[..];
+    let mut returned = 0;
     while let Some((head, after)) = rest.split_first_chunk::<9>() {
         let (payload, after) = after.split_at(usize::from(head[2]));
         if head[3] == WINDOW_UPDATE && head[5..] == [0; 4] {

@@ -225,7 +225,8 @@ proptest! {
     /// The encoder's output decodes correctly for any table size that the peer allows.
     #[test]
     fn header_blocks_round_trip(lists in some_headers(), sizes in prop::collection::vec(0_usize..5000, 8)) {
-        let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new(4096));
+        let mut encoder = Encoder::new();
+        let mut decoder = Decoder::new(4096);
         for (list, size) in lists.iter().zip(sizes) {
             encoder.set_max_table_size(size);
             let headers = map(list);

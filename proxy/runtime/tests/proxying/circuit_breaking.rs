@@ -39,10 +39,8 @@ fn requests_beyond_connection_and_pending_limits_overflow() {
         )
         .await;
         let request = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
-        let (mut first, mut second) = (
-            Client::connect(proxy.address).await,
-            Client::connect(proxy.address).await,
-        );
+        let mut first = Client::connect(proxy.address).await;
+        let mut second = Client::connect(proxy.address).await;
         first.send(request).await;
         while backend.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
@@ -89,10 +87,8 @@ fn cancelled_pending_request_releases_its_permit() {
         )
         .await;
         let request = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
-        let (mut first, mut second) = (
-            Client::connect(proxy.address).await,
-            Client::connect(proxy.address).await,
-        );
+        let mut first = Client::connect(proxy.address).await;
+        let mut second = Client::connect(proxy.address).await;
         first.send(request).await;
         while backend.requests.borrow().is_empty() {
             tokio::task::yield_now().await;

@@ -21,10 +21,8 @@ fn by_rds() -> trireme_proxy_core::config::HttpConnectionManager {
 #[test]
 fn configuration_updates_drop_no_requests() {
     run(async {
-        let (one, two) = (
-            responding(|_| ok("one")).await,
-            responding(|_| ok("two")).await,
-        );
+        let one = responding(|_| ok("one")).await;
+        let two = responding(|_| ok("two")).await;
         let address = reserve_address();
         let snapshot = Snapshot::default()
             .with_listener(listener(
@@ -104,10 +102,8 @@ fn configuration_updates_drop_no_requests() {
 #[test]
 fn removed_host_receives_no_more_requests() {
     run(async {
-        let (one, two) = (
-            responding(|_| ok("one")).await,
-            responding(|_| ok("two")).await,
-        );
+        let one = responding(|_| ok("one")).await;
+        let two = responding(|_| ok("two")).await;
         let mut eds = Cluster::new("back", ClusterKind::Eds);
         eds.eds_service_name = Some(Arc::from("eds"));
         let address = reserve_address();

@@ -37,7 +37,8 @@ async fn name_server() -> NameServer {
     let address = socket.local_addr().expect("address");
     let record = Rc::new(Cell::new(Ipv4Addr::LOCALHOST));
     let queries: Rc<Cell<u32>> = Rc::default();
-    let (answer, count) = (record.clone(), queries.clone());
+    let answer = record.clone();
+    let count = queries.clone();
     tokio::task::spawn_local(async move {
         let mut buffer = [0_u8; 1024];
         while let Ok((length, client)) = socket.recv_from(&mut buffer).await {

@@ -154,7 +154,8 @@ async fn next<M: Message + Default>(response: &mut http::Response<h2::RecvStream
 #[test]
 fn workload_api_streams_identity_and_renewals() {
     run(async {
-        let (mesh, directory) = (Mesh::start().await, tempfile::tempdir().expect("directory"));
+        let mesh = Mesh::start().await;
+        let directory = tempfile::tempdir().expect("directory");
         let socket = directory.path().join("socket");
         workload_api::listen(mesh.proxy.clone(), &socket).expect("listening");
         tokio::task::spawn_local(write_files(mesh.proxy.clone(), directory.path().into()));

@@ -12,10 +12,8 @@ use super::support::{cluster, forward, get, http, ok, responding, route, run, st
 #[test]
 fn round_robin_alternates_hosts() {
     run(async {
-        let (one, two) = (
-            responding(|_| ok("one")).await,
-            responding(|_| ok("two")).await,
-        );
+        let one = responding(|_| ok("one")).await;
+        let two = responding(|_| ok("two")).await;
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
             vec![cluster("back", &[one.address, two.address])],
@@ -34,10 +32,8 @@ fn round_robin_alternates_hosts() {
 #[test]
 fn weighted_clusters_split_traffic() {
     run(async {
-        let (one, two) = (
-            responding(|_| ok("one")).await,
-            responding(|_| ok("two")).await,
-        );
+        let one = responding(|_| ok("one")).await;
+        let two = responding(|_| ok("two")).await;
         let weighted = |name: &str, weight| WeightedCluster {
             name: Arc::from(name),
             cluster_header: None,
@@ -74,10 +70,8 @@ fn weighted_clusters_split_traffic() {
 #[test]
 fn a_failing_host_is_ejected_and_returns() {
     run(async {
-        let (failing, healthy) = (
-            responding(|_| status("500 Internal Server Error", "")).await,
-            responding(|_| ok("")).await,
-        );
+        let failing = responding(|_| status("500 Internal Server Error", "")).await;
+        let healthy = responding(|_| ok("")).await;
         let mut with_outlier_detection = cluster("back", &[failing.address, healthy.address]);
         with_outlier_detection.outlier = Some(OutlierDetection {
             consecutive_5xx: 2,

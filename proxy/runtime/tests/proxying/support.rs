@@ -176,10 +176,12 @@ pub async fn proxy_on(net: Rc<dyn Net>, snapshot: Snapshot, address: SocketAddr)
     let shared = Shared::new(Peer::default(), 42, 1_700_000_000_000_000_000);
     shared.replace(snapshot);
     shared.configured();
-    let (drain, stop) = (Drain::new(), CancellationToken::new());
+    let drain = Drain::new();
+    let stop = CancellationToken::new();
     let worker = Worker::new(shared.clone(), net.clone(), drain.clone());
     spawn_background(&shared, &net);
-    let (running, stopped) = (worker.clone(), stop.clone());
+    let running = worker.clone();
+    let stopped = stop.clone();
     tokio::task::spawn_local(async move { running.run(stopped.cancelled()).await });
     while !shared.is_ready() {
         tokio::task::yield_now().await;
@@ -228,7 +230,8 @@ where
     let address = listener.local_addr().expect("address");
     let seen: Rc<RefCell<Vec<String>>> = Rc::default();
     let connections: Rc<Cell<u32>> = Rc::default();
-    let (log, count) = (seen.clone(), connections.clone());
+    let log = seen.clone();
+    let count = connections.clone();
     tokio::task::spawn_local(async move {
         while let Ok((stream, _)) = listener.accept().await {
             count.set(count.get() + 1);

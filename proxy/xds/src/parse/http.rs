@@ -465,7 +465,8 @@ fn local_reply(
     message: &proto::ResponseMapper,
     default: Option<&Format>,
 ) -> ParseResult<LocalReplyMapper> {
-    let (mut statuses, mut flags) = (Vec::new(), Vec::new());
+    let mut statuses = Vec::new();
+    let mut flags = Vec::new();
     if let Some(filter) = &message.filter {
         reply_filter(filter, &mut statuses, &mut flags).at("filter")?;
     }

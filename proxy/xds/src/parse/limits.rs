@@ -15,7 +15,8 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresh
     let mut thresholds = Thresholds::default();
     // `thresholds` may have several entries for the same routing priority (default or high). As in Envoy, only the
     // first entry for each priority is used.
-    let (mut default, mut high) = (None, None);
+    let mut default = None;
+    let mut high = None;
     for (index, one) in message.thresholds.iter().enumerate() {
         let slot = match RoutingPriority::try_from(one.priority) {
             Ok(RoutingPriority::Default) => &mut default,

@@ -355,7 +355,8 @@ fn chain_match(message: &proto::FilterChainMatch) -> ParseResult<FilterChainMatc
 /// filter that handles the connection, such as a TCP proxy. Filters that have no effect in this proxy are skipped.
 fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, Filter)> {
     use proto::filter::ConfigType;
-    let (mut access, mut last) = (Vec::new(), Filter::Close);
+    let mut access = Vec::new();
+    let mut last = Filter::Close;
     for (index, message) in messages.iter().enumerate() {
         let Some(ConfigType::TypedConfig(any)) = &message.config_type else {
             return Err(invalid_field("typed_config", "is required")).at_element(
@@ -464,7 +465,8 @@ fn tcp_proxy(message: &tcp::TcpProxy) -> ParseResult<TcpProxy> {
             .is_some(),
         "max_downstream_connection_duration_jitter_percentage",
     )?;
-    let (mut cluster, mut weighted) = (Arc::from(""), Vec::new());
+    let mut cluster = Arc::from("");
+    let mut weighted = Vec::new();
     match &message.cluster_specifier {
         Some(ClusterSpecifier::Cluster(name)) if !name.is_empty() => cluster = name.as_str().into(),
         Some(ClusterSpecifier::WeightedClusters(clusters)) if !clusters.clusters.is_empty() => {

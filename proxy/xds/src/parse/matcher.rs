@@ -57,7 +57,9 @@ fn check_substitution(pattern: &Regex, substitution: &str) -> ParseResult<()> {
 /// Counts the capture groups in a valid regular expression.
 fn groups(source: &str) -> usize {
     let bytes = source.as_bytes();
-    let (mut count, mut index, mut in_class) = (0, 0, false);
+    let mut count = 0;
+    let mut index = 0;
+    let mut in_class = false;
     while index < bytes.len() {
         match bytes[index] {
             b'\\' => index += 1,

@@ -36,7 +36,8 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
         "retry_options_predicates",
     )?;
     unsupported(message.refresh_cluster_on_retry, "refresh_cluster_on_retry")?;
-    let (mut avoid_previous_hosts, mut omit_canary_hosts) = (false, false);
+    let mut avoid_previous_hosts = false;
+    let mut omit_canary_hosts = false;
     for predicate in &message.retry_host_predicate {
         match predicate.name.as_str() {
             PREVIOUS_HOSTS => avoid_previous_hosts = true,
@@ -333,13 +334,16 @@ pub(super) fn redirect(message: &route::RedirectAction) -> ParseResult<Redirect>
             ));
         }
     };
-    let (mut https, mut scheme) = (false, None);
+    let mut https = false;
+    let mut scheme = None;
     match &message.scheme_rewrite_specifier {
         Some(SchemeRewriteSpecifier::HttpsRedirect(value)) => https = *value,
         Some(SchemeRewriteSpecifier::SchemeRedirect(value)) => scheme = text(value),
         None => {}
     }
-    let (mut path, mut prefix, mut regex) = (None, None, None);
+    let mut path = None;
+    let mut prefix = None;
+    let mut regex = None;
     match &message.path_rewrite_specifier {
         Some(PathRewriteSpecifier::PathRedirect(value)) => path = text(value),
         Some(PathRewriteSpecifier::PrefixRewrite(value)) => prefix = Some(value.as_str().into()),

@@ -313,7 +313,8 @@ impl<'a> Review<'a> {
 
     /// Applies defaults and the fields that the server sets. Idempotent.
     fn prepare(&mut self) -> Result<(), Status> {
-        let (kind, new) = (&self.write.kind, &mut self.object);
+        let kind = &self.write.kind;
+        let new = &mut self.object;
         // Normalize fields that have zero values, such as an empty string or `false`. Skip this for writes by system
         // components, which must read back exactly what they wrote. For example, the Deployment controller compares a
         // ReplicaSet's pod template with the Deployment's, and normalizing only one of the two would make them differ.

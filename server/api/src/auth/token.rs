@@ -172,7 +172,8 @@ impl Claims {
         };
         let namespace = text(private, "namespace")?;
         let account = private.get("serviceaccount")?;
-        let (name, uid) = (text(account, "name")?, text(account, "uid")?);
+        let name = text(account, "name")?;
+        let uid = text(account, "uid")?;
         let stored = store
             .read_value(&SERVICE_ACCOUNT.key(&namespace, &name))
             .ok()??;
@@ -191,7 +192,8 @@ impl Claims {
             let Some(bound) = private.get(claim) else {
                 continue;
             };
-            let (name, uid) = (text(bound, "name")?, text(bound, "uid"));
+            let name = text(bound, "name")?;
+            let uid = text(bound, "uid");
             let is_pods_node = *kind == *NODE && private.get("pod").is_some();
             if !is_pods_node {
                 let stored = store.read_value(&kind.key(&namespace, &name)).ok()??;

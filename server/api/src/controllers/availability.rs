@@ -40,8 +40,8 @@ pub(crate) async fn run(registry: &Arc<Registry>, client_ca: &str) {
         registry,
         identity: &identity,
     };
-    let (mut kinds, mut api_services) =
-        (registry.crds.subscribe(), registry.aggregation.subscribe());
+    let mut kinds = registry.crds.subscribe();
+    let mut api_services = registry.aggregation.subscribe();
     loop {
         kinds.mark_unchanged();
         api_services.mark_unchanged();
@@ -64,7 +64,8 @@ pub(crate) async fn run(registry: &Arc<Registry>, client_ca: &str) {
 /// Syncs all APIServices once. Returns true if all are available.
 async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
     front_proxy::ensure(caller, client_ca).await?;
-    let (registry, kinds) = (caller.registry, caller.registry.crds.kinds());
+    let registry = caller.registry;
+    let kinds = caller.registry.crds.kinds();
     for desired in aggregation::local(&kinds) {
         ensure(caller, API_SERVICE, desired).await?;
     }
@@ -122,7 +123,8 @@ async fn check_availability(
     let Some(remote) = Remote::of(api_service) else {
         return Ok(AvailableCondition::local());
     };
-    let (namespace, name) = (remote.namespace.as_str(), remote.service.as_str());
+    let namespace = remote.namespace.as_str();
+    let name = remote.service.as_str();
     let service = store.read_value(&SERVICE.key(namespace, name))?;
     let (kvs, _) = store.read_prefix(&ENDPOINT_SLICE.prefix(Some(namespace)))?;
     let slices = kvs.iter().filter_map(|kv| Stored::new(kv).value().ok());

@@ -197,7 +197,8 @@ async fn splice(client: OnUpgrade, upstream: OnUpgrade) {
             return;
         }
     };
-    let (mut client, mut upstream) = (TokioIo::new(client), TokioIo::new(upstream));
+    let mut client = TokioIo::new(client);
+    let mut upstream = TokioIo::new(upstream);
     if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {
         tracing::debug!(%error, "upgraded connection closed with an error");
     }

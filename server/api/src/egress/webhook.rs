@@ -44,7 +44,8 @@ impl Address {
         let text = |value: &Value, field: &str| value[field].as_str().unwrap_or("").to_owned();
         let service = &config["service"];
         if service.is_object() {
-            let (namespace, name) = (text(service, "namespace"), text(service, "name"));
+            let namespace = text(service, "namespace");
+            let name = text(service, "name");
             let port = service["port"].as_u64().map(u16::try_from);
             return Ok(Address {
                 name: format!("{name}.{namespace}.svc"),
@@ -113,7 +114,8 @@ async fn post_with_timeout(
     let response = tokio::time::timeout(limit, pending)
         .await
         .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-    let (host, path) = (address.host(), &address.path);
+    let host = address.host();
+    let path = &address.path;
     response.map_err(|error| format!("Post \"https://{host}{path}\": {error}"))
 }
 

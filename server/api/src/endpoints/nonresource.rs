@@ -92,7 +92,8 @@ pub(crate) async fn serve(
             ))
         }
         Route::HealthMetrics => {
-            let (mut text, health) = (String::new(), handler.registry.store.health().await);
+            let mut text = String::new();
+            let health = handler.registry.store.health().await;
             let mut encoder = Encoder::new(&mut text);
             let mut family = encoder.family(
                 "kubernetes_healthcheck",

@@ -140,7 +140,8 @@ async fn dispatch(
     request: Request<Bytes>,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Status> {
-    let (path, headers) = (request.uri().path(), request.headers());
+    let path = request.uri().path();
+    let headers = request.headers();
     let impersonator = audit::impersonator(&handler.auditor, &certificate, path, headers).await;
     let identity =
         authenticate::authenticate_request(&handler.authenticator, certificate, path, headers)
@@ -470,10 +471,8 @@ impl ResourceRequest<'_> {
     }
 
     fn selection(&self) -> Result<Selection, Status> {
-        let (labels, fields) = (
-            self.params.text("labelSelector"),
-            self.params.text("fieldSelector"),
-        );
+        let labels = self.params.text("labelSelector");
+        let fields = self.params.text("fieldSelector");
         let mut selection = Selection::parse(&self.target.kind, labels, fields)?;
         if !self.target.name.is_empty() {
             // A legacy watch of a single object has the object's name in the path. Convert it to a field selector.
@@ -510,7 +509,8 @@ impl ResourceRequest<'_> {
         };
         let listed = verb::list::list(&self.caller, request).await?;
         let include = self.params.text("includeObject");
-        let (handler, request) = (self.handler, &self.request);
+        let handler = self.handler;
+        let request = &self.request;
         list_body::respond(handler, request, accepted, include, listed, permit).await
     }
 
@@ -558,7 +558,8 @@ impl ResourceRequest<'_> {
         let options = self.write_options("CreateOptions")?;
         let binds = self.target.kind == *kinds::BINDING && self.target.name.is_empty();
         if self.target.kind.is_virtual() && options.validation == FieldValidation::Strict {
-            let (mut copy, duplicates) = (decoded.object.clone(), decoded.duplicates.clone());
+            let mut copy = decoded.object.clone();
+            let duplicates = decoded.duplicates.clone();
             schema::check_parsed(&self.target.kind, &mut copy, duplicates, options.validation)?;
         }
         if self.target.kind.is_virtual() && !binds {
@@ -572,7 +573,8 @@ impl ResourceRequest<'_> {
         }
         let target = self.target.clone();
         if binds || target.subresource.is_some() {
-            let (caller, object) = (&self.caller, decoded.object);
+            let caller = &self.caller;
+            let object = decoded.object;
             let outcome = match target.subresource_name() {
                 "" => subresource::binding::post(caller, &target, object, &options).await?,
                 "binding" => subresource::binding::bind(caller, &target, object, &options).await?,
@@ -751,7 +753,8 @@ impl ResourceRequest<'_> {
         )
         .await?;
         let include = self.params.text("includeObject");
-        let (handler, request) = (self.handler, &self.request);
+        let handler = self.handler;
+        let request = &self.request;
         list_body::respond(handler, request, accepted, include, listed, permit).await
     }
 }

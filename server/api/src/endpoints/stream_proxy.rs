@@ -254,11 +254,9 @@ fn container(requested: &str, pod: &Value) -> Result<String, Status> {
             .filter_map(|one| one.get("name")?.as_str().map(str::to_owned))
             .collect()
     };
-    let (containers, init, ephemeral) = (
-        names("containers"),
-        names("initContainers"),
-        names("ephemeralContainers"),
-    );
+    let containers = names("containers");
+    let init = names("initContainers");
+    let ephemeral = names("ephemeralContainers");
     if !requested.is_empty() {
         let known = containers
             .iter()

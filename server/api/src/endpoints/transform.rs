@@ -77,7 +77,8 @@ pub(crate) fn list(
     match shape {
         Shape::Full => Ok(listing.to_json()),
         Shape::Table => {
-            let (kind, include) = (&listing.kind, include(include_object));
+            let kind = &listing.kind;
+            let include = include(include_object);
             let mut table = Table::begin(kind, &listing.metadata(), true);
             for item in &listing.items {
                 add_row(&mut table, kind, item, include, now)?;
@@ -173,13 +174,15 @@ mod tests {
             remaining: Some(7),
             items,
         };
-        let (read, spliced) = (of(values.collect()), of(items.to_vec()));
+        let read = of(values.collect());
+        let spliced = of(items.to_vec());
         for shape in [Shape::Full, Shape::Table, Shape::Metadata] {
             for include in ["", "None", "Metadata", "Object"] {
                 let parsed = |json: Vec<u8>| serde_json::from_slice::<Value>(&json).unwrap();
                 let render =
                     |listing: &Listing| parsed(list(shape, listing, include, now).unwrap());
-                let (expected, got) = (render(&read), render(&spliced));
+                let expected = render(&read);
+                let got = render(&spliced);
                 assert_eq!(got, expected, "{shape:?} {include}");
                 assert_eq!(got["metadata"]["remainingItemCount"], 7);
                 for (read, spliced) in read.items.iter().zip(&spliced.items) {

@@ -145,7 +145,8 @@ impl WatchEncoder {
 
     /// Encodes an event as a single-row Table.
     fn row(&mut self, event_type: &str, document: &Document) -> Result<Bytes, Status> {
-        let (kind, include) = (&self.watcher.kind, transform::include(&self.include));
+        let kind = &self.watcher.kind;
+        let include = transform::include(&self.include);
         let include_columns = !std::mem::replace(&mut self.columns_sent, true);
         let table = transform::table_of(kind, document, include, clock::now(), include_columns)?;
         Ok(line(event_type, |out| out.extend_from_slice(&table)))

@@ -69,7 +69,8 @@ impl Audit {
 
     /// Renders the audit metrics, using kube-apiserver's names.
     pub(crate) fn metrics(&self) -> String {
-        let (events, lost) = (self.events.load(Ordering::Relaxed), self.log.lost());
+        let events = self.events.load(Ordering::Relaxed);
+        let lost = self.log.lost();
         let mut out = String::new();
         let mut encoder = Encoder::new(&mut out);
         encoder

@@ -147,7 +147,8 @@ impl Permit {
             drop(state);
             return Ok(self);
         };
-        let (own_waker, wakers) = (state.take_waker(ticket), state.wakers(dispatched));
+        let own_waker = state.take_waker(ticket);
+        let wakers = state.wakers(dispatched);
         drop(state);
         drop(own_waker);
         self.ticket = None;
@@ -163,7 +164,8 @@ impl Drop for Permit {
         };
         let mut state = self.queues.state();
         let dispatched = state.dispatcher.finish(ticket, self.queues.now_us());
-        let (own_waker, wakers) = (state.take_waker(ticket), state.wakers(dispatched));
+        let own_waker = state.take_waker(ticket);
+        let wakers = state.wakers(dispatched);
         drop(state);
         drop(own_waker);
         wakers.into_iter().for_each(Waker::wake);

@@ -171,16 +171,12 @@ async fn decide(
     };
     let decision = match (resource, path) {
         (Some(requested), None) => {
-            let (verb, group, resource) = (
-                text(requested, "verb"),
-                text(requested, "group"),
-                text(requested, "resource"),
-            );
-            let (subresource, namespace, name) = (
-                text(requested, "subresource"),
-                text(requested, "namespace"),
-                text(requested, "name"),
-            );
+            let verb = text(requested, "verb");
+            let group = text(requested, "group");
+            let resource = text(requested, "resource");
+            let subresource = text(requested, "subresource");
+            let namespace = text(requested, "namespace");
+            let name = text(requested, "name");
             let attributes = Attributes {
                 verb: &verb,
                 group: &group,
@@ -195,7 +191,8 @@ async fn decide(
             caller.registry.authorizer.decide(identity, &attributes)
         }
         (None, Some(requested)) => {
-            let (verb, path) = (text(requested, "verb"), text(requested, "path"));
+            let verb = text(requested, "verb");
+            let path = text(requested, "path");
             let attributes = Attributes {
                 verb: &verb,
                 path: Some(&path),

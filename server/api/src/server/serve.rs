@@ -258,7 +258,8 @@ impl Port {
         let close = failover.close.clone();
         let stalled = CancellationToken::new();
         let service = {
-            let (api, first_request) = (api.clone(), first_request.clone());
+            let api = api.clone();
+            let first_request = first_request.clone();
             let stalled = CloseConnection(stalled.clone());
             hyper::service::service_fn(move |mut request: Request<Incoming>| {
                 first_request.cancel();
@@ -268,8 +269,11 @@ impl Port {
                 if request.version() < Version::HTTP_2 {
                     request.extensions_mut().insert(stalled.clone());
                 }
-                let (api, services, identity) = (api.clone(), services.clone(), identity.clone());
-                let (failover, xds) = (failover.clone(), Failover::is_passive_xds(&request));
+                let api = api.clone();
+                let services = services.clone();
+                let identity = identity.clone();
+                let failover = failover.clone();
+                let xds = Failover::is_passive_xds(&request);
                 let handling =
                     handle_request(api.clone(), services, pages.clone(), identity, request);
                 async move {

@@ -91,10 +91,8 @@ impl WatchIndex {
     /// Returns the sorted keys of a node's pods, and the revision at which that set is exact. The revision is not older
     /// than the store's. Returns `None` if the index is not available.
     pub async fn keys(&self, node: &str) -> Option<(Vec<Bytes>, Revision)> {
-        let (mut progress, wanted) = (
-            self.shared.progress.subscribe(),
-            self.shared.store.revision(),
-        );
+        let mut progress = self.shared.progress.subscribe();
+        let wanted = self.shared.store.revision();
         self.shared.catch_up.notify_one();
         let caught_up = progress.wait_for(|revision| *revision >= wanted);
         tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up)
@@ -179,7 +177,8 @@ impl Shared {
     async fn follow(&self, mut watch: Watch) -> Option<()> {
         let mut prunes = tokio::time::interval(PRUNE_INTERVAL);
         loop {
-            let (revision, mut bytes) = (self.store.revision(), 0);
+            let revision = self.store.revision();
+            let mut bytes = 0;
             while let Poll::Ready(batch) = watch.try_next() {
                 let batch = batch?.ok()?;
                 self.apply(&batch);
@@ -224,7 +223,8 @@ impl State {
     }
 
     fn apply_pod_event(&mut self, event: &Event) {
-        let (key, revision) = (&event.kv.key, event.kv.mod_revision);
+        let key = &event.kv.key;
+        let revision = event.kv.mod_revision;
         if event.kind == EventKind::Put
             && let Some(node) = node_name(&event.kv.value)
         {
@@ -298,7 +298,8 @@ impl IndexedWatch {
         let batch = loop {
             let woken = wake.notified();
             let lookup = self.look_up();
-            let (replica, (start, end)) = (self.shared.store.replica(), &self.range);
+            let replica = self.shared.store.replica();
+            let (start, end) = &self.range;
             match (lookup, &mut self.scan) {
                 (Lookup::Unchanged, _) => woken.await,
                 (Lookup::Changed(revision), _) => {

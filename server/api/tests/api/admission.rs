@@ -21,7 +21,8 @@ async fn slow_plugin_is_called_once_despite_three_conflicts() {
         hook.delay = Duration::from_millis(100);
         Arc::new(hook)
     };
-    let (mutating, validating) = (slow(label as AdmitFn), slow(pass));
+    let mutating = slow(label as AdmitFn);
+    let validating = slow(pass);
     let cluster = cluster(&[&mutating], &[&validating]).await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
@@ -61,7 +62,8 @@ async fn slow_plugin_blocks_only_its_own_request() {
                 .await
         })
     };
-    let (slow, cancelled) = (send("slow-1"), send("slow-2"));
+    let slow = send("slow-1");
+    let cancelled = send("slow-2");
     gate.entered.acquire_many(2).await.unwrap().forget();
     // The admission plugin is now blocking the requests for `slow-1` and `slow-2`. Other requests must still complete,
     // even if they use the same server, thread, namespace and kind.
@@ -260,7 +262,8 @@ async fn rejection_reflects_the_latest_state() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn generated_name_collision_repeats_only_validation() {
-    let (mutating, validating) = (Arc::new(hook("m", label)), Arc::new(hook("v", pass)));
+    let mutating = Arc::new(hook("m", label));
+    let validating = Arc::new(hook("v", pass));
     let cluster = cluster(&[&mutating], &[&validating]).await;
     validating.inject_conflicts([vec![("POST", CONFIG_MAPS.to_owned(), json!({}))]]);
     let object = json!({"metadata": {"generateName": "made-"}});
@@ -314,12 +317,11 @@ fn add_container(review: &mut trireme_api::Review<'_>) -> Result<(), Status> {
 
 #[tokio::test]
 async fn plugins_run_in_order_and_additions_are_defaulted() {
-    let (first, second) = (hook("first", add_container), hook("second", label));
-    let (first, second, last) = (
-        Arc::new(first),
-        Arc::new(second),
-        Arc::new(hook("last", pass)),
-    );
+    let first = hook("first", add_container);
+    let second = hook("second", label);
+    let first = Arc::new(first);
+    let second = Arc::new(second);
+    let last = Arc::new(hook("last", pass));
     let cluster = cluster(&[&first, &second], &[&last]).await;
     let created = cluster.call("POST", PODS, pod("p")).await.ok();
     let object = |hook: &Hook| hook.calls()[0]["object"].clone();
@@ -463,7 +465,8 @@ async fn every_write_reaches_plugins_with_dry_run_flag() {
         .await
         .ok();
     cluster.call("POST", PODS, pod("p")).await.ok();
-    let (deployment, one_pod) = (format!("{DEPLOYMENTS}/d"), format!("{PODS}/p"));
+    let deployment = format!("{DEPLOYMENTS}/d");
+    let one_pod = format!("{PODS}/p");
     let scale = json!({"spec": {"replicas": 5}});
     let status = json!({"status": {"replicas": 2}});
     let binding = json!({"target": {"kind": "Node", "name": "n"}});

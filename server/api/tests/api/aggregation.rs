@@ -155,7 +155,8 @@ async fn node(server: TlsAcceptor) -> (u16, AbortOnDropHandle<()>) {
     let port = listener.local_addr().unwrap().port();
     let serving = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (node_tls, server) = (node_tls.clone(), server.clone());
+            let node_tls = node_tls.clone();
+            let server = server.clone();
             tokio::spawn(async move {
                 let Ok(stream) = node_tls.accept(stream).await else {
                     return;
@@ -324,19 +325,15 @@ async fn extension_api_server_serves_its_group() {
     );
 
     // A namespace is finalized only after the extension API server has deleted its objects.
-    let (old, namespace) = (
-        "/api/v1/namespaces/old",
-        json!({"metadata": {"name": "old"}}),
-    );
+    let old = "/api/v1/namespaces/old";
+    let namespace = json!({"metadata": {"name": "old"}});
     cluster
         .call("POST", "/api/v1/namespaces", namespace.clone())
         .await
         .ok();
     cluster.call("DELETE", old, Value::Null).await.ok();
-    let (controller, finalize) = (
-        Identity::new("system:server:s1", [trireme_api::MASTERS]),
-        format!("{old}/finalize"),
-    );
+    let controller = Identity::new("system:server:s1", [trireme_api::MASTERS]);
+    let finalize = format!("{old}/finalize");
     let early = cluster
         .as_user(&controller, "PUT", &finalize, namespace.clone())
         .await;

@@ -56,7 +56,8 @@ async fn go_client_round_trip_is_a_no_op() {
         .await
         .ok();
     assert_eq!(created["spec"]["hostNetwork"], false);
-    let (path, bytes) = (format!("{PODS}/b"), protobuf::encode(&created).unwrap());
+    let path = format!("{PODS}/b");
+    let bytes = protobuf::encode(&created).unwrap();
     let back = cluster
         .send(Some(admin()), "PUT", &path, &[], bytes)
         .await
@@ -121,7 +122,8 @@ async fn server_side_apply_works_on_subresources() {
         .apply(&path, "git", false, deployment("a"))
         .await
         .ok();
-    let (part, scale) = (format!("{path}/scale"), json!({"spec": {"replicas": 5}}));
+    let part = format!("{path}/scale");
+    let scale = json!({"spec": {"replicas": 5}});
     let rejected = cluster.apply(&part, "auto", false, scale.clone()).await;
     rejected.assert_error(409, "Conflict", "conflict with \"git\": .spec.replicas");
     let scaled = cluster.apply(&part, "auto", true, scale).await.ok();
@@ -143,7 +145,8 @@ async fn server_side_apply_works_on_subresources() {
 #[tokio::test]
 async fn preconditions_apply_to_missing_objects_and_fields() {
     let cluster = Cluster::start().await;
-    let (path, mut missing) = (format!("{CONFIG_MAPS}/a"), config_map("a", "1"));
+    let path = format!("{CONFIG_MAPS}/a");
+    let mut missing = config_map("a", "1");
     missing["metadata"]["uid"] = "u".into();
     cluster
         .apply(&path, "late", false, missing)

@@ -83,10 +83,12 @@ async fn arbitrary_input_never_causes_a_server_error() {
         .call("POST", DEPLOYMENTS, deployment("a"))
         .await
         .ok();
-    let (paths, bodies) = (paths(), bodies());
+    let paths = paths();
+    let bodies = bodies();
     let exists = |path: &&String| path.starts_with(PODS) || path.starts_with(DEPLOYMENTS);
     let existing: Vec<String> = paths.iter().filter(exists).cloned().collect();
-    let (mut accepted, mut failures) = (0, Vec::new());
+    let mut accepted = 0;
+    let mut failures = Vec::new();
     for seed in 0..ROUNDS {
         let random = &mut SmallRng::seed_from_u64(seed);
         let among = if seed % 2 == 0 { &paths } else { &existing };

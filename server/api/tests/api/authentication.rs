@@ -223,7 +223,8 @@ struct Signer {
 
 impl Signer {
     fn new(name: &'static str) -> Signer {
-        let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+        let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
+        let random = SystemRandom::new();
         let key = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
         let pair = EcdsaKeyPair::from_pkcs8(algorithm, key.as_ref(), &random).unwrap();
         Signer { name, pair }
@@ -261,7 +262,8 @@ async fn issuer() -> Issuer {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
     let keys = Arc::new(Mutex::new(Vec::new()));
-    let (denied, shown) = (url.clone(), keys.clone());
+    let denied = url.clone();
+    let shown = keys.clone();
     let server = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = acceptor.accept(stream).await else {
@@ -293,7 +295,8 @@ async fn issuer() -> Issuer {
 async fn oidc_tokens_authenticate_users() {
     let cluster = Cluster::start().await;
     let issuer = issuer().await;
-    let (first, second) = (Signer::new("first"), Signer::new("second"));
+    let first = Signer::new("first");
+    let second = Signer::new("second");
     issuer.keys.lock().unwrap().push(first.jwk());
     let eve = first.token(&issuer.url, "eve");
     bearer(&cluster, &eve)

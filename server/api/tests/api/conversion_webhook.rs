@@ -133,7 +133,8 @@ async fn webhook_failure_message_is_returned() {
 #[tokio::test]
 async fn only_the_configured_ca_bundle_is_trusted() {
     let cluster = Cluster::start().await;
-    let (one, other) = (webhook().await, webhook().await);
+    let one = webhook().await;
+    let other = webhook().await;
     let mut config = one.config.clone();
     config["caBundle"] = other.config["caBundle"].clone();
     cluster.create_crd(crd(&config)).await;

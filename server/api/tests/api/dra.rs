@@ -211,11 +211,9 @@ async fn every_kind_supports_all_write_methods_and_watch() {
 #[tokio::test]
 async fn validation_errors_name_their_fields() {
     let cluster = Cluster::start().await;
-    let (class, claim, slice) = (
-        kinds::DEVICE_CLASS,
-        kinds::RESOURCE_CLAIM,
-        kinds::RESOURCE_SLICE,
-    );
+    let class = kinds::DEVICE_CLASS;
+    let claim = kinds::RESOURCE_CLAIM;
+    let slice = kinds::RESOURCE_SLICE;
     let device = |field: &str, value: Value| slice_spec("n", json!([{"name": "d", field: value}]));
     let costly = "device.attributes.all(a, ".repeat(4) + "a != ''))))";
     let portions = json!({"value": "8", "requestPolicy": {"default": "3", "validRange": {"min": "2", "step": "2"}}});
@@ -380,7 +378,8 @@ async fn only_one_racing_claim_gets_the_device() {
         .zip(responses)
         .partition(|it| it.1.code == 200);
     assert_eq!(won.len(), 1);
-    let (winner, next) = (won[0].0, lost[0].0);
+    let winner = won[0].0;
+    let next = lost[0].0;
     for (_, response) in lost {
         response.assert_error(409, "Conflict", "example.com/n/d is already allocated");
     }

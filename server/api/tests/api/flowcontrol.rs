@@ -171,11 +171,14 @@ async fn flooding_client_does_not_starve_another() {
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
-    let (cluster, completed) = (Arc::new(cluster), Arc::new(AtomicUsize::new(0)));
+    let cluster = Arc::new(cluster);
+    let completed = Arc::new(AtomicUsize::new(0));
     let done = Arc::new(AtomicBool::new(false));
     let mut loops = tokio::task::JoinSet::new();
     for _ in 0..LOOPS {
-        let (cluster, completed, done) = (cluster.clone(), completed.clone(), done.clone());
+        let cluster = cluster.clone();
+        let completed = completed.clone();
+        let done = done.clone();
         loops.spawn(async move {
             let flood = user("flood");
             while !done.load(Ordering::Acquire) {

@@ -181,7 +181,8 @@ async fn only_a_new_cluster_enforces_host_ownership() {
 async fn admission_records_when_a_host_was_claimed() {
     const CLAIMS: &str = "mesh.trireme.io/host-claims";
     let cluster = Cluster::start().await;
-    let (a, b) = (format!("{INGRESSES}/a"), format!("{INGRESSES}/b"));
+    let a = format!("{INGRESSES}/a");
+    let b = format!("{INGRESSES}/b");
     let forged = json!([{"host": "new.test", "revision": 1}]).to_string();
     let mut first = for_hosts("a", &["old.test"]);
     first["metadata"]["annotations"] = json!({CLAIMS: forged});

@@ -80,7 +80,8 @@ fn names(list: &Value) -> Vec<String> {
 
 /// Reads a list in pages that are too small to be streamed, and joins them.
 async fn list_in_small_pages(cluster: &Cluster, path: &str, accept: &str) -> Value {
-    let (mut token, mut elements) = (String::new(), Vec::new());
+    let mut token = String::new();
+    let mut elements = Vec::new();
     loop {
         let page = open(cluster, &format!("{path}&limit=5&continue={token}"), accept).await;
         assert!(!is_streamed(&page));
@@ -215,11 +216,10 @@ async fn a_watch_sends_all_initial_objects_before_later_events() {
 #[tokio::test]
 async fn stored_events_are_read_in_pages_of_bounded_size() {
     let cluster = large_collection().await;
-    let (start, end) = (
-        b"/registry/configmaps/default/",
-        b"/registry/configmaps/default0",
-    );
-    let (mut after, mut sizes) = (0, Vec::new());
+    let start = b"/registry/configmaps/default/";
+    let end = b"/registry/configmaps/default0";
+    let mut after = 0;
+    let mut sizes = Vec::new();
     while after < cluster.replica.revision() {
         cluster.replica.with_state(&mut |view| {
             let page = trireme_state::events(view, start, end, after, 1000).unwrap();

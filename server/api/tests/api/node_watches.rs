@@ -52,10 +52,8 @@ async fn counter(cluster: &Cluster, name: &str) -> usize {
 /// Creates, binds, changes or deletes a random pod. A request that does not fit the pod's state fails.
 async fn change_a_pod(cluster: &Cluster, random: &mut StdRng) {
     let name = format!("pod-{}", random.random_range(0..12));
-    let (path, node) = (
-        format!("{PODS}/{name}"),
-        if random.random_bool(0.8) { "a" } else { "b" },
-    );
+    let path = format!("{PODS}/{name}");
+    let node = if random.random_bool(0.8) { "a" } else { "b" };
     let binding = json!({"metadata": {"name": name}, "target": {"name": node}});
     let labels = json!({"metadata": {"labels": {"nodeName": node, "step": random.random::<u32>().to_string()}}});
     match random.random_range(0..20) {
@@ -80,7 +78,8 @@ async fn change_a_pod(cluster: &Cluster, random: &mut StdRng) {
 
 #[tokio::test]
 async fn indexed_lists_and_watches_equal_a_scan() {
-    let (cluster, mut random) = (Cluster::start().await, StdRng::seed_from_u64(1));
+    let cluster = Cluster::start().await;
+    let mut random = StdRng::seed_from_u64(1);
     let start = cluster.replica.revision();
     let live = tokio::spawn(events_before_last(watch(&cluster, INDEXED, start).await));
     let stalled = watch(&cluster, INDEXED, start).await;
@@ -94,7 +93,8 @@ async fn indexed_lists_and_watches_equal_a_scan() {
             cluster.get(&format!("{PODS}?{INDEXED}")).await.ok(),
             expected
         );
-        let (mut paged, mut token) = (Vec::new(), Some(String::new()));
+        let mut paged = Vec::new();
+        let mut token = Some(String::new());
         while let Some(next) = token {
             let page = cluster
                 .get(&format!("{PODS}?{INDEXED}&limit=2&continue={next}"))
@@ -191,7 +191,8 @@ async fn periodic_node_status_does_not_reach_topology_watches() {
     const NODE: &str = "/api/v1/nodes/a";
     const WATCHES: usize = 20;
     let server = serve_cluster(Cluster::start().await).await;
-    let (cluster, admin) = (&server.cluster, server.ca.issue("root", "system:masters"));
+    let cluster = &server.cluster;
+    let admin = server.ca.issue("root", "system:masters");
     let mut client = ResourcesClient::new(server.channel(Some(&admin)).await);
     let start = cluster.replica.revision();
     let mut open = async || {

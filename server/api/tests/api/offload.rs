@@ -154,7 +154,8 @@ async fn rebuilding_the_served_kinds_and_openapi_leaves_the_runtime() {
     }
     // `Cluster::patch` bypasses the server and never leaves the runtime, so only the CRD cache can use the executor.
     let api = &fixture.server.cluster.api;
-    let (before, mut kinds) = (api.kinds(), api.subscribe_kinds());
+    let before = api.kinds();
+    let mut kinds = api.subscribe_kinds();
     fixture.executor.pause();
     let names = json!({"spec": {"names": {"shortNames": ["t"]}}});
     let mut patched = pin!(fixture.server.cluster.patch(CRD, "merge-patch+json", names));

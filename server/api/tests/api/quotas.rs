@@ -166,7 +166,8 @@ async fn resize_is_charged_and_changes_only_resources() {
             {"requests": {"cpu": requests}, "limits": {"cpu": limits}}}]}})
     };
     let patch = "strategic-merge-patch+json";
-    let (plain, resize) = (format!("{PODS}/a"), format!("{PODS}/a/resize"));
+    let plain = format!("{PODS}/a");
+    let resize = format!("{PODS}/a/resize");
     let response = cluster
         .patch(&plain, patch, resize_patch("600m", "1"))
         .await;

@@ -79,7 +79,8 @@ async fn served_kinds_are_replaced_atomically_under_load() {
 
     let done = Arc::new(AtomicBool::new(false));
     let replacing = {
-        let (cluster, done) = (cluster.clone(), done.clone());
+        let cluster = cluster.clone();
+        let done = done.clone();
         tokio::spawn(async move {
             let mut replaced = 0;
             while !done.load(Ordering::Acquire) {
@@ -92,7 +93,8 @@ async fn served_kinds_are_replaced_atomically_under_load() {
         })
     };
     let polling = {
-        let (cluster, done) = (cluster.clone(), done.clone());
+        let cluster = cluster.clone();
+        let done = done.clone();
         tokio::spawn(async move {
             let mut seen = [0, 0];
             while !done.load(Ordering::Acquire) {
@@ -137,7 +139,8 @@ async fn served_kinds_are_replaced_atomically_under_load() {
         assert_eq!(watch.next_summary().await, format!("MODIFIED {name}"));
     }
     done.store(true, Ordering::Release);
-    let (replaced, seen) = (replacing.await.unwrap(), polling.await.unwrap());
+    let replaced = replacing.await.unwrap();
+    let seen = polling.await.unwrap();
     assert!(
         replaced > OBJECTS,
         "the kinds were replaced only {replaced} times"

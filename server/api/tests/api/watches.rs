@@ -270,7 +270,8 @@ async fn tables_and_metadata_use_the_requested_version() {
         ("PartialObjectMetadata", "/a", ""),
     ] {
         let accept = format!("application/json;as={shape};v=v1beta1;g=meta.k8s.io");
-        let (path, accept) = (format!("{CONFIG_MAPS}{end}"), [("accept", &*accept)]);
+        let path = format!("{CONFIG_MAPS}{end}");
+        let accept = [("accept", &*accept)];
         let response = cluster
             .send(Some(admin()), "GET", &path, &accept, "")
             .await

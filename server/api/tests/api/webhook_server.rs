@@ -43,7 +43,8 @@ impl Server {
         let respond = Arc::new(respond);
         let server = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (acceptor, respond) = (acceptor.clone(), respond.clone());
+                let acceptor = acceptor.clone();
+                let respond = respond.clone();
                 tokio::spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else {
                         return;

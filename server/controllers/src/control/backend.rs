@@ -189,7 +189,8 @@ pub(super) fn backends<'a>(view: &'a View, service: &'a Service) -> Vec<Backend<
             if addresses.is_empty() {
                 return None;
             }
-            let (serving, terminating) = (is_ready(pod), is_terminating(pod));
+            let serving = is_ready(pod);
+            let terminating = is_terminating(pod);
             Some(Backend {
                 pod,
                 addresses,

@@ -239,7 +239,8 @@ fn schedule_times(
     since: Timestamp,
     now: Timestamp,
 ) -> ScheduleTimes {
-    let (mut at, mut missed_count) = (since, 0);
+    let mut at = since;
+    let mut missed_count = 0;
     while missed_count <= MAX_MISSED_SCHEDULES
         && let Some(next) = schedule.next(at, zone).filter(|next| *next <= now)
     {

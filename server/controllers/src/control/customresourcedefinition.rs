@@ -111,7 +111,8 @@ fn short_names(names: &Value) -> impl Iterator<Item = &str> {
 
 /// Returns the changes to a CRD's status as a merge patch, or `None` if it is up to date.
 fn status(definition: &CrdSummary, used_names: &UsedNames, now: Timestamp) -> Option<Value> {
-    let (requested, old) = (&definition.names, &definition.status["acceptedNames"]);
+    let requested = &definition.names;
+    let old = &definition.status["acceptedNames"];
     let mut names = old.as_object().cloned().unwrap_or_default();
     let conflict = accept_names(requested, old, used_names, &mut names);
     let mut object = json!({"status": {"conditions": definition.status["conditions"]}});

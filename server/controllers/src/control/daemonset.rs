@@ -197,7 +197,8 @@ fn status(
         observed_generation: set.metadata.generation,
         ..DaemonSetStatus::default()
     };
-    let (mut updated, mut available) = (0, 0);
+    let mut updated = 0;
+    let mut available = 0;
     for placement in placements {
         let first = placement.pods.first();
         if !placement.should_run {

@@ -390,7 +390,8 @@ impl Reconciliation<'_> {
             if member.set == member.original {
                 continue;
             }
-            let (before, after) = (replicas_of(&member.original), member.size());
+            let before = replicas_of(&member.original);
+            let after = member.size();
             let name = member.set.metadata.name.clone().unwrap_or_default();
             let direction = if after > before { "up" } else { "down" };
             let reason = if before == after {

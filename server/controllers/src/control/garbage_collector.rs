@@ -156,7 +156,8 @@ fn collect(view: &View, object: &Object, plan: &mut Plan) {
     if references.is_empty() {
         return;
     }
-    let (mut solid, mut absent) = (Vec::new(), Vec::new());
+    let mut solid = Vec::new();
+    let mut absent = Vec::new();
     let mut waiting = false;
     for reference in references {
         match resolve(view, metadata, reference) {
@@ -232,7 +233,8 @@ fn blocks_owner(dependent: &ObjectMeta, owner_uid: &str) -> bool {
 }
 
 fn without_finalizer(object: &Object, finalizer: &str, reason: &str) -> Intent {
-    let (kind, metadata) = (object.kind(), object.metadata());
+    let kind = object.kind();
+    let metadata = object.metadata();
     ownership::without_finalizer(NAME, reason.to_owned(), kind, metadata, finalizer)
 }
 

@@ -115,7 +115,8 @@ fn reconcile_autoscaler(
 ) -> Plan {
     let autoscaler = report.autoscaler;
     let spec = &autoscaler.spec;
-    let (min_replicas, max_replicas) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
+    let min_replicas = spec.min_replicas.unwrap_or(1);
+    let max_replicas = spec.max_replicas;
     let current = target.replicas;
     report.status.current_replicas = Some(current);
     if current == 0 {
@@ -447,7 +448,8 @@ impl<'a> StatusBuilder<'a> {
         let rescale_message = format!("New size: {replicas}; reason: {cause}");
         let failed = format!("{rescale_message}; error: ");
         let mut plan = Plan::default();
-        let (uid, version) = (&target.metadata.uid, &target.metadata.resource_version);
+        let uid = &target.metadata.uid;
+        let version = &target.metadata.resource_version;
         let intent = Intent::new(
             NAME,
             cause,

@@ -227,7 +227,8 @@ impl Controller for LoadBalancerController {
     ) -> Vec<ObjectKey> {
         if kind == kinds::SERVICE {
             let service = |object: Option<&Object>| object.and_then(Object::service).cloned();
-            let (before, now) = (service(before), service(after));
+            let before = service(before);
+            let now = service(after);
             let claim = |service: &Option<Arc<Service>>| ports::claim(view, service.as_ref()?);
             let allocated_ips = |service: &Option<Arc<Service>>| {
                 let service = service.as_ref();

@@ -150,7 +150,8 @@ impl Controller for NodeIpamController {
     fn reconcile(&self, view: &View, _key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
         let used: Vec<IpRange> = view.nodes().flat_map(|node| pod_cidrs(node)).collect();
-        let (first, second) = (self.cluster_cidrs().next(), self.cluster_cidrs().nth(1));
+        let first = self.cluster_cidrs().next();
+        let second = self.cluster_cidrs().nth(1);
         let parts = |cidr: Option<(IpRange, u8)>| {
             let (cidr, prefix) = cidr.unzip();
             let is_ipv4 = cidr.is_some_and(|cidr| !cidr.is_ipv6());
@@ -166,7 +167,8 @@ impl Controller for NodeIpamController {
             )
             .peekable()
         };
-        let (mut first_parts, mut second_parts) = (parts(first), parts(second));
+        let mut first_parts = parts(first);
+        let mut second_parts = parts(second);
         for node in view.nodes().filter(|node| self.needs_cidr(node)) {
             let metadata = &node.metadata;
             let name = metadata.name.clone().unwrap_or_default();
@@ -282,7 +284,8 @@ mod tests {
             all.collect::<Vec<_>>()
         };
         let ipv6 = "fd42::/56,fd43::/112";
-        let (four, six) = ("10.42.0.0/16 by 24", "fd42::/56 by 64");
+        let four = "10.42.0.0/16 by 24";
+        let six = "fd42::/56 by 64";
         assert_eq!(cidrs("10.42.0.0/16", ""), [four]);
         assert_eq!(cidrs("10.42.0.0/16", ipv6), [four, six]);
         assert_eq!(cidrs("fd42::/56", ipv6), [six]);

@@ -50,7 +50,9 @@ impl<'a> Parent<'a> {
         plan: &mut Plan,
     ) -> Vec<&'v Arc<Pod>> {
         let uid = self.metadata.uid.as_deref().unwrap_or_default();
-        let (name, kind, owner) = (self.controller, self.kind, self.metadata);
+        let name = self.controller;
+        let kind = self.kind;
+        let owner = self.metadata;
         let mut pods = Vec::new();
         for pod in view.pods_of(uid).chain(view.orphan_pods(self.namespace())) {
             let object = &pod.metadata;

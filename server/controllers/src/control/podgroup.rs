@@ -133,7 +133,9 @@ fn coscheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Val
     }
     let pods: Vec<&Arc<Pod>> = view.pods_in(kinds::COSCHEDULING_POD_GROUP, key).collect();
     let count = |phase: &str| pods.iter().filter(|pod| phase_of(pod) == phase).count();
-    let (running, succeeded, failed) = (count("Running"), count("Succeeded"), count("Failed"));
+    let running = count("Running");
+    let succeeded = count("Succeeded");
+    let failed = count("Failed");
     let min_members = group.min_members;
     let phase = if pods.len() < min_members {
         "Pending"

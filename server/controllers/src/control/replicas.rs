@@ -104,7 +104,9 @@ fn count<'v>(
 ) -> Counts<'v> {
     let template = workload.template.and_then(|it| it.metadata.as_ref());
     let template_labels = template.and_then(|metadata| metadata.labels.as_ref());
-    let (mut labelled, mut ready, mut available) = (0, 0, 0);
+    let mut labelled = 0;
+    let mut ready = 0;
+    let mut available = 0;
     for pod in active {
         let pod_labels = pod.metadata.labels.as_ref();
         let has =

@@ -83,7 +83,8 @@ fn is_done_with(pod: &Pod, claim: &ResourceClaim) -> bool {
 }
 
 fn release(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Intent> {
-    let (mut done, mut absent) = (Vec::new(), Vec::new());
+    let mut done = Vec::new();
+    let mut absent = Vec::new();
     for consumer in consumers(claim) {
         if consumer.resource != kinds::POD.plural()
             || consumer.api_group.as_ref().is_some_and(|it| !it.is_empty())

@@ -99,7 +99,8 @@ fn quota_relevant_state(pod: &Pod) -> (Option<jiff::Timestamp>, Option<i64>) {
 }
 
 fn count(view: &View, kind: &Kind, namespace: &str, tally: &mut Tally<'_>, plan: &mut Plan) {
-    let (objects, now) = (&view.objects, view.now());
+    let objects = &view.objects;
+    let now = view.now();
     if kind == kinds::POD {
         for (_, pod) in in_namespace(&objects.pods, namespace) {
             tally.add(kind, Subject::Pod(pod), now);

@@ -140,7 +140,8 @@ impl Controller for ServiceTargetController {
         if kind == kinds::POD {
             return backend::affected_services(view, kind, before, after);
         }
-        let (old, new) = (before.and_then(template), after.and_then(template));
+        let old = before.and_then(template);
+        let new = after.and_then(template);
         let Some(object) = before.or(after).filter(|_| old != new) else {
             return Vec::new();
         };

@@ -266,7 +266,8 @@ fn is_reported_attached(node: &Node, disk: &CsiVolume<'_>) -> bool {
 /// Returns a patch that adds the volume to the node's `status.volumesAttached` if `listed` is true, and otherwise
 /// removes the volume from that list. The entry allows the node to mount the volume.
 fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Action {
-    let (metadata, status) = (&node.metadata, node.status.as_ref());
+    let metadata = &node.metadata;
+    let status = node.status.as_ref();
     let attached = status.and_then(|status| status.volumes_attached.as_ref());
     let others = attached
         .into_iter()
@@ -321,7 +322,8 @@ fn report_attach_result(
         );
         if let Some(pod) = pods.first() {
             let message = format!("AttachVolume.Attach succeeded for volume {:?} ", disk.name);
-            let (kind, reason) = (kinds::POD, "SuccessfulAttachVolume");
+            let kind = kinds::POD;
+            let reason = "SuccessfulAttachVolume";
             intent = intent.with_event(EventRecord::normal(kind, &pod.metadata, reason, message));
         }
         plan.push(intent);

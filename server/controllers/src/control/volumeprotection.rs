@@ -39,7 +39,8 @@ fn uses(pod: &Pod, claim: &ObjectKey) -> bool {
 fn classes(object: &Object) -> Vec<ObjectKey> {
     let names = match object {
         Object::PersistentVolumeClaim(claim) => {
-            let (spec, status) = (claim.spec.as_ref(), claim.status.as_ref());
+            let spec = claim.spec.as_ref();
+            let status = claim.status.as_ref();
             [
                 spec.and_then(|it| it.volume_attributes_class_name.as_deref()),
                 status.and_then(|it| it.current_volume_attributes_class_name.as_deref()),

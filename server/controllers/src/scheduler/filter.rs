@@ -72,7 +72,8 @@ impl Rejection<'_> {
                 one.key == other.key && one.value == other.value
             }
             (Rejection::Resources(one), Rejection::Resources(other)) => {
-                let (one, other) = (one.iter(), other.iter());
+                let one = one.iter();
+                let other = other.iter();
                 one.map(|it| &it.resource).eq(other.map(|it| &it.resource))
             }
             (Rejection::Volumes(one), Rejection::Volumes(other)) => one == other,
@@ -262,7 +263,8 @@ fn standard_resources(
     state: &NodeState<'_>,
 ) -> [(&'static str, i64, i64, i64); 4] {
     let requests = &profile.demand.requests;
-    let (allocatable, used) = (state.allocatable, &state.usage.requested);
+    let allocatable = state.allocatable;
+    let used = &state.usage.requested;
     [
         (shortage::PODS, 1, allocatable.pods, used.pods),
         (
@@ -298,7 +300,8 @@ fn may_be_short(profile: &CycleState<'_>, state: &NodeState<'_>) -> bool {
 
 fn shortages(profile: &CycleState<'_>, state: &NodeState<'_>) -> Vec<Shortage> {
     let requests = &profile.demand.requests;
-    let (allocatable, used) = (state.allocatable, &state.usage.requested);
+    let allocatable = state.allocatable;
+    let used = &state.usage.requested;
     let mut insufficient = Vec::new();
     for (name, request, allocatable, used) in standard_resources(profile, state) {
         insufficient.extend(shortage::of(request, allocatable, used, || {

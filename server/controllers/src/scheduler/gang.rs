@@ -117,7 +117,8 @@ struct Trial<'a> {
 
 impl<'a> Gang<'a> {
     fn help(&self, view: &View) -> Option<String> {
-        let (kind, key) = (self.kind.kind(), &self.key);
+        let kind = self.kind.kind();
+        let key = &self.key;
         let Some(group) = self.group else {
             return Some(format!("create {kind} {key}"));
         };
@@ -167,7 +168,8 @@ impl<'a> Round<'a> {
 
     fn schedule_gang(&mut self, gang: &Gang<'a>) -> Vec<(&'a Arc<Pod>, Decision<'a>)> {
         let view = self.cluster.view;
-        let (kind, key) = (gang.kind.kind(), &gang.key);
+        let kind = gang.kind.kind();
+        let key = &gang.key;
         let all_unschedulable = |message: String| -> Vec<(&'a Arc<Pod>, Decision<'a>)> {
             let pods = gang.waiting.iter();
             pods.map(|pod| (*pod, Decision::Unschedulable(message.clone())))
@@ -195,7 +197,8 @@ impl<'a> Round<'a> {
             return all_unschedulable(message);
         }
         if let Some(shortage) = gang.shortage(&self.cluster, group) {
-            let (resource, amounts) = (&shortage.resource, shortage.amounts());
+            let resource = &shortage.resource;
+            let amounts = shortage.amounts();
             return all_unschedulable(format!(
                 "{kind} {key} requires more {resource} than the cluster has available: {amounts}"
             ));

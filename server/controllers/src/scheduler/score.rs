@@ -202,7 +202,8 @@ fn scored_amounts(
     state: &NodeState<'_>,
     resource: &Resource,
 ) -> Option<(i64, i64)> {
-    let (usage, demand) = (&state.usage, &profile.demand);
+    let usage = &state.usage;
+    let demand = &profile.demand;
     let (used, request, allocatable) = match resource {
         Resource::Cpu => (
             usage.scored_cpu_milli,
@@ -222,7 +223,8 @@ fn scored_amounts(
 /// Returns the `NodeResourcesFit` score: the weighted average over the resources, by the profile's scoring strategy.
 fn resources_fit(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     let fit = &profile.scheduler.fit;
-    let (mut sum, mut weights) = (0, 0);
+    let mut sum = 0;
+    let mut weights = 0;
     for (resource, weight) in &fit.resources {
         let Some((used, allocatable)) = scored_amounts(profile, state, resource) else {
             continue;
@@ -280,8 +282,11 @@ fn balanced_allocation(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     const UNIT: i64 = 1_000_000;
     let resources = profile.scheduler.balanced.iter();
     let amounts = resources.filter_map(|resource| amounts(profile, state, resource));
-    let (mut count, mut sum, mut squares) = (0i32, 0i64, 0i64);
-    let (mut min, mut max) = (UNIT, 0);
+    let mut count = 0i32;
+    let mut sum = 0i64;
+    let mut squares = 0i64;
+    let mut min = UNIT;
+    let mut max = 0;
     for (used, allocatable) in amounts {
         let share = share(used, allocatable, UNIT).min(UNIT);
         count += 1;

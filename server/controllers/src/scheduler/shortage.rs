@@ -77,7 +77,8 @@ impl Shortage {
 
 /// Formats `amount / unit` with up to three decimal places.
 fn decimal(amount: i64, unit: i64, up: bool) -> String {
-    let (scaled, unit) = (i128::from(amount) * 1000, i128::from(unit));
+    let scaled = i128::from(amount) * 1000;
+    let unit = i128::from(unit);
     let thousandths = if up {
         (scaled + unit - 1) / unit
     } else {

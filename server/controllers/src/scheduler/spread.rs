@@ -93,7 +93,8 @@ impl HardSpread {
         let Some(domain) = self.domains.of_node[node] else {
             return format!("the node has no label {key}");
         };
-        let (in_domain, global_min) = (self.counts[domain as usize], self.min_domain_count);
+        let in_domain = self.counts[domain as usize];
+        let global_min = self.min_domain_count;
         let max = self.max_skew;
         format!(
             "this node's {key} topology domain has {in_domain} matching pods and the global minimum is \

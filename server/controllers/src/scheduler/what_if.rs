@@ -235,7 +235,8 @@ impl Simulation<'_> {
     }
 
     fn enqueue(&mut self, kind: &Kind, transition: &Transition) {
-        let (before, after) = (transition.before.as_ref(), transition.after.as_ref());
+        let before = transition.before.as_ref();
+        let after = transition.after.as_ref();
         for (number, controller) in self.controllers.iter().enumerate() {
             let keys = controller.enqueue(&self.view, kind, before, after);
             self.work_queue

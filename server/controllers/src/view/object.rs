@@ -275,7 +275,8 @@ impl Typed for SecretSummary {
         };
         let has_token = entry("token").is_some();
         let ca_cert = entry("ca.crt").map(str::to_owned);
-        let (expiration, signer) = (bootstrap::expiration(&value), bootstrap::signer(&value));
+        let expiration = bootstrap::expiration(&value);
+        let signer = bootstrap::signer(&value);
         Ok(Self {
             metadata,
             type_,

@@ -31,7 +31,8 @@ fn agent_lease(node: &str) -> Value {
 
 /// Returns the first second at which the controller acts on the node, if nothing else happens.
 fn lost_at(view: &View, node: &str) -> i64 {
-    let (mut view, all) = (view.clone(), controllers(&Configuration::default()));
+    let mut view = view.clone();
+    let all = controllers(&Configuration::default());
     let controller = all
         .iter()
         .find(|it| it.name() == "node-lifecycle-controller")

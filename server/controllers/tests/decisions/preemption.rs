@@ -25,7 +25,8 @@ fn waiting(name: &str, cpu: &str, priority: i32) -> Value {
 /// Returns two lists for a scheduling pass: the names of the pods that it preempts, and the names of the nodes that it
 /// nominates for the preempting pods.
 fn preempted(plan: &Plan) -> (Vec<String>, Vec<String>) {
-    let (mut victims, mut nominated) = (Vec::new(), Vec::new());
+    let mut victims = Vec::new();
+    let mut nominated = Vec::new();
     for intent in &plan.intents {
         match &intent.action {
             Action::Delete { name, .. } => {

@@ -141,12 +141,10 @@ impl Bucket {
             &utf8_percent_encode(&format!("{}/{key}", self.options.name), PATH).to_string(),
         );
         url.set_query(Some(query).filter(|it| !it.is_empty()));
-        let (time, body) = (
-            jiff::Timestamp::now()
-                .strftime("%Y%m%dT%H%M%SZ")
-                .to_string(),
-            hex::encode(body.finalize()),
-        );
+        let time = jiff::Timestamp::now()
+            .strftime("%Y%m%dT%H%M%SZ")
+            .to_string();
+        let body = hex::encode(body.finalize());
         let mut headers = vec![
             ("host", url.authority()),
             ("x-amz-content-sha256", &body),
@@ -200,7 +198,8 @@ impl Bucket {
 
     async fn send(&self, request: RequestBuilder) -> Result<Response> {
         let response = request.send().await?;
-        let (status, url) = (response.status(), response.url().clone());
+        let status = response.status();
+        let url = response.url().clone();
         if status.is_success() {
             return Ok(response);
         }
@@ -217,8 +216,9 @@ impl Bucket {
 
     /// Lists the objects whose names start with `start`, sorted by name.
     pub async fn list(&self, start: &str) -> Result<Vec<Object>> {
-        let (mut objects, mut continuation, prefix) =
-            (Vec::new(), String::new(), format!("{}{start}", self.prefix));
+        let mut objects = Vec::new();
+        let mut continuation = String::new();
+        let prefix = format!("{}{start}", self.prefix);
         for _ in 0..MAX_PAGES {
             let query = format!(
                 "{continuation}list-type=2&prefix={}",
@@ -256,11 +256,9 @@ impl Bucket {
 
     /// Uploads a file. The server verifies its checksum.
     pub async fn upload(&self, file: &Path, name: &str) -> Result<()> {
-        let (upload, mut content, mut digest) = (
-            Upload::open(file)?,
-            std::fs::File::open(file)?,
-            Sha256::new(),
-        );
+        let upload = Upload::open(file)?;
+        let mut content = std::fs::File::open(file)?;
+        let mut digest = Sha256::new();
         ensure!(
             upload.size_bytes <= MAX_OBJECT_BYTES,
             "the backup exceeds the upload limit of 5 GiB"

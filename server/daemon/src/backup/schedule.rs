@@ -112,8 +112,10 @@ async fn write_backup(
     root: &Root,
 ) -> io::Result<PathBuf> {
     replica.read_barrier().await.map_err(io::Error::other)?;
-    let (series, replica) = (series.clone(), replica.clone());
-    let (identity, root) = (identity.clone(), root.clone());
+    let series = series.clone();
+    let replica = replica.clone();
+    let identity = identity.clone();
+    let root = root.clone();
     let writing = tokio::task::spawn_blocking(move || {
         series.add(Timestamp::now(), |out| {
             super::write(&replica, &identity, &root, &series.cluster_id, out).map(drop)
@@ -276,7 +278,8 @@ impl Series {
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(&self.schedule.directory)? {
             let entry = entry?;
-            let (file, path) = (entry.file_name(), entry.path());
+            let file = entry.file_name();
+            let path = entry.path();
             if file.to_str().is_some_and(|it| self.is_own_name(it))
                 && path.is_file()
                 && Header::read(&path).is_ok_and(|header| header.scheduled_by == self.cluster_id)

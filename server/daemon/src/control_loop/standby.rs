@@ -110,7 +110,8 @@ async fn wait_until_large(replica: &Arc<Replica>) {
     };
     loop {
         tokio::time::sleep(SIZE_CHECK_INTERVAL).await;
-        let (replica, request) = (replica.clone(), request.clone());
+        let replica = replica.clone();
+        let request = request.clone();
         let is_large = move || {
             replica
                 .range(&request)

@@ -33,10 +33,8 @@ pub(super) async fn perform(
         executor.local.write(write).await.map_err(Error::Status)
     };
     let update = |kind, subresource, object: Value| {
-        let (namespace, name) = (
-            meta::namespace(&object).to_owned(),
-            meta::name(&object).to_owned(),
-        );
+        let namespace = meta::namespace(&object).to_owned();
+        let name = meta::name(&object).to_owned();
         write(
             kind,
             namespace,

@@ -74,7 +74,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_poll_runs_at_most_one_slow_future() {
-        let (slice, finished) = (TimeSlice::new(), Cell::new(0));
+        let slice = TimeSlice::new();
+        let finished = Cell::new(0);
         let slow = || async {
             std::thread::sleep(MAX_POLL_TIME);
             finished.set(finished.get() + 1);

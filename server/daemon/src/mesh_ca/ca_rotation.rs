@@ -64,10 +64,8 @@ pub(super) fn next_step(
             // Give the new root certificate a unique name, so that verifiers can distinguish it from the old root
             // certificate.
             let new_ca = CertificateAuthority::generate(&format!("cluster.local {now:.0}"))?;
-            let (next, next_key) = (
-                new_ca.certificate_pem().to_owned(),
-                new_ca.key_pem().to_owned(),
-            );
+            let next = new_ca.certificate_pem().to_owned();
+            let next_key = new_ca.key_pem().to_owned();
             let both = format!("{}\n{next}", certificate.trim_end());
             vec![
                 (CERTIFICATE, certificate),
@@ -93,7 +91,8 @@ mod tests {
     fn root_is_trusted_one_lifetime_before_and_after_it_signs() {
         const DAY: Duration = Duration::from_secs(24 * 3600);
         let old = CertificateAuthority::generate("old").unwrap();
-        let (pem, key) = (old.certificate_pem(), old.key_pem());
+        let pem = old.certificate_pem();
+        let key = old.key_pem();
         let mut secret =
             json!({"data": {CERTIFICATE: STANDARD.encode(pem), KEY: STANDARD.encode(key)}});
         let begin = Timestamp::now();

@@ -100,7 +100,8 @@ impl Keyring {
         key: u32,
         shutdown: &CancellationToken,
     ) -> Result<()> {
-        let (mut reencrypted, mut undecryptable) = (0_u64, 0_u64);
+        let mut reencrypted = 0_u64;
+        let mut undecryptable = 0_u64;
         let mut pages = self.pages();
         while let Some(page) = pages.next(replica)? {
             let outdated = page

@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn backup_without_key_requires_the_matching_key() {
-        let (root, other) = (new_material().unwrap(), new_material().unwrap());
+        let root = new_material().unwrap();
+        let other = new_material().unwrap();
         let with_key = Root::of(&root);
         assert_eq!(with_key.find(None).unwrap(), Some(root));
         let without_key = Root {

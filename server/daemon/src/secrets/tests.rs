@@ -111,7 +111,9 @@ fn root() -> KeyMaterial {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_file_contains_a_plaintext_secret() {
     let folder = tempfile::tempdir().unwrap();
-    let (hidden, later, plain) = (needle(), needle(), needle());
+    let hidden = needle();
+    let later = needle();
+    let plain = needle();
     let root = root();
     let replica = replica(folder.path()).await;
     wait_until("timed out waiting for the upgrade to be finalized", || {

@@ -203,7 +203,8 @@ fn flood_does_not_starve_other_flows() {
         // Executing requests, ordered by finish time.
         let mut running: BTreeSet<(u64, usize)> = BTreeSet::new();
         let mut quiet_ticket: Option<usize> = None;
-        let (mut completed, mut others) = (0, 0);
+        let mut completed = 0;
+        let mut others = 0;
         while completed < 50 {
             let mut started = Vec::new();
             loop {

@@ -133,7 +133,8 @@ fn pattern(paths: &PathMatch) -> String {
 /// Rewrites a path regex so that its wildcards cannot match the query string. For example, `/admin?.png` must not match
 /// a pattern for `.png` files.
 fn exclude_query(regex: &str) -> String {
-    let (mut rewritten, mut in_class) = (String::new(), false);
+    let mut rewritten = String::new();
+    let mut in_class = false;
     let mut chars = regex.chars().peekable();
     while let Some(ch) = chars.next() {
         match (ch, in_class) {

@@ -49,8 +49,8 @@ fn headers(names: &[String]) -> Option<matcher::ListStringMatcher> {
 pub fn http_ext_authz(view: &View, name: &str) -> Option<hcm::HttpFilter> {
     use http::ext_authz::Services;
     let provider = view.mesh.provider(name)?;
-    let (options, provider_service) =
-        (provider.authorizer()?, ProviderService::of(view, provider)?);
+    let options = provider.authorizer()?;
+    let provider_service = ProviderService::of(view, provider)?;
     let status = i32::try_from(options.status_on_error)
         .ok()
         .filter(|it| *it != 0);

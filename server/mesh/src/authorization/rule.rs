@@ -202,7 +202,8 @@ pub struct PolicyBuilder<'a> {
 
 impl PolicyBuilder<'_> {
     pub fn policy(&self, rule: &AuthorizationRule) -> Result<rbac::Policy, RequiresHttp> {
-        let (mut permission_terms, mut principal_terms) = (Vec::new(), Vec::new());
+        let mut permission_terms = Vec::new();
+        let mut principal_terms = Vec::new();
         for condition in &rule.when {
             self.condition(condition, &mut permission_terms, &mut principal_terms)?;
         }

@@ -67,7 +67,8 @@ fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
             format!("The {subject} {cause}. {effect}"),
         );
         if let DenialReason::OwnedBy(owner) = objection {
-            let (kind, key) = (offender.kind.kind(), &offender.key);
+            let kind = offender.kind.kind();
+            let key = &offender.key;
             let message = format!(
                 "{kind} {key} claims {subject}, which this object owns and has not shared with the claiming \
                  object's namespace. {effect}"

@@ -100,7 +100,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
 /// Reports a problem if a policy's workload selector or `targetRefs` match nothing. If `mesh_wide_in_root` is true, the
 /// selector of a policy in the Istio root namespace is matched against pods in all namespaces.
 fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &mut Findings<'_>) {
-    let (view, key) = (mesh.view(), found.key);
+    let view = mesh.view();
+    let key = found.key;
     let mesh_wide = mesh_wide_in_root && key.namespace == view.mesh.root_namespace;
     if let Some(labels) = spec.labels() {
         check_selector(mesh, labels, (!mesh_wide).then_some(&key.namespace), found);
@@ -149,7 +150,8 @@ fn provider(
 }
 
 fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut Findings<'_>) {
-    let (view, spec) = (mesh.view(), &object.spec);
+    let view = mesh.view();
+    let spec = &object.spec;
     targets(mesh, spec, true, found);
     if !view.issues_identities() && authorization::needs_identities(spec) {
         let message = "Workload certificates are not being issued yet, so no client matches the identities in this policy";
@@ -188,7 +190,8 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
             .iter()
             .flat_map(|it| &it.when)
             .any(|it| it.key.starts_with("request.auth."));
-    let (root, policy_namespace) = (view.mesh.root_namespace.as_str(), object.namespace());
+    let root = view.mesh.root_namespace.as_str();
+    let policy_namespace = object.namespace();
     let mut authentications = view
         .request_authentications
         .keys()
@@ -237,7 +240,8 @@ fn issuer(view: &View, rule: &JwtRule, found: &mut Findings<'_>) {
 }
 
 fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
-    let (view, spec) = (mesh.view(), &object.spec);
+    let view = mesh.view();
+    let spec = &object.spec;
     targets(mesh, spec, false, found);
     for reference in spec
         .tracing

@@ -124,7 +124,8 @@ fn rules(view: &View, object: &AuthorizationPolicy) -> Vec<String> {
 /// Validates a DestinationRule's clusters. Each cluster is a separate xDS resource, so a rejected one does not block
 /// the others.
 fn clusters(mesh: &Mesh, object: &DestinationRule, found: &mut Findings<'_>) {
-    let (view, namespace) = (mesh.view(), object.namespace());
+    let view = mesh.view();
+    let namespace = object.namespace();
     let Some(service) = view
         .registry
         .visible(&host::resolve(&object.spec.host, namespace), namespace)

@@ -161,7 +161,8 @@ impl<'a> ManagedGateway<'a> {
 
     /// Returns the reason why a listener is not accepted, if any.
     fn listener_error(&self, view: &View, listener: &Listener) -> Option<ConditionError> {
-        let (port, protocol) = (listener.port, &listener.protocol);
+        let port = listener.port;
+        let protocol = &listener.protocol;
         let is_port_missing = !self.is_dedicated
             && self
                 .backing_service(view)
@@ -284,7 +285,8 @@ fn resolve_reference(
 ) -> Result<ObjectKey, ConditionError> {
     let target_namespace = referenced.namespace_or(namespace);
     let is_granted = in_namespace(&view.api.grants, target_namespace).any(|grant| {
-        let (mut from, mut to) = (grant.spec.from.iter(), grant.spec.to.iter());
+        let mut from = grant.spec.from.iter();
+        let mut to = grant.spec.to.iter();
         from.any(|it| it.is(GROUP, kind) && it.namespace == namespace)
             && to.any(|it| {
                 it.is(&referenced.group, &referenced.kind)

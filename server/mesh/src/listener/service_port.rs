@@ -34,11 +34,9 @@ pub fn tcp_chains(
     bind: &str,
     service_port: &ServicePort<'_>,
 ) -> Vec<Chain> {
-    let (view, client, host) = (
-        context.view,
-        &context.workload.namespace,
-        &service_port.service.host,
-    );
+    let view = context.view;
+    let client = &context.workload.namespace;
+    let host = &service_port.service.host;
     let matching = routings.iter().filter(|routing| {
         let mut hosts = routing.hosts.iter();
         hosts.any(|name| host::matches(name, host))
@@ -85,7 +83,8 @@ fn sni_chains(
                 // Check host ownership only for a listener on the wildcard address. On a listener for the service's own
                 // address, an SNI match cannot capture another service's connections.
                 if bind == ANY_ADDRESS {
-                    let (namespace, client) = (&routing.key.namespace, &workload.namespace);
+                    let namespace = &routing.key.namespace;
+                    let client = &workload.namespace;
                     server_names
                         .retain(|it| ownership::may_route(context.view, namespace, client, it));
                     if server_names.is_empty() && !matched.sni_hosts.is_empty() {
@@ -185,7 +184,8 @@ fn address_chains(
 }
 
 fn may_capture(context: &Context<'_>, routing: &Routing, subnets: &[String]) -> bool {
-    let (namespace, client) = (&routing.key.namespace, &context.workload.namespace);
+    let namespace = &routing.key.namespace;
+    let client = &context.workload.namespace;
     let mut subnets = subnets.iter();
     subnets.all(|it| ownership::may_capture(context.view, namespace, client, it))
 }

@@ -41,7 +41,8 @@ pub fn of(
         .sampling
         .map(|it| f64::from(it.min(1_000_000)) / 10_000.0)
         .or(view.mesh.default_config.tracing.sampling);
-    let (mut is_off, mut tags) = (false, &BTreeMap::<String, CustomTag>::new());
+    let mut is_off = false;
+    let mut tags = &BTreeMap::<String, CustomTag>::new();
     for one in levels
         .iter()
         .flat_map(|it| &it.tracing)

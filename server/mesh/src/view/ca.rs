@@ -79,7 +79,8 @@ impl View {
             })
         };
         let state = |view: &View| (view.signing_ca().is_some(), view.issues_identities());
-        let (state_before, before) = (state(self), self.cas.get(name).cloned());
+        let state_before = state(self);
+        let before = self.cas.get(name).cloned();
         match read() {
             Some(ca) => drop(self.cas.insert(name.to_owned(), ca)),
             None => drop(self.cas.remove(name)),

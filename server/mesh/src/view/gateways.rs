@@ -133,7 +133,8 @@ impl View {
         name: &str,
         namespace: Option<&Value>,
     ) -> Invalidation {
-        let (before, after) = (self.namespaces.remove(name), namespace.map(meta::labels));
+        let before = self.namespaces.remove(name);
+        let after = namespace.map(meta::labels);
         let conditions = before != after;
         self.namespaces
             .extend(after.map(|it| (name.to_owned(), it)));

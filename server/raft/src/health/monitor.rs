@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn an_entry_is_overdue_only_after_the_timeout_whatever_the_write_rate() {
-        let (monitor, start) = (HealthMonitor::default(), Instant::now());
+        let monitor = HealthMonitor::default();
+        let start = Instant::now();
         let timeout = Duration::from_secs(5);
         let at = |second| start + Duration::from_secs(second);
         for second in 0..100 {

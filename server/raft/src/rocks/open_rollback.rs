@@ -33,7 +33,8 @@ impl OpenRollback {
         }
         std::fs::create_dir(&backup)?;
         for name in names(database)? {
-            let (from, to) = (database.join(&name), backup.join(&name));
+            let from = database.join(&name);
+            let to = backup.join(&name);
             // Fall back to copying on file systems without hard links.
             std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(|_| ()))?;
         }

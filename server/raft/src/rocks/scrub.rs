@@ -93,7 +93,8 @@ pub(super) fn verify_database(
     let database = open_uncached(path, &names, true)
         .or_else(|_| open_uncached(path, &names, false))
         .map_err(open_error)?;
-    let (mut bytes, mut next_step) = (0, STEP_BYTES);
+    let mut bytes = 0;
+    let mut next_step = STEP_BYTES;
     for family in names.iter().filter_map(|name| database.cf_handle(name)) {
         let mut read = ReadOptions::default();
         read.set_readahead_size(READ_BYTES);

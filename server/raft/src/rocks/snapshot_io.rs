@@ -142,19 +142,22 @@ impl IncomingFiles {
 
 impl IncomingCheckpoint for CheckpointReceiver {
     fn write(&mut self, file: &str, offset: u64, data: Bytes) -> DiskOperation<()> {
-        let (files, name) = (self.files.clone(), file.to_owned());
+        let files = self.files.clone();
+        let name = file.to_owned();
         submit(&self.thread, move |_| {
             locked(&files).write(name, offset, &data)
         })
     }
 
     fn remove(&mut self, file: &str) -> DiskOperation<()> {
-        let (files, name) = (self.files.clone(), file.to_owned());
+        let files = self.files.clone();
+        let name = file.to_owned();
         submit(&self.thread, move |_| locked(&files).remove(&name))
     }
 
     fn finish(self: Box<Self>) -> DiskOperation<Arc<dyn Checkpoint>> {
-        let (files, thread) = (self.files.clone(), self.thread.clone());
+        let files = self.files.clone();
+        let thread = self.thread.clone();
         submit(&self.thread, move |check_cancelled| {
             let mut files = locked(&files);
             files.sync_open_file()?;

@@ -60,7 +60,8 @@ impl Pending {
 impl Writer {
     pub(super) fn start(inner: Arc<Inner>) -> io::Result<Writer> {
         let queue = Arc::new(Queue::default());
-        let (shared, writing) = (queue.clone(), inner.clone());
+        let shared = queue.clone();
+        let writing = inner.clone();
         let counter = inner.stored_sync_counter()?;
         let thread = std::thread::Builder::new()
             .name("log-writer".into())

@@ -65,7 +65,9 @@ fn corrupt_manifest(name: &str, offset: usize) -> io::Error {
 /// Checks the manifest of a checkpoint. It contains only completed writes, so every record must be intact.
 pub(super) fn verify_checkpoint_manifest(checkpoint: &Path) -> io::Result<()> {
     let name = current_manifest(checkpoint)?;
-    let (file, mut block, mut start) = (File::open(checkpoint.join(&name))?, Vec::new(), 0);
+    let file = File::open(checkpoint.join(&name))?;
+    let mut block = Vec::new();
+    let mut start = 0;
     while (&file).take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
         if let Some(offset) = first_invalid(&block) {
             return Err(corrupt_manifest(&name, start + offset));

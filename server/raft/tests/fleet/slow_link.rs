@@ -64,7 +64,8 @@ impl SlowLink {
 
 impl Dial for SlowDial {
     fn dial(&self, id: u64, member: &Member) -> Dialing {
-        let (link, dialing) = (self.0.clone(), self.1.dial(id, member));
+        let link = self.0.clone();
+        let dialing = self.1.dial(id, member);
         Box::pin(async move {
             let (from_peer, to_peer) = tokio::io::split(dialing.await?);
             let (near, far) = tokio::io::duplex(64 << 10);

@@ -71,7 +71,8 @@ impl Gate {
     async fn relay(&self, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
         let mut state = self.0.subscribe();
         let mut buffer = vec![0; 64 << 10];
-        let (mut is_gated, mut searched) = (false, 0);
+        let mut is_gated = false;
+        let mut searched = 0;
         while let Ok(length @ 1..) = from.read(&mut buffer).await {
             if searched < SEARCHED_BYTES {
                 searched += length;
@@ -93,7 +94,8 @@ impl Gate {
 
 impl Dial for GatedDial {
     fn dial(&self, id: u64, member: &Member) -> Dialing {
-        let (gate, dialing) = (self.0.clone(), self.1.dial(id, member));
+        let gate = self.0.clone();
+        let dialing = self.1.dial(id, member);
         Box::pin(async move {
             let mut state = gate.0.subscribe();
             let generation = state.borrow().generation;

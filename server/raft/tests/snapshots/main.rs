@@ -204,7 +204,8 @@ fn tables(checkpoint: &Path) -> Vec<PathBuf> {
 
 fn flip_bit(path: &Path) {
     let file = File::options().read(true).write(true).open(path).unwrap();
-    let (mut byte, offset) = ([0], length(path) / 2);
+    let mut byte = [0];
+    let offset = length(path) / 2;
     file.read_exact_at(&mut byte, offset).unwrap();
     file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
@@ -342,7 +343,8 @@ async fn a_newer_snapshot_reuses_the_unchanged_files() {
     let shared = received.filter(|it| new.join(it.file_name().unwrap()).exists());
     let shared: u64 = shared.map(|it| length(&it)).sum();
     assert!(shared > MIB / 2, "only {shared} bytes can be reused");
-    let (before, total) = (pair.gate.sent(), size(&new));
+    let before = pair.gate.sent();
+    let total = size(&new);
     pair.gate.open();
     pair.fleet.converged().await;
     let sent = pair.gate.sent() - before;
@@ -482,7 +484,8 @@ async fn a_large_store_is_transferred_during_writes_and_connection_failures() {
     };
     let mut pair = Pair::start_with(timing.clone(), timing, mib * MIB).await;
     let total = size(&pair.checkpoint());
-    let (start, memory) = (std::time::Instant::now(), resident_bytes());
+    let start = std::time::Instant::now();
+    let memory = resident_bytes();
     let is_voter = AtomicBool::new(false);
     let writing = async {
         let mut peak = memory;
@@ -509,7 +512,8 @@ async fn a_large_store_is_transferred_during_writes_and_connection_failures() {
     let limit = TIMEOUT + Duration::from_secs(mib);
     let joined = tokio::time::timeout(limit, async { tokio::join!(writing, joining) }).await;
     let (growth, ()) = joined.expect("timed out waiting for the promotion");
-    let (sent, seconds) = (pair.gate.sent(), start.elapsed().as_secs());
+    let sent = pair.gate.sent();
+    let seconds = start.elapsed().as_secs();
     println!(
         "snapshot: {} MiB, sent: {} MiB, memory growth: {} MiB, time: {seconds} s",
         total / MIB,

@@ -126,7 +126,8 @@ impl Store<'_> {
         txn: &pb::TxnRequest,
         branches: &mut std::vec::IntoIter<bool>,
     ) -> Result<pb::TxnResponse, Error> {
-        let (succeeded, mut responses) = (branches.next() == Some(true), Vec::new());
+        let succeeded = branches.next() == Some(true);
+        let mut responses = Vec::new();
         for operation in branch(txn, succeeded) {
             let mut outcome = match operation {
                 Operation::RequestRange(it) => Outcome::ResponseRange(self.range(it)?),

@@ -81,7 +81,8 @@ impl Store<'_> {
     /// Deletes a lease and its keys. If it has too many keys for one command, it stays, marked as being revoked.
     pub(super) fn revoke(&mut self, id: i64) -> Result<(), Error> {
         let lease = self.lease(id)?.ok_or(Error::LEASE_NOT_FOUND)?;
-        let (mut found, mut is_complete) = (Vec::new(), true);
+        let mut found = Vec::new();
+        let mut is_complete = true;
         for key in self.attached_keys(id) {
             is_complete = self.space.cost() < MAX_REVOCATION_COST;
             if !is_complete {

@@ -53,7 +53,8 @@ impl Store<'_> {
 
     pub(super) fn range(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.check_revision(request.revision)?;
-        let (order, target) = (request.sort_order(), request.sort_target());
+        let order = request.sort_order();
+        let target = request.sort_target();
         let filters = [
             request.min_mod_revision,
             request.max_mod_revision,
@@ -68,7 +69,8 @@ impl Store<'_> {
         // etcd applies the limit before sorting if the request has a sort target but neither an order nor a filter.
         let is_limited = order == SortOrder::None && filters == [0; 4]
             || order != SortOrder::Descend && target == SortTarget::Key;
-        let (mut response, mut bytes) = (pb::RangeResponse::default(), self.response_bytes);
+        let mut response = pb::RangeResponse::default();
+        let mut bytes = self.response_bytes;
         for kv in self.scan(&request.key, &request.range_end, request.revision) {
             let mut kv = kv?;
             response.count += 1;

@@ -67,7 +67,8 @@ impl World {
             kind == kinds::VOLUME_ATTACHMENT && object["status"]["attached"] != true
         });
         if let Some((id, object)) = unattached {
-            let (id, mut object) = (id.clone(), object.clone());
+            let id = id.clone();
+            let mut object = object.clone();
             object["status"] = json!({"attached": true});
             return Some((id, object));
         }

@@ -164,7 +164,8 @@ impl Page<'_> {
             .iter()
             .filter(|it| it.lane == lane)
             .collect();
-        let (mut row_ends, mut bars) = (vec![0.0], String::new());
+        let mut row_ends = vec![0.0];
+        let mut bars = String::new();
         for (index, event) in events.iter().enumerate() {
             let left = self.percent(event.at);
             let right = match lane {
@@ -179,7 +180,8 @@ impl Page<'_> {
                 .unwrap_or(row_ends.len().min(MAX_LANE_ROWS - 1));
             row_ends.resize(row_ends.len().max(row + 1), 0.0);
             row_ends[row] = right;
-            let (text, width) = (Escaped(&event.text), right - left);
+            let text = Escaped(&event.text);
+            let width = right - left;
             bars += &format!(
                 "<span style='left:{left:.2}%;width:{width:.2}%;--row:{row}' title='{}: {text}'>{text}</span>",
                 event.at
@@ -301,7 +303,8 @@ impl Page<'_> {
 
 impl Display for Page<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (report, title) = (self.report, Escaped(&self.report.title));
+        let report = self.report;
+        let title = Escaped(&self.report.title);
         writeln!(
             f,
             "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content='width=device-width'>"

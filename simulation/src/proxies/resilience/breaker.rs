@@ -258,10 +258,12 @@ impl Driver {
 
 /// Runs one scenario. Returns the number of rejections by its breaker.
 pub async fn run(mut scenario: Scenario, case: Case) -> anyhow::Result<Counts> {
-    let (breaker, random) = (case.breaker, &mut scenario.random);
+    let breaker = case.breaker;
+    let random = &mut scenario.random;
     let (limit, background_requests) = match breaker {
         Breaker::RetryBudget => {
-            let (percent, minimum) = (25 * random.random_range(1..=2), random.random_range(1..=3));
+            let percent = 25 * random.random_range(1..=2);
+            let minimum = random.random_range(1..=3);
             (
                 Limit::Budget { percent, minimum },
                 random.random_range(0..=8),

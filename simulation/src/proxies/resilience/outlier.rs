@@ -265,7 +265,8 @@ pub async fn run(mut scenario: Scenario, reason: Option<Reason>) -> anyhow::Resu
     let failure = *failures
         .choose(random)
         .context("no failure ejects a host")?;
-    let (http2, workers) = (random.random(), random.random_range(1..=2));
+    let http2 = random.random();
+    let workers = random.random_range(1..=2);
     scenario.record.note(
         &scenario.name,
         format_args!("{workers} workers, HTTP/2 {http2}, {settings:?}"),

@@ -57,7 +57,8 @@ impl Upstreams {
         let upstreams = Rc::new(Upstreams::default());
         upstreams.behaviors.replace(vec![Behavior::Hold; hosts]);
         for (host, port) in (0..hosts).zip(FIRST_PORT..) {
-            let (listener, upstreams) = (TcpListener::bind(port)?, upstreams.clone());
+            let listener = TcpListener::bind(port)?;
+            let upstreams = upstreams.clone();
             tokio::task::spawn_local(async move {
                 while let Ok((stream, _)) = listener.accept().await {
                     tokio::task::spawn_local(upstreams.clone().serve(host, stream, http2));

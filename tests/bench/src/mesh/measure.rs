@@ -253,7 +253,8 @@ impl EndpointCost {
             (Slice::Called, &mut cost.called_us),
             (Slice::Uncalled, &mut cost.uncalled_us),
         ] {
-            let (begin, spent) = (Instant::now(), plane.cpu_nanos()?);
+            let begin = Instant::now();
+            let spent = plane.cpu_nanos()?;
             let mut ticks = tokio::time::interval(ENDPOINT_PAUSE);
             for _ in 0..changes {
                 ticks.tick().await;

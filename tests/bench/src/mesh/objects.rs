@@ -159,7 +159,8 @@ impl Objects {
 
     /// Creates Services until there are `count`.
     pub async fn grow(&mut self, count: usize) -> anyhow::Result<()> {
-        let (services, slices) = (kinds::SERVICE, kinds::ENDPOINT_SLICE);
+        let services = kinds::SERVICE;
+        let slices = kinds::ENDPOINT_SLICE;
         let mut creating = JoinSet::new();
         for number in self.count..count {
             while creating.len() >= CREATE_CONCURRENCY

@@ -79,7 +79,8 @@ pub async fn measure(
     let ttl = format!("{}s", CERTIFICATE_TTL.as_secs());
     let options = json!({"defaultConfig": {"proxyMetadata": {"SECRET_TTL": ttl}}});
     let patch = json!({"data": {"mesh": options.to_string()}});
-    let (client, kind) = (&plane.client, kinds::CONFIG_MAP);
+    let client = &plane.client;
+    let kind = kinds::CONFIG_MAP;
     client
         .patch(kind, "istio-system", "istio", "", PatchType::Merge, &patch)
         .await?;
@@ -112,7 +113,8 @@ async fn renewals(
     let mut ticks = tokio::time::interval(CERTIFICATE_TTL / 2 / u32::from(count));
     for workload in &all {
         ticks.tick().await;
-        let (shared, options) = (workload.shared.clone(), workload.options.clone());
+        let shared = workload.shared.clone();
+        let options = workload.options.clone();
         tokio::task::spawn_local(xds::run(shared, Rc::new(System), options));
     }
     wait_for_new_keys(&all, vec![None; all.len()]).await?;

@@ -87,7 +87,8 @@ async fn measure(options: &Options, nodes: u8) -> anyhow::Result<[f64; 3]> {
         anyhow::Ok(values.sum::<anyhow::Result<u64>>()? as f64 / f64::from(nodes))
     };
     let cpu_nanos = || mean(|pid| Ok(process::cpu_nanos(pid)?));
-    let (start, before) = (Instant::now(), cpu_nanos()?);
+    let start = Instant::now();
+    let before = cpu_nanos()?;
     tokio::time::sleep(Duration::from_secs(options.idle_seconds)).await;
     let figures = [
         (cpu_nanos()? - before) / start.elapsed().as_secs_f64() / 1e7,

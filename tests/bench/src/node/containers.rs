@@ -140,17 +140,16 @@ impl Fixture {
         round: u32,
         mut config: Value,
     ) -> anyhow::Result<Duration> {
-        let (bundle, id) = (self.path(peer), format!("{peer}-{round}"));
+        let bundle = self.path(peer);
+        let id = format!("{peer}-{round}");
         config["ociVersion"] = "1.0.2".into();
         config["root"]["path"] = "rootfs".into();
         drop_nulls(&mut config);
         // Give the container its own cgroup in place of the one that Trireme's runtime used. The path appears in the
         // mounts as well as in `cgroupsPath`, so replace it throughout the OCI configuration.
         let ours = config["linux"]["cgroupsPath"].as_str();
-        let (ours, peer_cgroup) = (
-            ours.context("OCI configuration has no cgroupsPath")?,
-            format!("{}/{id}", self.cgroup.path()),
-        );
+        let ours = ours.context("OCI configuration has no cgroupsPath")?;
+        let peer_cgroup = format!("{}/{id}", self.cgroup.path());
         std::fs::write(
             bundle.join("config.json"),
             config.to_string().replace(ours, &peer_cgroup),

@@ -77,7 +77,8 @@ impl Pods {
     /// Starts a pod. Returns three durations: the time until the pod was created, until it was scheduled, and until it
     /// was running.
     async fn start(&mut self, name: &str) -> anyhow::Result<[Duration; 3]> {
-        let (client, pod) = (self.client.clone(), pod(name));
+        let client = self.client.clone();
+        let pod = pod(name);
         let begin = Instant::now();
         let written = async {
             client.create(kinds::POD, NAMESPACE, &pod).await?;
@@ -148,7 +149,8 @@ impl Pods {
         let begin = Instant::now();
         let mut creating = JoinSet::new();
         for name in &names {
-            let (client, pod) = (self.client.clone(), pod(name));
+            let client = self.client.clone();
+            let pod = pod(name);
             creating.spawn(async move { client.create(kinds::POD, NAMESPACE, &pod).await });
         }
         let written = async {

@@ -55,7 +55,8 @@ fn service() -> Value {
 
 pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Result<Vec<Metric>> {
     let client = &cluster.client;
-    let (deployment, service) = (deployment(replicas), service());
+    let deployment = deployment(replicas);
+    let service = service();
     client
         .create(kinds::DEPLOYMENT, NAMESPACE, &deployment)
         .await?;
@@ -89,7 +90,8 @@ pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Res
     for error in results.failed.iter().take(3) {
         eprintln!("bench: a request failed during the update: {error:#}");
     }
-    let (succeeded, failed) = (results.latencies.len(), results.failed.len());
+    let succeeded = results.latencies.len();
+    let failed = results.failed.len();
     let label = format!("update of {replicas} pods at {rate} requests/s");
     Ok(vec![
         Metric::count(

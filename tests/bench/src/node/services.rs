@@ -138,7 +138,8 @@ async fn change(client: &Client, service: SocketAddr, port: u16) -> anyhow::Resu
     let change = json!({"ports": ports(port)});
     let begin = Instant::now();
     let written = async {
-        let (kind, patch_type) = (kinds::ENDPOINT_SLICE, PatchType::Merge);
+        let kind = kinds::ENDPOINT_SLICE;
+        let patch_type = PatchType::Merge;
         client
             .patch(kind, NAMESPACE, CHANGED, "", patch_type, &change)
             .await?;

@@ -37,10 +37,8 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     epoll.add(&listener, EpollEvent::new(EpollFlags::EPOLLIN, LISTENER))?;
     // Each pair holds a client connection and its upstream connection.
     let mut pairs: Vec<Option<[TcpStream; 2]>> = Vec::new();
-    let (mut events, mut buffers) = (
-        [EpollEvent::empty(); EVENTS],
-        vec![[0; MESSAGE_BYTES]; EVENTS],
-    );
+    let mut events = [EpollEvent::empty(); EVENTS];
+    let mut buffers = vec![[0; MESSAGE_BYTES]; EVENTS];
     let mut messages = Vec::new();
     loop {
         let count = epoll.wait(&mut events, EpollTimeout::NONE)?;

@@ -36,10 +36,8 @@ pub fn write_certificates(directory: &Path) -> anyhow::Result<()> {
         .push(rcgen::DnType::CommonName, "authority");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let ca = rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate()?)?;
-    let (mut params, key) = (
-        rcgen::CertificateParams::default(),
-        rcgen::KeyPair::generate()?,
-    );
+    let mut params = rcgen::CertificateParams::default();
+    let key = rcgen::KeyPair::generate()?;
     params
         .subject_alt_names
         .push(rcgen::SanType::URI(IDENTITY.try_into()?));

@@ -153,7 +153,8 @@ impl Load {
     ) -> anyhow::Result<(Duration, Duration)> {
         let mut client = self.clients(1).await?.remove(0);
         // The first read is an uncounted warm-up.
-        let (mut begin, mut before) = (Instant::now(), 0);
+        let mut begin = Instant::now();
+        let mut before = 0;
         for number in 0..=times {
             if number == 1 {
                 (begin, before) = (Instant::now(), self.plane.cpu_nanos()?);

@@ -32,7 +32,8 @@ fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
 
 fn median(values: &[f64]) -> f64 {
     let values = sorted(values.iter().copied());
-    let (low, high) = ((values.len() - 1) / 2, values.len() / 2);
+    let low = (values.len() - 1) / 2;
+    let high = values.len() / 2;
     f64::midpoint(values[low], values[high])
 }
 

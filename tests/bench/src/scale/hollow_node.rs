@@ -59,7 +59,8 @@ impl HollowNode {
     }
 
     pub async fn register(&self) -> anyhow::Result<()> {
-        let (name, now) = (name(self.number), meta::timestamp(trireme_client::now()));
+        let name = name(self.number);
+        let now = meta::timestamp(trireme_client::now());
         let resources = json!({"cpu": "32", "memory": "128Gi", "pods": MAX_PODS.to_string()});
         let condition = |name, status| json!({"type": name, "status": status, "lastHeartbeatTime": now, "lastTransitionTime": now});
         let node = json!({
@@ -145,10 +146,8 @@ impl HollowNode {
     }
 
     fn kubelet_lease(&self) -> Value {
-        let (name, now) = (
-            name(self.number),
-            meta::micro_timestamp(trireme_client::now()),
-        );
+        let name = name(self.number);
+        let now = meta::micro_timestamp(trireme_client::now());
         json!({
             "apiVersion": "coordination.k8s.io/v1",
             "kind": "Lease",
@@ -205,10 +204,8 @@ impl HollowNode {
                     let frame = |()| Ok(Frame::data(Bytes::from_static(EMPTY_GRPC_FRAME)));
                     receiver.poll_recv(context).map(|next| next.map(frame))
                 });
-                let (path, body) = (
-                    "/trireme.v1.Heartbeats/Send",
-                    StreamBody::new(frames).boxed_unsync(),
-                );
+                let path = "/trireme.v1.Heartbeats/Send";
+                let body = StreamBody::new(frames).boxed_unsync();
                 let response = self
                     .client
                     .send(&Method::POST, path, "application/grpc", body)

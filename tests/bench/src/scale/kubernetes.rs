@@ -23,7 +23,8 @@ const CLIENT_FLAGS: &str =
 
 pub async fn start(binaries: &Path, directory: &Path) -> anyhow::Result<System> {
     let ports = free_ports()?;
-    let (api_port, etcd_ports) = (ports[0].api, ports[1]);
+    let api_port = ports[0].api;
+    let etcd_ports = ports[1];
     let mut system = System {
         name: "Kubernetes",
         addresses: vec![format!("127.0.0.1:{api_port}")],

@@ -29,7 +29,8 @@ impl System {
         directory: &Path,
         servers: usize,
     ) -> anyhow::Result<System> {
-        let (ports, flags) = (free_ports()?, [CLUSTER_CIDR_FLAG]);
+        let ports = free_ports()?;
+        let flags = [CLUSTER_CIDR_FLAG];
         let plane = ControlPlane::start_with(
             binary,
             directory,

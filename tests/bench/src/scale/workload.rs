@@ -394,7 +394,8 @@ impl Workload<'_> {
                 .map(Process::cpu_nanos)
                 .collect::<anyhow::Result<Vec<u64>>>()
         };
-        let (start, cpu_before) = (Instant::now(), cpu()?);
+        let start = Instant::now();
+        let cpu_before = cpu()?;
         let work = async {
             self.within_timeout(name, work).await?;
             Ok((start.elapsed(), cpu()?))

@@ -116,7 +116,8 @@ impl<'a> Cluster<'a> {
 
     /// Spawns a task that creates high-priority pods until it is aborted, if the workload uses preemption.
     pub fn spawn_preemptors(&self) -> JoinHandle<anyhow::Result<()>> {
-        let (client, preempts) = (self.client.clone(), self.workload.preempts);
+        let client = self.client.clone();
+        let preempts = self.workload.preempts;
         tokio::spawn(async move {
             if !preempts {
                 return Ok(());

@@ -18,7 +18,8 @@ pub struct Line {
 
 impl fmt::Display for Line {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, decided) = (self.workload, self.decided_per_second);
+        let name = self.workload;
+        let decided = self.decided_per_second;
         let Some(bound) = &self.bound else {
             return write!(out, "{name}: {decided:.0} pods/s scheduled in-process");
         };

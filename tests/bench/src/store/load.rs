@@ -67,8 +67,9 @@ impl Load {
         )
         .await?;
         let start = Instant::now() + WARM_UP;
-        let (window, mut clients, mut writers) =
-            (start..start + self.time, JoinSet::new(), JoinSet::new());
+        let window = start..start + self.time;
+        let mut clients = JoinSet::new();
+        let mut writers = JoinSet::new();
         for (number, client) in connections
             .into_iter()
             .cycle()
@@ -126,9 +127,8 @@ impl Load {
         number: usize,
         window: Range<Instant>,
     ) -> Result<Vec<Duration>> {
-        let (mut latencies, key) = (Vec::new(), |index: u64| {
-            format!("{}/{number}/{index:08}", self.prefix)
-        });
+        let mut latencies = Vec::new();
+        let key = |index: u64| format!("{}/{number}/{index:08}", self.prefix);
         for (index, started_at) in (0..)
             .zip(std::iter::repeat_with(Instant::now))
             .take_while(|it| it.1 < window.end)

@@ -32,10 +32,8 @@ pub fn check() -> Result<()> {
     let Some(path) = std::env::var_os("TRIREME_STACK_MANIFESTS") else {
         return Ok(());
     };
-    let (matcher, interval) = (
-        Regex::new(r#"=~? ?"\$[^"]*""#)?,
-        Regex::new(r"\[\$[^\]]*\]")?,
-    );
+    let matcher = Regex::new(r#"=~? ?"\$[^"]*""#)?;
+    let interval = Regex::new(r"\[\$[^\]]*\]")?;
     let mut with_data = BTreeSet::new();
     for text in std::fs::read_to_string(path)?
         .split("\n---\n")
@@ -44,7 +42,8 @@ pub fn check() -> Result<()> {
         let config_map: Value = serde_yaml_ng::from_str(text)?;
         for (file, json) in config_map["data"].as_object().into_iter().flatten() {
             let dashboard = serde_json::from_str(json.as_str().unwrap_or_default())?;
-            let (mut queries, mut empty) = (BTreeSet::new(), 0);
+            let mut queries = BTreeSet::new();
+            let mut empty = 0;
             collect_queries(&dashboard, &mut queries);
             for query in &queries {
                 let response = evaluate(

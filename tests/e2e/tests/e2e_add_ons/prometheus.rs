@@ -115,10 +115,8 @@ fn jobs(fixture: &Fixture, cluster: &Cluster) -> Result<Vec<Value>> {
         &ca_file,
         fixture.run(r"get configmap kube-root-ca.crt -o=jsonpath={.data.ca\.crt}")?,
     )?;
-    let (server, node) = (
-        address(cluster, "server-1")? + ":6443",
-        address(cluster, "node-1")? + ":10250",
-    );
+    let server = address(cluster, "server-1")? + ":6443";
+    let node = address(cluster, "node-1")? + ":10250";
     let job = |name: &str, target: &str, path: &str| {
         json!({
             "job_name": format!("{name}{path}"), "scheme": "https", "metrics_path": path,

@@ -64,7 +64,8 @@ fn highest_term(cluster: &Cluster) -> Result<u64> {
 /// Calls `start` with a CPU affinity of at most two CPUs, which the processes that it starts inherit.
 fn on_two_cpus(start: impl FnOnce() -> Result<()>) -> Result<()> {
     let this_thread = Pid::from_raw(0);
-    let (allowed, mut two) = (sched_getaffinity(this_thread)?, CpuSet::new());
+    let allowed = sched_getaffinity(this_thread)?;
+    let mut two = CpuSet::new();
     let cpus = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true));
     cpus.take(2).try_for_each(|cpu| two.set(cpu))?;
     sched_setaffinity(this_thread, &two)?;

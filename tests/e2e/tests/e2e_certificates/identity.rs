@@ -67,7 +67,8 @@ fn whoami(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
 
 fn create_csr(cluster: &Cluster, name: &str, subject: &str, usage: &str) -> Result<()> {
     let directory = cluster.scratch();
-    let (key, file) = (format!("{name}.key"), format!("{name}.csr"));
+    let key = format!("{name}.key");
+    let file = format!("{name}.csr");
     let args = ["req", "-new", "-newkey", "rsa:2048", "-nodes"];
     let files = ["-keyout", &key, "-out", &file, "-subj", subject];
     openssl(directory, &[&args[..], &files].concat(), b"")?;

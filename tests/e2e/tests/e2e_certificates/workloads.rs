@@ -31,7 +31,8 @@ spec:
 #[test]
 fn xds_stream_renews_certificates_while_token_is_valid() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
-    let (kubectl, data) = (cluster.kubectl("1.37")?, cluster.data());
+    let kubectl = cluster.kubectl("1.37")?;
+    let data = cluster.data();
     let data = data.to_str().context("path is not valid UTF-8")?;
     let mesh = |line: &str| -> Result<Value> {
         let args = ["mesh"].into_iter().chain(line.split(' '));

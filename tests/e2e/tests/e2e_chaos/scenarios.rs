@@ -96,7 +96,8 @@ pub fn examples(fixture: &Fixture) -> Result<()> {
                 "{namespace}: predicted {}, live {}",
                 report["simulated"]["services"], report["live"]["services"]
             );
-            let (expectations, aborted) = (&report["expectations"], &report["aborted"]);
+            let expectations = &report["expectations"];
+            let aborted = &report["aborted"];
             let agrees = expectations.as_array().is_some_and(|all| {
                 all.iter()
                     .all(|it| it["simulated"]["passed"] == it["live"]["passed"])

@@ -39,12 +39,11 @@ fn plugin(directory: &Path, name: &str, status: Value) -> Result<Value> {
 }
 
 pub fn check_credential_formats(cluster: &Cluster) -> Result<()> {
-    let (admin, directory) = (cluster.kubectl(KUBECTL)?, cluster.scratch());
+    let admin = cluster.kubectl(KUBECTL)?;
+    let directory = cluster.scratch();
     let config = admin_kubeconfig(cluster)?;
-    let (server, user) = (
-        &config["clusters"][0]["cluster"],
-        &config["users"][0]["user"],
-    );
+    let server = &config["clusters"][0]["cluster"];
+    let user = &config["users"][0]["user"];
     let certificate = decode(&user["client-certificate-data"])?;
     let key = decode(&user["client-key-data"])?;
     admin.ok(&["create", "serviceaccount", "robot"])?;
@@ -161,8 +160,10 @@ fn check_dashboard_sends_token(kubeconfig: &Path) -> Result<()> {
 /// Adds the cluster `other` to the kubeconfig that `trireme up` wrote for the cluster `first`, as a user might. Checks
 /// that commands use the cluster of the selected context.
 pub fn check_context_selection(first: &Cluster, other: &Cluster) -> Result<()> {
-    let (kubectl, path) = (first.kubectl(KUBECTL)?, first.data().join("kubeconfig"));
-    let (mut config, mut added) = (admin_kubeconfig(first)?, admin_kubeconfig(other)?);
+    let kubectl = first.kubectl(KUBECTL)?;
+    let path = first.data().join("kubeconfig");
+    let mut config = admin_kubeconfig(first)?;
+    let mut added = admin_kubeconfig(other)?;
     added["contexts"][0]["context"] = json!({"cluster": "zz", "user": "zz"});
     for list in ["clusters", "users", "contexts"] {
         added[list][0]["name"] = "zz".into();

@@ -22,7 +22,8 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
     };
     let rule = |verb: &str, resource: &str| json!({"apiGroups": ["trireme.io"], "verbs": [verb], "resources": [resource]});
     let bind = |kind: &str, role: &str| {
-        let (account, flag) = ("--serviceaccount=default:operator", "--clusterrole");
+        let account = "--serviceaccount=default:operator";
+        let flag = "--clusterrole";
         admin.ok(&[
             "create",
             kind,

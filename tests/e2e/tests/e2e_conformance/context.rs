@@ -28,7 +28,8 @@ impl CaseContext<'_> {
         let metadata = json!({"name": self.namespace, "labels": {&self.namespace: "true"}});
         self.cluster_scoped("v1", "Namespace")
             .create(json!({"metadata": metadata}))?;
-        let (accounts, maps) = (self.core("ServiceAccount"), self.core("ConfigMap"));
+        let accounts = self.core("ServiceAccount");
+        let maps = self.core("ConfigMap");
         wait_until("the namespace's default objects exist", &|| {
             accounts.get("default")?;
             maps.get("kube-root-ca.crt").map(drop)

@@ -37,7 +37,8 @@ struct CrudTest<'a> {
 
 impl<'a> CrudTest<'a> {
     fn begin(context: &'a CaseContext, objects: &Objects<'a>, spec: Value) -> Result<CrudTest<'a>> {
-        let (objects, selector) = (objects.dynamic(), &context.namespace);
+        let objects = objects.dynamic();
+        let selector = &context.namespace;
         crate::discovery::expect_in_discovery(&objects, &[""])?;
         let mut informers = vec![(
             objects
@@ -64,7 +65,8 @@ impl<'a> CrudTest<'a> {
     /// Waits until every informer receives the current object in an event of type `expected`. Only `MODIFIED` events
     /// may precede that event.
     fn expect_event(&mut self, expected: &str) -> Result<()> {
-        let (uid, written) = (&self.current["metadata"]["uid"], revision(&self.current)?);
+        let uid = &self.current["metadata"]["uid"];
+        let written = revision(&self.current)?;
         for (informer, latest) in &mut self.informers {
             loop {
                 let (type_, object) = next_event(informer)?;

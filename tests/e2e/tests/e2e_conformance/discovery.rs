@@ -71,8 +71,8 @@ fn discovered_resources(context: &CaseContext, accept: &str) -> Result<Vec<Strin
                 let typed = items(&version["resources"])
                     .iter()
                     .filter(|it| it["responseKind"]["kind"].is_string());
-                let (group, version) =
-                    (text(&group["metadata"]["name"]), text(&version["version"]));
+                let group = text(&group["metadata"]["name"]);
+                let version = text(&version["version"]);
                 all.extend(typed.map(|it| format!("{group}/{version}/{}", text(&it["resource"]))));
             }
         }
@@ -92,10 +92,8 @@ fn built_in(context: &CaseContext, accept: &str) -> Result<()> {
 
 /// Creates a CRD in a group unique to the case, and returns the group.
 pub fn create_crd(context: &CaseContext, kind: &str, spec: Value) -> Result<String> {
-    let (group, singular) = (
-        format!("{}.example.com", context.namespace),
-        kind.to_lowercase(),
-    );
+    let group = format!("{}.example.com", context.namespace);
+    let singular = kind.to_lowercase();
     let names = json!({"plural": format!("{singular}s"), "singular": singular, "kind": kind, "listKind": format!("{kind}List")});
     let spec = with(
         spec,

@@ -57,7 +57,8 @@ fn read_remaining_pages(
     token: &str,
     mut count: usize,
 ) -> Result<u128> {
-    let (mut token, mut revisions) = (token.to_owned(), BTreeSet::new());
+    let mut token = token.to_owned();
+    let mut revisions = BTreeSet::new();
     while count < COUNT {
         let page = page(templates, limit, &token)?;
         let end = COUNT.min(count + limit);
@@ -94,7 +95,8 @@ fn pages(context: &CaseContext) -> Result<()> {
 }
 
 fn pages_after_compaction(context: &CaseContext) -> Result<()> {
-    let (templates, limit) = (templates(context)?, COUNT / 10);
+    let templates = templates(context)?;
+    let limit = COUNT / 10;
     let first = page(&templates, limit, "")?;
     expect_fields(
         &first["metadata"],

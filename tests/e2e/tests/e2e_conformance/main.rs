@@ -93,7 +93,8 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
     let rest = Rest::of_kubeconfig(&cluster.data().join("kubeconfig"), cluster.scratch())?;
     let filter = std::env::var("TRIREME_CASES").unwrap_or_default();
     let cases: Vec<&Case> = cases.iter().filter(|it| it.0.contains(&filter)).collect();
-    let (next_case, passed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let next_case = AtomicUsize::new(0);
+    let passed = AtomicUsize::new(0);
     let run_case = |number: usize, case: &Case| {
         let context = CaseContext {
             wire: ApiConnection::new(&rest)?,
@@ -119,7 +120,8 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
     };
     let work = || {
         loop {
-            let (number, begin) = (next_case.fetch_add(1, Ordering::Relaxed), Instant::now());
+            let number = next_case.fetch_add(1, Ordering::Relaxed);
+            let begin = Instant::now();
             let Some(case) = cases.get(number) else {
                 return;
             };
@@ -137,7 +139,8 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
             scope.spawn(work);
         }
     });
-    let (passed, all) = (passed.into_inner(), cases.len());
+    let passed = passed.into_inner();
+    let all = cases.len();
     println!("{passed} of {all} cases passed");
     ensure!(
         passed == all,

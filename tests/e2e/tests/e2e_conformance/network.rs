@@ -96,7 +96,8 @@ fn numbered_and_named(context: &CaseContext) -> Result<[ServiceTargets; 2]> {
             json!({"selector": {label: "yes"}, "publishNotReadyAddresses": true, "ports": [port]}),
         )?;
     }
-    let (one, two) = (context.ready("one")?, context.ready("two")?);
+    let one = context.ready("one")?;
+    let two = context.ready("two")?;
     Ok([
         ("numbered", vec![(one.clone(), 3000)]),
         ("named", vec![(one, 3000), (two, 3001)]),
@@ -173,7 +174,8 @@ fn service_without_pods(context: &CaseContext) -> Result<Value> {
 }
 
 fn slices_without_pods(context: &CaseContext) -> Result<()> {
-    let (slices, selector) = (slices(context), service_selector("empty"));
+    let slices = slices(context);
+    let selector = service_selector("empty");
     service_without_pods(context)?;
     wait_until("an EndpointSlice exists", &|| {
         slices.expect_count(&selector, 1)
@@ -202,7 +204,8 @@ fn endpoints_without_pods(context: &CaseContext) -> Result<()> {
 /// Tests manually managed Endpoints objects. No Service has the same name as these objects, so no traffic is sent to
 /// their addresses.
 fn manual_endpoints(context: &CaseContext) -> Result<()> {
-    let (endpoints, selector) = (context.core("Endpoints"), "kept=by-hand");
+    let endpoints = context.core("Endpoints");
+    let selector = "kept=by-hand";
     let subsets = |address: &str, name: &str, port: u16| json!({"subsets": [{"addresses": [{"ip": address}], "ports": [{"name": name, "port": port}]}]});
     let stage = |stage: &str| json!({"metadata": {"name": "own", "labels": {"kept": "by-hand", "stage": stage}}});
     let mut watch = endpoints.watch_from_list(selector)?;
@@ -296,10 +299,8 @@ fn addresses(context: &CaseContext) -> Result<()> {
     let make = |name: &str, sort: &str| {
         addresses.create(json!({"metadata": {"name": name, "labels": {"sort": sort}}, "spec": {"parentRef": parent}}))
     };
-    let (broadcast, link) = (
-        make("255.255.255.255", "broadcast")?,
-        make("fe80::42:1:2:3", "link")?,
-    );
+    let broadcast = make("255.255.255.255", "broadcast")?;
+    let link = make("fe80::42:1:2:3", "link")?;
     let note = |key: &str| json!({"metadata": {"annotations": {key: "true"}}});
     addresses.patch_and_verify(&broadcast, "", MERGE, &note("patched"))?;
     addresses.set(name(&broadcast), &note("updated"))?;

@@ -69,7 +69,8 @@ impl<'a> Objects<'a> {
         } else {
             "/"
         };
-        let (namespace, plural) = (namespace.unwrap_or_default(), self.plural());
+        let namespace = namespace.unwrap_or_default();
+        let plural = self.plural();
         format!(
             "/{root}/{}{namespace}/{plural}{slash}{rest}",
             self.api_version

@@ -49,7 +49,8 @@ fn run_operations(
     extra_checks: fn(&Objects, &Value) -> Result<()>,
 ) -> Result<()> {
     crate::discovery::expect_in_discovery(objects, &[""])?;
-    let ([first, patched, updated], selector) = (specs, &context.namespace);
+    let [first, patched, updated] = specs;
+    let selector = &context.namespace;
     let object = json!({"metadata": {"generateName": format!("{selector}-"), "labels": {selector: "its"}}, "spec": first});
     objects.create(object.clone())?;
     objects.create(object.clone())?;
@@ -61,7 +62,8 @@ fn run_operations(
     objects.expect_count(selector, 3)?;
     let mut watch = objects.watch_from_list(selector)?;
     let change = |note: &str, spec: Value| json!({"metadata": {"annotations": {note: "true"}}, "spec": spec});
-    let (patched, updated) = (change("patched", patched), change("updated", updated));
+    let patched = change("patched", patched);
+    let updated = change("updated", updated);
     objects.patch_and_verify(&created, "", MERGE, &patched)?;
     objects.set(name(&created), &updated)?;
     expect_event(&mut watch, "MODIFIED", &patched)?;

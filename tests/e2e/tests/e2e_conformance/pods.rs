@@ -138,10 +138,8 @@ fn remove_finalizer(context: &CaseContext, pod: &str) -> Result<()> {
 }
 
 fn pods_are_deleted_first(context: &CaseContext) -> Result<()> {
-    let (namespaces, maps) = (
-        context.cluster_scoped("v1", "Namespace"),
-        context.core("ConfigMap"),
-    );
+    let namespaces = context.cluster_scoped("v1", "Namespace");
+    let maps = context.core("ConfigMap");
     context.start(with_finalizer(context.pod("first", json!({}))))?;
     maps.create(json!({"metadata": {"name": "later"}, "data": {"a": "b"}}))?;
     namespaces.delete(&context.namespace)?;

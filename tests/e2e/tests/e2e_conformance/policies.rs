@@ -48,10 +48,8 @@ pub fn set_replicas_mutation(count: u32) -> Value {
 /// Creates an admission policy of the given kind and a binding for it. Both apply only to Deployments in the test
 /// case's namespace.
 fn create_policy(context: &CaseContext, kind: &str, policy: Value, binding: Value) -> Result<()> {
-    let (name, namespace_match) = (
-        format!("{}.example.com", context.namespace),
-        json!({"namespaceSelector": context.selector()}),
-    );
+    let name = format!("{}.example.com", context.namespace);
+    let namespace_match = json!({"namespaceSelector": context.selector()});
     let policy = with(
         policy,
         json!({"matchConstraints": with(deployments(), namespace_match.clone())}),
@@ -73,7 +71,8 @@ fn create_policy(context: &CaseContext, kind: &str, policy: Value, binding: Valu
 /// Creates and immediately deletes a Deployment or ReplicaSet. A scheduling gate keeps its pods from using capacity
 /// that other cases need.
 fn try_create(context: &CaseContext, kind: &str, replicas: u32) -> Result<Value> {
-    let (objects, labels) = (context.namespaced("apps/v1", kind), json!({"app": kind}));
+    let objects = context.namespaced("apps/v1", kind);
+    let labels = json!({"app": kind});
     let pod = json!({"schedulingGates": [{"name": "example.com/never"}], "containers": [{"name": "main", "image": context.image}]});
     let created = objects.create(json!({"metadata": {"name": "attempt"}, "spec": {"replicas": replicas,
         "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}}))?;

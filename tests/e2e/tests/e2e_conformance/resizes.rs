@@ -240,7 +240,8 @@ fn equivalents(context: &CaseContext) -> Result<()> {
 }
 
 fn replaced(context: &CaseContext) -> Result<()> {
-    let (pods, resize) = (context.core("Pod"), format!("{POD}/resize"));
+    let pods = context.core("Pod");
+    let resize = format!("{POD}/resize");
     expect_fields(
         &start(context, &[Size((20, 35), NONE)])?["metadata"],
         &json!({"generation": 1}),
@@ -252,7 +253,8 @@ fn replaced(context: &CaseContext) -> Result<()> {
     expect_fields(&pod["metadata"], &json!({"generation": 2}))?;
     wait_for_resize(context, &pod, &[larger])?;
     wait_until("the resize subresource returns the whole pod", &|| {
-        let (whole, subresource) = (pods.get(POD)?, pods.dynamic().get(&resize)?);
+        let whole = pods.get(POD)?;
+        let subresource = pods.dynamic().get(&resize)?;
         ensure!(
             whole == subresource,
             "pod {whole} differs from subresource {subresource}"

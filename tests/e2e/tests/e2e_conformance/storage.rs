@@ -116,10 +116,8 @@ fn attachment_status(context: &CaseContext) -> Result<()> {
 /// Creates a PersistentVolumeClaim and a matching PersistentVolume. Returns each with its API client, in the order in
 /// which they must be deleted.
 fn pair<'a>(context: &'a CaseContext) -> Result<[(Objects<'a>, Value); 2]> {
-    let (volumes, claims) = (
-        context.cluster_scoped("v1", "PersistentVolume"),
-        context.core("PersistentVolumeClaim"),
-    );
+    let volumes = context.cluster_scoped("v1", "PersistentVolume");
+    let claims = context.core("PersistentVolumeClaim");
     let metadata = json!({"generateName": format!("{}-", context.namespace), "labels": {&context.namespace: "its"}});
     let both = json!({"metadata": metadata, "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": context.namespace}});
     let volume = volumes.create(with(

@@ -158,7 +158,8 @@ fn both_protocols(context: &CaseContext) -> Result<()> {
         json!({"metadata": {"labels": {"serves": "both"}}}),
     ))?;
     expect_endpoints(context, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
-    let (listener, client) = (socket_in(&pod, 80)?, context.ready("client")?);
+    let listener = socket_in(&pod, 80)?;
+    let client = context.ready("client")?;
     // Send each test datagram from a new UDP source port, as a new client process would.
     let datagram = || -> Result<bool> {
         let socket = socket_in(&client, 0)?;

@@ -124,7 +124,8 @@ impl ApiConnection {
             }
         }
         if response.code >= 300 {
-            let (code, status) = (response.code, response.document()?);
+            let code = response.code;
+            let status = response.document()?;
             return Err(StatusError { code, status }.into());
         }
         Ok(response)
@@ -167,7 +168,8 @@ impl ApiConnection {
 
     /// Opens a streaming response on a dedicated connection.
     pub fn open_stream(&self, path: &str, accept: &str) -> Result<StreamingResponse> {
-        let (line, headers) = (format!("GET {path}"), format!("accept: {accept}\r\n"));
+        let line = format!("GET {path}");
+        let headers = format!("accept: {accept}\r\n");
         self.send_request(self.connect()?, &line, &headers, &[])
             .context(line)
     }

@@ -37,10 +37,8 @@ impl Fixture {
             self.kubectl.apply(SNAPSHOT)
         })?;
         let driver_dir = self.driver_dir(node)?;
-        let (original, early) = (
-            driver_dir.join("volumes").join(volume),
-            driver_dir.join("early"),
-        );
+        let original = driver_dir.join("volumes").join(volume);
+        let early = driver_dir.join("early");
         std::fs::create_dir_all(&early)?;
         std::fs::copy(original.join("names"), early.join("names"))?;
         let ready = json!({"status": {"readyToUse": true}}).to_string();

@@ -44,7 +44,8 @@ impl Drop for Server {
 }
 
 fn check_all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
-    let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
+    let new = cluster.kubectl("1.37")?;
+    let old = cluster.kubectl("1.20")?;
     let condition = "--for=condition=Available";
     eventually("the built-in groups have APIServices", TIMEOUT, || {
         new.ok(&["wait", condition, "apiservice/v1.", "apiservice/v1.apps"])

@@ -148,7 +148,8 @@ fn operator_style_crds_work() -> Result<()> {
 }
 
 fn check_all(cluster: &mut Cluster) -> Result<()> {
-    let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
+    let new = cluster.kubectl("1.37")?;
+    let old = cluster.kubectl("1.20")?;
     create_crd(
         cluster,
         &new,
@@ -473,10 +474,8 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
     let pid = cluster.pid_of("server-1")?;
     let before = resident_mb(pid)?;
     let numbered = |number: usize| {
-        let (plural, kind) = (
-            format!("certificate{number}s"),
-            format!("Certificate{number}"),
-        );
+        let plural = format!("certificate{number}s");
+        let kind = format!("Certificate{number}");
         let renamed = CERTIFICATES
             .replace("certificates.certs", &format!("{plural}.certs"))
             .replace(

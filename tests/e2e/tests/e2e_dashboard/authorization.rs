@@ -15,7 +15,9 @@ pub fn check_namespace_scoping(shop: &Shop) -> Result<()> {
         let token = shop.kubectl(&format!("-n shop create token {name}"))?;
         anyhow::Ok(shop.admin.with(Credential::Token(token.trim().to_owned())))
     };
-    let (admin, ann, bob) = (&shop.admin, &account("ann")?, &account("bob")?);
+    let admin = &shop.admin;
+    let ann = &account("ann")?;
+    let bob = &account("bob")?;
     let anonymous = &admin.with(Credential::None);
     for (client, query, code) in [
         (anonymous, "traffic?namespace=shop", 401),

@@ -113,7 +113,8 @@ impl DraPlugin for Driver {
     async fn node_prepare_resources(&self, request: Request<Claims>) -> RpcResult<Prepared> {
         let (mut state, mut response) = (self.state.lock().unwrap(), Prepared::default());
         for claim in request.into_inner().claims {
-            let (uid, error) = (claim.uid, state.injected_error.clone());
+            let uid = claim.uid;
+            let error = state.injected_error.clone();
             if error.is_empty()
                 && !state
                     .prepared

@@ -103,7 +103,8 @@ fn output_matches(expected: &str, actual: &str) -> bool {
             _ => expected == actual,
         }
     };
-    let (expected, actual) = (expected.split_whitespace(), actual.split_whitespace());
+    let expected = expected.split_whitespace();
+    let actual = actual.split_whitespace();
     expected.clone().count() == actual.clone().count() && expected.zip(actual).all(word_matches)
 }
 

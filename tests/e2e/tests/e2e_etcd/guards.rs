@@ -223,7 +223,8 @@ async fn large_requests_are_rejected_whole_or_split() -> Result<()> {
 fn leases_survive_a_new_leader_and_backups_have_the_keys() -> Result<()> {
     let fixture = Fixture::start(3, &[])?;
     fixture.wait_for("[ $(etcdctl member list | grep -c :2379) = 3 ]")?;
-    let (leader, granted_at) = (fixture.cluster.leader()?, Instant::now());
+    let leader = fixture.cluster.leader()?;
+    let granted_at = Instant::now();
     fixture.run("etcdctl put kept 1; etcdctl put brief 1 --lease $(etcdctl lease grant 4 | cut -d ' ' -f 2)")?;
     fixture.run(&format!(
         "target=$(etcdctl member list | grep -v {leader} | tail -n 1 | cut -d , -f 1)

@@ -19,7 +19,8 @@ fn kube_apiserver_runs_and_survives_the_loss_of_the_leader() -> Result<()> {
     if !has_peer("kubernetes") {
         return Ok(());
     }
-    let (fixture, address) = (Fixture::start(3, &[])?, free_address()?);
+    let fixture = Fixture::start(3, &[])?;
+    let address = free_address()?;
     fixture.run(&format!(
         "openssl genrsa -out key; echo token,admin,1,system:masters > tokens; KUBECONFIG=guest
         kubectl config set-cluster a --server https://{address} --insecure-skip-tls-verify
@@ -62,7 +63,8 @@ fn patroni_fails_over() -> Result<()> {
         etcdctl role add db; etcdctl role grant-permission db readwrite /service/ --prefix; etcdctl user add db:secret
         etcdctl user grant-role db db; etcdctl user add root:secret; etcdctl auth enable")?;
     let start = |name: &str| {
-        let (api, database) = (free_address()?, free_address()?);
+        let api = free_address()?;
+        let database = free_address()?;
         let config = json!({
             "scope": "shop", "name": name, "restapi": {"listen": api}, "watchdog": {"mode": "off"},
             "etcd3": {
@@ -113,17 +115,16 @@ fn coredns_resolves_records() -> Result<()> {
     if !has_peer("coredns") {
         return Ok(());
     }
-    let (fixture, address) = (Fixture::start(1, &[])?, free_address()?);
+    let fixture = Fixture::start(1, &[])?;
+    let address = free_address()?;
     let config = format!(
         "example.test:{} {{\nbind 127.0.0.1\netcd {{\nendpoint https://{}\ntls guest.pem guest-key.pem ca.pem\n}}\n}}\n",
         address.port(),
         fixture.addresses[0]
     );
     std::fs::write(fixture.path("Corefile"), config)?;
-    let (_server, lookup) = (
-        fixture.spawn("coredns", "coredns")?,
-        format!("busybox nslookup -type=a web.example.test {address}"),
-    );
+    let _server = fixture.spawn("coredns", "coredns")?;
+    let lookup = format!("busybox nslookup -type=a web.example.test {address}");
     fixture.run(r#"etcdctl put /skydns/test/example/web/one '{"host": "192.0.2.7"}'"#)?;
     fixture.wait_for(&format!("{lookup} | grep 192.0.2.7"))?;
     fixture.run("etcdctl del /skydns --prefix")?;

@@ -27,7 +27,8 @@ const KEYS: [&[u8]; 9] = [
 ];
 
 fn start_etcd(fixture: &Fixture) -> Result<(ChildGuard, SocketAddr)> {
-    let (client, peer) = (free_address()?, free_address()?);
+    let client = free_address()?;
+    let peer = free_address()?;
     let process = fixture.spawn(
         "etcd",
         &format!(
@@ -249,18 +250,14 @@ async fn generated_requests_get_the_same_responses() -> Result<()> {
     }
     let fixture = Fixture::start(3, &[])?;
     let (_etcd, address) = start_etcd(&fixture)?;
-    let (ours, theirs) = (
-        fixture.client(fixture.addresses[1])?,
-        fixture.client(address)?,
-    );
+    let ours = fixture.client(fixture.addresses[1])?;
+    let theirs = fixture.client(address)?;
     let seed = std::env::var("FIRST_SEED").map_or_else(|_| Ok(rand::random()), |it| it.parse())?;
-    let (mut generator, mut errors) = (
-        Generator {
-            random: ChaCha8Rng::seed_from_u64(seed),
-            revision: 1,
-        },
-        0,
-    );
+    let mut generator = Generator {
+        random: ChaCha8Rng::seed_from_u64(seed),
+        revision: 1,
+    };
+    let mut errors = 0;
     macro_rules! compare {
         ($method:ident, $request:expr) => {{
             let request = $request;
@@ -317,10 +314,8 @@ async fn generated_requests_get_the_same_responses() -> Result<()> {
                 }
             ),
             _ => {
-                let (start, last) = (
-                    generator.revision(1).clamp(1, generator.revision),
-                    generator.revision,
-                );
+                let start = generator.revision(1).clamp(1, generator.revision);
+                let last = generator.revision;
                 assert_eq!(
                     history(&ours, start, last).await?,
                     history(&theirs, start, last).await?,

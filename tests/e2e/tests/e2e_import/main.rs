@@ -33,7 +33,9 @@ fn expect(kubectl: &Kubectl, object: &str, path: &str, expected: &str) -> Result
 fn start_source(programs: &Path, directory: &Path) -> Result<Vec<ChildGuard>> {
     let listeners = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0"));
     let [client, peer, api] = listeners.map(|it| it.and_then(|it| it.local_addr()));
-    let (client, peer, api) = (client?, peer?, api?);
+    let client = client?;
+    let peer = peer?;
+    let api = api?;
     let kubeconfig = json!({
         "clusters": [{"name": "a", "cluster": {"server": format!("https://{api}"), "insecure-skip-tls-verify": true}}],
         "users": [{"name": "a", "user": {"token": "test"}}],

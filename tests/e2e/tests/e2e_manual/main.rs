@@ -106,7 +106,8 @@ fn clock(days: u32) -> String {
 fn secret(kubectl: &Kubectl) -> Result<(Value, Value)> {
     let mut object = kubectl.json(&["get", "secret", "robot"])?;
     let mut entry = |name: &str| object["data"][name].take();
-    let (token, ca) = (entry("token"), entry("ca.crt"));
+    let token = entry("token");
+    let ca = entry("ca.crt");
     ensure!(token.is_string() && ca.is_string(), "{object}");
     Ok((token, ca))
 }

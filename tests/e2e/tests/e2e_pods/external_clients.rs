@@ -56,7 +56,8 @@ pub fn check_all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()
 fn input_stays_open(cluster: &Cluster) -> Result<()> {
     let mut all = String::new();
     for version in e2e::kubectl::VERSIONS {
-        let (kubectl, line) = (cluster.kubectl(version)?, format!("from {version}\n"));
+        let kubectl = cluster.kubectl(version)?;
+        let line = format!("from {version}\n");
         let output = kubectl.with_input(&["attach", "-i", "balanced"], &line)?;
         ensure!(output.status.success(), "{output:?}");
         all += &line;
@@ -71,7 +72,8 @@ fn input_stays_open(cluster: &Cluster) -> Result<()> {
 
 fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let spec = kubectl.json(&["get", "service", "balanced"])?["spec"].take();
-    let (health, served) = (&spec["healthCheckNodePort"], &spec["ports"][0]["nodePort"]);
+    let health = &spec["healthCheckNodePort"];
+    let served = &spec["ports"][0]["nodePort"];
     let expect_status = |node: &str, port: &Value, expected: Option<u16>| {
         let machine = cluster.machine(node)?;
         let address = format!(

@@ -546,7 +546,8 @@ fn slow_readers(cluster: &Cluster, image: &str) -> Result<()> {
     std::thread::sleep(PAUSE);
     for (version, reader) in readers {
         let output = reader.wait_with_output()?;
-        let (read, status) = (output.stdout.len(), output.status);
+        let read = output.stdout.len();
+        let status = output.status;
         ensure!(
             read == BYTES && status.success(),
             "kubectl {version}: {read} bytes, {status}"

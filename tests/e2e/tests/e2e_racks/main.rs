@@ -99,10 +99,8 @@ impl Site {
 #[test]
 fn cluster_in_three_racks_survives_network_faults() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
-    let (package, kubectl) = (
-        package(scratch.path())?,
-        trireme_skip::peers().join("kubectl-1.37/kubectl"),
-    );
+    let package = package(scratch.path())?;
+    let kubectl = trireme_skip::peers().join("kubectl-1.37/kubectl");
     in_private_network(|| {
         let mut rack = Rack::new()?;
         for (name, address) in MACHINES {

@@ -30,7 +30,8 @@ impl Issuer {
             keys: [key()?, key()?],
             current: AtomicUsize::new(0),
         });
-        let (listener, serving) = (external_host.listen(PORT)?, issuer.clone());
+        let listener = external_host.listen(PORT)?;
+        let serving = issuer.clone();
         // The thread that serves the issuer's HTTP requests is never joined. It runs until the test process exits.
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {

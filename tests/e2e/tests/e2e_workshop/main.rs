@@ -37,10 +37,8 @@ fn workshop_exercises_work() -> Result<()> {
             registry.host()
         ),
     )?;
-    let (registries, resolv_conf) = (
-        registries.display().to_string(),
-        external_host.resolv_conf()?,
-    );
+    let registries = registries.display().to_string();
+    let resolv_conf = external_host.resolv_conf()?;
     let resolv_conf = resolv_conf.display().to_string();
     let arguments = [
         "--servers",

@@ -79,7 +79,8 @@ fn expect_response(
 pub fn exercise(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     let subject = "testing@secure.istio.io";
     let token = |value: &str| issuer.bearer(json!({"iss": subject, "sub": subject, "foo": value}));
-    let (valid, other) = (token("bar")?, token("baz")?);
+    let valid = token("bar")?;
+    let other = token("baz")?;
     let with = |token: &str, status, expected| {
         expect_response(workshop, "/", &[("authorization", token)], status, expected)
     };

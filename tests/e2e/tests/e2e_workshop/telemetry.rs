@@ -8,10 +8,8 @@ use crate::workshop::{TIMEOUT, Workshop};
 /// Checks Istio's request metrics on the client and server sides, and the access logs.
 pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
-    let (caller, server) = (
-        workshop.pod("app=service-a")?,
-        workshop.pod("app=hello,version=v1")?,
-    );
+    let caller = workshop.pod("app=service-a")?;
+    let server = workshop.pod("app=hello,version=v1")?;
     eventually("both sidecars have counted the requests", TIMEOUT, || {
         workshop.versions(10)?;
         for (pod, reporter) in [(&caller, "source"), (&server, "destination")] {

@@ -157,7 +157,8 @@ impl Workshop {
         let get = ["-n", namespace, "get", "deployment", deployment];
         eventually(&format!("{deployment} is available"), POD_TIMEOUT, || {
             let object = self.kubectl.json(&get)?;
-            let (spec, status) = (&object["spec"], &object["status"]);
+            let spec = &object["spec"];
+            let status = &object["status"];
             let number = |value: &Value| value.as_u64().unwrap_or(0);
             let desired = number(&spec["replicas"]);
             ensure!(

@@ -46,7 +46,8 @@ fn case(name: &str, thresholds: Value, extra: Value, count: usize, priority: &'s
             let slow = Request::get("/").plan("*=200+after:2500");
             let mut sent = Vec::new();
             for number in 0..count {
-                let (fixture, slow) = (fixture.clone(), slow.clone());
+                let fixture = fixture.clone();
+                let slow = slow.clone();
                 sent.push(tokio::spawn(
                     async move { fixture.send(number, &slow).await },
                 ));

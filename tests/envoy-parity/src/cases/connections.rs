@@ -176,7 +176,8 @@ fn expect_continue(name: &str, target: &'static str, is_proxied: bool) -> Case {
         ensure!(first == "HTTP/1.1 100 Continue", "{first}");
         stream.write_all(b"body").await?;
         let response = client::receive(&mut stream, false).await?;
-        let (upstream, log) = (fixture.upstream_requests(0), fixture.log(0).await?);
+        let upstream = fixture.upstream_requests(0);
+        let log = fixture.log(0).await?;
         ensure!(upstream[0]["request"]["body"] == "body", "{upstream}");
         Ok(json!({ "response": response.json(), "upstream": upstream, "log": log }).into())
     })
@@ -275,10 +276,8 @@ fn certificate_rotation() -> Case {
             secrets: vec![secret],
             ..Resources::default()
         })?;
-        let (begin, last) = (
-            Instant::now(),
-            Request::get("/").plan("*=200+connection:close"),
-        );
+        let begin = Instant::now();
+        let last = Request::get("/").plan("*=200+connection:close");
         for number in 1.. {
             let response = fixture.send(number, &last).await?;
             ensure!(response.status == 200, "{response:?}");

@@ -67,7 +67,8 @@ fn deleted() -> Case {
         configuration,
         |fixture| async move {
             let socket = UdpSocket::bind(loopback::name_server(fixture.scope.side)).await?;
-            let (deleted, listener) = (AtomicBool::new(false), fixture.scope.listener);
+            let deleted = AtomicBool::new(false);
+            let listener = fixture.scope.listener;
             let wait_for_status = |status: u16| {
                 wait_until("the proxy applies the DNS change", move || async move {
                     let response = client::send(listener, &Request::get("/")).await?;

@@ -178,7 +178,8 @@ fn signatures(cases: &mut Vec<Case>) {
 
 fn invalid_tokens(cases: &mut Vec<Case>) {
     let [trusted, untrusted] = issuers();
-    let (good, plain) = (token(json!({})), claims(json!({})));
+    let good = token(json!({}));
+    let plain = claims(json!({}));
     let with_header = |header| trusted.token("RS256", header, &plain);
     let with_payload = |payload: &str| trusted.token("RS256", json!({}), payload);
     let unsigned = format!(
@@ -341,7 +342,8 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
 }
 
 fn token_locations(cases: &mut Vec<Case>) {
-    let (good, old) = (token(json!({})), token(json!({ "exp": 1 })));
+    let good = token(json!({}));
+    let old = token(json!({ "exp": 1 }));
     let with = |name: &str, value: String| Request::get("/").header(name, &value);
     let requests = vec![
         bearer(&good),

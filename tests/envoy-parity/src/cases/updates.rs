@@ -269,7 +269,8 @@ fn in_flight() -> Case {
         |scope| start(scope, &[(0, 1)]),
         |fixture| async move {
             let slow = Request::get("/").plan("*=200+after:3000");
-            let (before, sent) = (fixture.clone(), slow.clone());
+            let before = fixture.clone();
+            let sent = slow.clone();
             let waiting = tokio::spawn(async move { before.send(0, &sent).await });
             // Wait until the request has reached its upstream.
             while fixture.attempts(0).is_empty() {

@@ -60,7 +60,8 @@ where
 {
     let upstreams = upstreams.clone();
     let service = hyper::service::service_fn(move |request| {
-        let (upstreams, tls) = (upstreams.clone(), tls.clone());
+        let upstreams = upstreams.clone();
+        let tls = tls.clone();
         async move { handle(&upstreams, request, host, tls).await }
     });
     let stream = TokioIo::new(stream);

@@ -24,7 +24,8 @@ pub async fn read_v1(stream: &mut TcpStream) -> Result<Value> {
     let ["PROXY", "TCP4", from, to, from_port, to_port] = fields[..] else {
         bail!("expected a PROXY header for TCP over IPv4, got {line}");
     };
-    let (from, to) = (format!("{from}:{from_port}"), format!("{to}:{to_port}"));
+    let from = format!("{from}:{from_port}");
+    let to = format!("{to}:{to_port}");
     Ok(json!({ "version": 1, "from": from, "to": to }))
 }
 

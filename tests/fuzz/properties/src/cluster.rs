@@ -21,7 +21,8 @@ pub fn protobuf(bytes: &[u8]) {
 }
 
 fn kind_of(object: &Value) -> Option<Kind> {
-    let (version, name) = (meta::api_version(object), meta::kind(object));
+    let version = meta::api_version(object);
+    let name = meta::kind(object);
     Kinds::built_in().find_kind(version, name).cloned()
 }
 

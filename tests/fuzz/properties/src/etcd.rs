@@ -50,7 +50,9 @@ pub fn commands(mut bytes: &[u8]) {
 
 /// The JSON gateway consumes each document that it accepts, and the result can be applied.
 pub fn gateway(bytes: &[u8]) {
-    let (mut buffer, mut view, mut length) = (bytes.to_vec(), MemoryView::new(), bytes.len());
+    let mut buffer = bytes.to_vec();
+    let mut view = MemoryView::new();
+    let mut length = bytes.len();
     while let Ok(Some(message)) = pb::json::take_message("etcd.TxnRequest", &mut buffer) {
         assert!(buffer.len() < std::mem::replace(&mut length, buffer.len()));
         let request = pb::TxnRequest::decode(&*message)

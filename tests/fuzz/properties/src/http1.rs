@@ -5,7 +5,9 @@ use trireme_proxy::h1::head::{HeadEnd, Limits, MAX_HEAD_BYTES, request, response
 use trireme_proxy::h1::{Decoder, Step};
 
 fn decode(parts: &[&[u8]]) -> Option<(Vec<u8>, bool)> {
-    let (mut decoder, mut buffer, mut data) = (Decoder::chunked(), BytesMut::new(), Vec::new());
+    let mut decoder = Decoder::chunked();
+    let mut buffer = BytesMut::new();
+    let mut data = Vec::new();
     for part in parts {
         buffer.extend_from_slice(part);
         loop {

@@ -47,7 +47,8 @@ fn word(bytes: &[u8]) -> u32 {
 
 /// Returns the complete frames at the start of `bytes`, and the remainder.
 fn frames(bytes: &[u8]) -> (Vec<Frame<'_>>, &[u8]) {
-    let (mut all, mut rest) = (Vec::new(), bytes);
+    let mut all = Vec::new();
+    let mut rest = bytes;
     while let Some((head, after)) = rest.split_first_chunk::<HEAD_BYTES>() {
         let length = (word(&head[..4]) >> 8) as usize;
         let Some((payload, after)) = after.split_at_checked(length) else {
@@ -133,14 +134,16 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
             .map(|frame| frame.payload.to_vec())
             .collect()
     };
-    let (sent, acknowledged) = (pings(theirs, 0), pings(ours, ACK));
+    let sent = pings(theirs, 0);
+    let acknowledged = pings(ours, ACK);
     assert!(sent.starts_with(&acknowledged));
     let settings = |all: &[Frame<'_>], ack: u8| {
         all.iter()
             .filter(|frame| frame.kind == SETTINGS && frame.flags & ACK == ack)
             .count()
     };
-    let (peer_settings, settings_acks) = (settings(theirs, 0), settings(ours, ACK));
+    let peer_settings = settings(theirs, 0);
+    let settings_acks = settings(ours, ACK);
     assert!(settings_acks <= peer_settings);
     if !broken {
         assert_eq!(acknowledged.len(), sent.len());
@@ -255,7 +258,8 @@ fn table(decoder: &mut Decoder) -> Vec<(Field, usize)> {
 /// Encodes `fields` with the proxy's HPACK encoder, and skips any field that the encoder cannot represent. Returns the
 /// header block and the list of fields that it contains.
 fn encode(encoder: &mut Encoder, fields: &[Field]) -> (Vec<u8>, Vec<Field>) {
-    let (mut block, mut written) = (Vec::new(), Vec::new());
+    let mut block = Vec::new();
+    let mut written = Vec::new();
     encoder.begin(&mut block);
     for field in fields {
         match field {
@@ -285,7 +289,8 @@ pub fn hpack(bytes: &[u8]) {
         return;
     };
     let allowed = usize::from(*allowed) * 20;
-    let (mut decoder, mut again) = (Decoder::new(TABLE_BYTES), Decoder::new(allowed));
+    let mut decoder = Decoder::new(TABLE_BYTES);
+    let mut again = Decoder::new(allowed);
     let mut encoder = Encoder::new();
     encoder.set_max_table_size(allowed);
     for block in blocks(bytes) {
@@ -330,7 +335,8 @@ pub fn hpack(bytes: &[u8]) {
 /// Fuzzes the HPACK Huffman codec. If the input decodes, encoding the result must reproduce the input. The decoder must
 /// reject a full byte of padding (RFC 7541 §5.2). Any input that is encoded must also decode back to itself.
 pub fn huffman(bytes: &[u8]) {
-    let (mut text, mut code) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut code = Vec::new();
     if huffman_decode(bytes, &mut text).is_some() {
         huffman_encode(&text, &mut code);
         assert_eq!(code, bytes);

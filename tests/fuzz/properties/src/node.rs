@@ -100,7 +100,8 @@ impl ExecBackend for Echo {
     async fn start(self, streams: StreamOptions) -> Result<Process, BackendError> {
         let (input, output) = tokio::io::duplex(PIPE_BYTES);
         let (resize, mut sizes) = tokio::sync::mpsc::channel(1);
-        let (reader, writer) = (input, output);
+        let reader = input;
+        let writer = output;
         let exit = async move {
             while sizes.recv().await.is_some() {}
             Ok(0)

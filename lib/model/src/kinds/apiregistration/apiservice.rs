@@ -73,7 +73,8 @@ impl Rules for ApiService {
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        let (group, version) = (text(spec, "group"), text(spec, "version"));
+        let group = text(spec, "group");
+        let version = text(spec, "version");
         let expected = format!("{version}.{group}");
         if meta::name(object) != expected {
             let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
@@ -152,7 +153,8 @@ impl Rules for ApiService {
         let available = match conditions.find(|it| it["type"] == AVAILABLE) {
             Some(condition) if condition["status"] == "True" => "True".to_owned(),
             Some(condition) => {
-                let (status, reason) = (string(condition, "status"), string(condition, "reason"));
+                let status = string(condition, "status");
+                let reason = string(condition, "reason");
                 format!("{status} ({reason})")
             }
             None => "Unknown".to_owned(),
@@ -180,7 +182,8 @@ fn check_local(spec: &Value, errors: &mut Errors) {
 }
 
 fn check_service(spec: &Value, errors: &mut Errors) {
-    let (group, service) = (text(spec, "group"), &spec["service"]);
+    let group = text(spec, "group");
+    let service = &spec["service"];
     let built_in = Kinds::built_in();
     let is_built_in = built_in.groups().contains(&(group, text(spec, "version")));
     if is_built_in && group != OVERRIDABLE_GROUP {

@@ -139,7 +139,8 @@ impl Rules for DaemonSet {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let [containers, images] = containers(spec);
         vec![
             meta::name(object).into(),

@@ -117,7 +117,8 @@ pub(in crate::kinds) fn cells(
     selector: String,
     now: jiff::Timestamp,
 ) -> Vec<Value> {
-    let (spec, status) = (&object["spec"], &object["status"]);
+    let spec = &object["spec"];
+    let status = &object["status"];
     let [containers, images] = containers(spec);
     vec![
         meta::name(object).into(),

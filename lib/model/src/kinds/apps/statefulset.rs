@@ -131,7 +131,8 @@ impl Rules for StatefulSet {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let [containers, images] = containers(spec);
         vec![
             meta::name(object).into(),

@@ -27,7 +27,8 @@ impl Rules for SelfSubjectAccessReview {
 
 /// Validates that exactly one of `resourceAttributes` and `nonResourceAttributes` is set.
 pub(super) fn check_attributes(spec: &Value, errors: &mut Errors) {
-    let (resource, path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
+    let resource = &spec["resourceAttributes"];
+    let path = &spec["nonResourceAttributes"];
     if !resource.is_null() && !path.is_null() {
         let detail = "cannot be specified in combination with resourceAttributes";
         errors.push(FieldError::invalid(
@@ -53,10 +54,8 @@ pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
     for field in ["fieldSelector", "labelSelector"] {
         let selector = &spec["resourceAttributes"][field];
         let path = format!("spec.resourceAttributes.{field}");
-        let (raw, requirements) = (
-            text(selector, "rawSelector"),
-            items(&selector["requirements"]),
-        );
+        let raw = text(selector, "rawSelector");
+        let requirements = items(&selector["requirements"]);
         if !selector.is_null() && raw.is_empty() && requirements.is_empty() {
             let detail =
                 format!("when {path} is specified, requirements or rawSelector is required");

@@ -86,7 +86,8 @@ impl Rules for HorizontalPodAutoscaler {
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        let (min, max) = (spec["minReplicas"].as_i64(), spec["maxReplicas"].as_i64());
+        let min = spec["minReplicas"].as_i64();
+        let max = spec["maxReplicas"].as_i64();
         if let Some(min) = min.filter(|min| *min < 1) {
             let detail = "must be greater than or equal to 1";
             errors.push(FieldError::invalid("spec.minReplicas", min, detail));
@@ -108,10 +109,8 @@ impl Rules for HorizontalPodAutoscaler {
         check_reference(target, "spec.scaleTargetRef", errors);
         let version = text(target, "apiVersion");
         if !version.contains('/') && target["kind"] != "ReplicationController" {
-            let (path, detail) = (
-                "spec.scaleTargetRef.apiVersion",
-                "apiVersion must specify API group",
-            );
+            let path = "spec.scaleTargetRef.apiVersion";
+            let detail = "apiVersion must specify API group";
             errors.push(FieldError::invalid(path, version, detail));
         }
         for (index, metric) in items(&spec["metrics"]).iter().enumerate() {
@@ -156,7 +155,8 @@ fn default_scaling_rules(rules: &mut Map<String, Value>, policies: Value) {
 
 fn check_reference(reference: &Value, path: &str, errors: &mut Errors) {
     for field in ["kind", "name"] {
-        let (input, path) = (text(reference, field), format!("{path}.{field}"));
+        let input = text(reference, field);
+        let path = format!("{path}.{field}");
         if input.is_empty() {
             errors.push(FieldError::required(path, ""));
             continue;
@@ -192,7 +192,8 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::forbidden(format!("{path}.{other}"), detail));
         }
     }
-    let (source, path) = (&metric[*source_field], format!("{path}.{source_field}"));
+    let source = &metric[*source_field];
+    let path = format!("{path}.{source_field}");
     if source.is_null() {
         let detail = "must populate information for the given metric source";
         errors.push(FieldError::required(path, detail));
@@ -217,7 +218,8 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
         }
     }
     if type_ == "ContainerResource" {
-        let (input, path) = (text(source, "container"), format!("{path}.container"));
+        let input = text(source, "container");
+        let path = format!("{path}.container");
         if input.is_empty() {
             errors.push(FieldError::required(
                 path.clone(),
@@ -367,7 +369,8 @@ pub(super) fn columns() -> Vec<Column<'static>> {
 }
 
 pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-    let (spec, status) = (&object["spec"], &object["status"]);
+    let spec = &object["spec"];
+    let status = &object["status"];
     let target = &spec["scaleTargetRef"];
     let min = match spec["minReplicas"].as_i64() {
         Some(min) => min.to_string(),
@@ -401,7 +404,8 @@ fn format_target(metric: &Value, status: &Value) -> String {
     let Some((_, field)) = SOURCES.iter().find(|(name, _)| *name == type_) else {
         return "<unknown type>".to_owned();
     };
-    let (source, current) = (&metric[*field], &status[*field]["current"]);
+    let source = &metric[*field];
+    let current = &status[*field]["current"];
     let target = &source["target"];
     let pair = |field: &str| {
         let current = or(string(current, field), UNKNOWN);
@@ -418,7 +422,8 @@ fn format_target(metric: &Value, status: &Value) -> String {
                 Some(percent) => format!("{percent}%"),
                 None => otherwise.to_owned(),
             };
-            let (current, target) = (percent(current, UNKNOWN), percent(target, "<auto>"));
+            let current = percent(current, UNKNOWN);
+            let target = percent(target, "<auto>");
             format!("{}: {current}/{target}", string(source, "name"))
         }
     }
@@ -555,7 +560,8 @@ mod tests {
         let found = json!({"type": "Resource", "resource": {
             "name": "cpu", "current": {"averageUtilization": 20, "averageValue": "20m"}}});
         assert_eq!(targets(&[], &[]), "<none>");
-        let (desired, found) = ([cpu, memory.clone(), memory], [found]);
+        let desired = [cpu, memory.clone(), memory];
+        let found = [found];
         assert_eq!(targets(&desired[..1], &found), "cpu: 20%/50%");
         assert_eq!(
             targets(&desired, &found),

@@ -42,10 +42,8 @@ impl Rules for HorizontalPodAutoscaler {
     fn to_stored(&self, object: &mut Value) {
         let metrics = take_annotation(object, METRICS);
         let behavior = take_annotation(object, BEHAVIOR);
-        let (current, conditions) = (
-            take_annotation(object, CURRENT_METRICS),
-            take_annotation(object, CONDITIONS),
-        );
+        let current = take_annotation(object, CURRENT_METRICS);
+        let conditions = take_annotation(object, CONDITIONS);
         if let Some(spec) = object.get_mut("spec").map(map_mut) {
             let mut metrics: Vec<Value> = metrics_to_v2(metrics.as_ref(), "target");
             if let Some(utilization) = spec.remove(CPU_TARGET) {

@@ -114,7 +114,8 @@ impl Rules for CronJob {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let last = match status["lastScheduleTime"].as_str() {
             Some(last) => since(last, now),
             None => "<none>".to_owned(),
@@ -161,7 +162,8 @@ fn default_pod_template(spec: &mut serde_json::Map<String, Value>) {
 
 fn check_schedule(spec: &Value, errors: &mut Errors) {
     const PATH: &str = "spec.schedule";
-    let (schedule, zone) = (text(spec, "schedule"), &spec["timeZone"]);
+    let schedule = text(spec, "schedule");
+    let zone = &spec["timeZone"];
     if schedule.is_empty() {
         errors.push(FieldError::required(PATH, ""));
     } else if schedule.contains("TZ") {

@@ -74,7 +74,8 @@ impl Rules for Job {
         if object["spec"]["manualSelector"] == true {
             return;
         }
-        let (uid, name) = (meta::uid(object).to_owned(), meta::name(object).to_owned());
+        let uid = meta::uid(object).to_owned();
+        let name = meta::name(object).to_owned();
         let spec = child(object, "spec");
         let template = spec.entry("template").or_insert_with(|| json!({}));
         let metadata = map_mut(template)
@@ -143,7 +144,8 @@ impl Rules for Job {
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        let (spec, before) = (&new["spec"], &old["spec"]);
+        let spec = &new["spec"];
+        let before = &old["spec"];
         if spec["completions"] != before["completions"] {
             let in_tandem = is_indexed(before) && spec["completions"] == spec["parallelism"];
             if !in_tandem {
@@ -200,7 +202,8 @@ impl Rules for Job {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let succeeded = number(status, "succeeded");
         let parallelism = number(spec, "parallelism");
         let completions = match spec["completions"].as_i64() {
@@ -446,7 +449,8 @@ fn check_failure_policy(spec: &Value, path: &str, errors: &mut Errors) {
             let actions = ["Count", "FailIndex", "FailJob", "Ignore"];
             one_of(rule, &path, "action", &actions, errors);
         }
-        let (codes, conditions) = (&rule["onExitCodes"], items(&rule["onPodConditions"]));
+        let codes = &rule["onExitCodes"];
+        let conditions = items(&rule["onPodConditions"]);
         match (codes.is_null(), conditions.is_empty()) {
             (false, false) => {
                 let detail = "specifying both OnExitCodes and OnPodConditions is not supported";

@@ -104,10 +104,8 @@ impl Rules for CertificateSigningRequest {
                 ));
             }
         }
-        let (after, before) = (
-            text(&new["status"], "certificate"),
-            text(&old["status"], "certificate"),
-        );
+        let after = text(&new["status"], "certificate");
+        let before = text(&old["status"], "certificate");
         if !before.is_empty() && after != before {
             errors.push(FieldError::forbidden(
                 "status.certificate",

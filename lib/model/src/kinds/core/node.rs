@@ -71,10 +71,8 @@ impl Rules for Node {
 
     /// If `podCIDR` and `podCIDRs` disagree, `podCIDR` takes precedence, because older clients only set that field.
     fn prepare_create(&self, object: &mut Value) {
-        let (cidr, first) = (
-            text(&object["spec"], "podCIDR"),
-            &object["spec"]["podCIDRs"][0],
-        );
+        let cidr = text(&object["spec"], "podCIDR");
+        let first = &object["spec"]["podCIDRs"][0];
         if !cidr.is_empty() && first != cidr {
             object["spec"]["podCIDRs"] = json!([cidr]);
         }
@@ -111,10 +109,8 @@ impl Rules for Node {
 
     /// `podCIDRs` and `providerID` are immutable once set.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        let (before, now) = (
-            items(&old["spec"]["podCIDRs"]),
-            items(&new["spec"]["podCIDRs"]),
-        );
+        let before = items(&old["spec"]["podCIDRs"]);
+        let now = items(&new["spec"]["podCIDRs"]);
         if !before.is_empty() && now != before && !adds_secondary_cidr(before, now) {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
             errors.push(FieldError::forbidden("spec.podCIDRs", detail));
@@ -147,8 +143,10 @@ impl Rules for Node {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (name, age) = (meta::name(object), age(object, now));
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let name = meta::name(object);
+        let age = age(object, now);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let ready = list(status, "conditions")
             .iter()
             .rfind(|condition| condition["type"] == "Ready");

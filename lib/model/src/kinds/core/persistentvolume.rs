@@ -161,7 +161,8 @@ impl Rules for PersistentVolume {
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        let (after, before) = (&new["spec"], &old["spec"]);
+        let after = &new["spec"];
+        let before = &old["spec"];
         if sources(after) != sources(before) {
             let detail = "spec.persistentvolumesource is immutable after creation";
             errors.push(FieldError::forbidden("spec.persistentvolumesource", detail));
@@ -204,7 +205,8 @@ impl Rules for PersistentVolume {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let claim = match &spec["claimRef"] {
             Value::Null => String::new(),
             claim => format!("{}/{}", string(claim, "namespace"), string(claim, "name")),

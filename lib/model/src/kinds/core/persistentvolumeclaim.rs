@@ -88,10 +88,8 @@ impl Rules for PersistentVolumeClaim {
             errors.push(FieldError::forbidden("spec", detail));
         }
         let has = size(&old["status"]["capacity"]);
-        let (requested, before) = (
-            size(&new["spec"]["resources"]["requests"]),
-            size(&old["spec"]["resources"]["requests"]),
-        );
+        let requested = size(&new["spec"]["resources"]["requests"]);
+        let before = size(&old["spec"]["resources"]["requests"]);
         if requested < before && requested <= has {
             let detail = "field can not be less than status.capacity";
             errors.push(FieldError::forbidden(
@@ -119,7 +117,8 @@ impl Rules for PersistentVolumeClaim {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let volume = string(spec, "volumeName");
         let (capacity, modes) = match volume {
             "" => ("", String::new()),

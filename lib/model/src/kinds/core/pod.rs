@@ -63,7 +63,8 @@ impl Rules for Pod {
     /// Adjusts an update of a pod's status. If the update omits `qosClass`, the stored value is kept. If `podIP` and
     /// `podIPs` disagree, `podIP` takes precedence, because older clients set only that field.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
-        let (address, first) = (text(&new["status"], "podIP"), &new["status"]["podIPs"][0]);
+        let address = text(&new["status"], "podIP");
+        let first = &new["status"]["podIPs"][0];
         if !address.is_empty() && !first.is_null() && first["ip"] != address {
             new["status"]["podIPs"] = json!([{"ip": address}]);
         }

@@ -93,7 +93,8 @@ impl Rules for ResourceQuota {
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let status = &object["status"];
-        let (mut requests, mut limits) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut limits = Vec::new();
         for (resource, hard) in status["hard"].as_object().into_iter().flatten() {
             let used = match string(&status["used"], resource) {
                 "" => "0",
@@ -168,10 +169,8 @@ fn check_scopes(
 }
 
 fn check_requirement(requirement: &Value, path: &str, errors: &mut Errors) {
-    let (scope, operator) = (
-        text(requirement, "scopeName"),
-        text(requirement, "operator"),
-    );
+    let scope = text(requirement, "scopeName");
+    let operator = text(requirement, "operator");
     if scope != "PriorityClass" && operator != "Exists" {
         let detail = "must be 'Exist' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, \
                       ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or \

@@ -161,7 +161,8 @@ impl Rules for Service {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         vec![
             meta::name(object).into(),
             string(spec, "type").into(),
@@ -219,7 +220,8 @@ fn ports(spec: &Value) -> String {
     let ports: Vec<String> = list(spec, "ports")
         .iter()
         .map(|port| {
-            let (number_, protocol) = (number(port, "port"), or(string(port, "protocol"), "TCP"));
+            let number_ = number(port, "port");
+            let protocol = or(string(port, "protocol"), "TCP");
             match number(port, "nodePort") {
                 0 => format!("{number_}/{protocol}"),
                 node_port => format!("{number_}:{node_port}/{protocol}"),

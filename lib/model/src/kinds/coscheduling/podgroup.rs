@@ -66,7 +66,8 @@ impl Rules for PodGroup {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         vec![
             meta::name(object).into(),
             string(status, "phase").into(),

@@ -164,7 +164,8 @@ fn check_rule(rule: &Value, path: &str, errors: &mut Errors) {
     for (index, subject) in subjects.iter().enumerate() {
         check_subject(subject, &format!("{path}.subjects[{index}]"), errors);
     }
-    let (resources, paths) = (list(rule, "resourceRules"), list(rule, "nonResourceRules"));
+    let resources = list(rule, "resourceRules");
+    let paths = list(rule, "nonResourceRules");
     if resources.is_empty() && paths.is_empty() {
         let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
         errors.push(FieldError::required(path, detail));
@@ -217,7 +218,8 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
         }
     }
-    let (details, path) = (&subject[*subject_field], format!("{path}.{subject_field}"));
+    let details = &subject[*subject_field];
+    let path = format!("{path}.{subject_field}");
     if details.is_null() {
         let detail = format!("{subject_field} is required when subject kind is '{kind}'");
         errors.push(FieldError::required(path, detail));

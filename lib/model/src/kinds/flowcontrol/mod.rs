@@ -24,7 +24,8 @@ fn check_mandatory(kind: &Kind, object: &Value, errors: &mut Errors) {
         return;
     }
     let fixed = flowcontrol::default_object(kind, name).unwrap_or_default();
-    let (mut spec, fixed) = (object["spec"].clone(), &fixed["spec"]);
+    let mut spec = object["spec"].clone();
+    let fixed = &fixed["spec"];
     // Administrators may change the nominal concurrency shares and the lendable percentage of the `exempt` priority
     // level.
     let is_exempt = fixed["exempt"].is_object();

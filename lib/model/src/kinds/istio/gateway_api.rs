@@ -238,7 +238,8 @@ impl Rules for GatewayApiKind {
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let condition = |name: &str| {
             let found = list(status, "conditions")
                 .iter()

@@ -160,7 +160,8 @@ fn check_status(new: &Value, errors: &mut Errors) {
     let ingress = items(&new["status"]["loadBalancer"]["ingress"]);
     for (index, entry) in ingress.iter().enumerate() {
         let path = format!("status.loadBalancer.ingress[{index}]");
-        let (address, host) = (text(entry, "ip"), text(entry, "hostname"));
+        let address = text(entry, "ip");
+        let host = text(entry, "hostname");
         if !address.is_empty() && address.parse::<std::net::IpAddr>().is_err() {
             let detail = "must be a valid IP address";
             errors.push(FieldError::invalid(format!("{path}.ip"), address, detail));
@@ -230,7 +231,8 @@ fn check_path(input: &Value, path: &str, errors: &mut Errors) {
 }
 
 fn check_backend(backend: &Value, path: &str, errors: &mut Errors) {
-    let (service, resource) = (&backend["service"], &backend["resource"]);
+    let service = &backend["service"];
+    let resource = &backend["resource"];
     if !resource.is_null() {
         if !service.is_null() {
             let detail = "cannot set both resource and service backends";
@@ -254,7 +256,8 @@ fn check_backend(backend: &Value, path: &str, errors: &mut Errors) {
         }
     }
     let port = &service["port"];
-    let (port_name, number) = (text(port, "name"), port["number"].as_i64().unwrap_or(0));
+    let port_name = text(port, "name");
+    let number = port["number"].as_i64().unwrap_or(0);
     match (port_name.is_empty(), number) {
         (true, 0) => {
             let detail = "port name or number is required";

@@ -87,7 +87,8 @@ fn backend_of(path: &mut Map<String, Value>) -> &mut Map<String, Value> {
 }
 
 fn backend_to_v1(backend: &mut Map<String, Value>) {
-    let (name, port) = (backend.remove("serviceName"), backend.remove("servicePort"));
+    let name = backend.remove("serviceName");
+    let port = backend.remove("servicePort");
     if name.is_none() && port.is_none() {
         return;
     }

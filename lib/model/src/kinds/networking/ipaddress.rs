@@ -53,7 +53,8 @@ impl Rules for IpAddress {
             return;
         }
         for field in PARENT_FIELDS {
-            let (value, path) = (text(parent, field), format!("spec.parentRef.{field}"));
+            let value = text(parent, field);
+            let path = format!("spec.parentRef.{field}");
             let problems = match (field, value) {
                 ("resource" | "name", "") => {
                     errors.push(FieldError::required(path, ""));
@@ -72,7 +73,8 @@ impl Rules for IpAddress {
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         // `spec.parentRef` is immutable. Compare its fields as strings, so that an empty `group` equals a missing
         // `group`.
-        let (after, before) = (&new["spec"]["parentRef"], &old["spec"]["parentRef"]);
+        let after = &new["spec"]["parentRef"];
+        let before = &old["spec"]["parentRef"];
         if PARENT_FIELDS
             .iter()
             .any(|it| text(after, it) != text(before, it))

@@ -61,7 +61,8 @@ pub(super) fn check(object: &Value, namespaced: bool, errors: &mut Errors) {
 }
 
 fn check_subject(subject: &Value, namespaced: bool, path: &str, errors: &mut Errors) {
-    let (subject_name, group) = (text(subject, "name"), text(subject, "apiGroup"));
+    let subject_name = text(subject, "name");
+    let group = text(subject, "apiGroup");
     if subject_name.is_empty() {
         errors.push(FieldError::required(format!("{path}.name"), ""));
     }
@@ -122,7 +123,8 @@ pub(super) fn columns() -> Vec<Column<'static>> {
 }
 
 pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-    let (name, age) = (meta::name(object), age(object, now));
+    let name = meta::name(object);
+    let age = age(object, now);
     let subjects = |kind: &str| {
         let names: Vec<String> = list(object, "subjects")
             .iter()

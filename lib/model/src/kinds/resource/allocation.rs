@@ -46,7 +46,8 @@ pub(super) fn drop_deallocated_status(new: &mut Value, old: &Value) {
 }
 
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
-    let (status, before) = (FieldCursor::new(new, "status"), &old["status"]);
+    let status = FieldCursor::new(new, "status");
+    let before = &old["status"];
     let reserved = status.field("reservedFor");
     let consumers = reserved.list(MAX_CONSUMERS, errors);
     check_unique(&consumers, &["uid"], errors);

@@ -50,7 +50,8 @@ impl Rules for PriorityClass {
     }
 
     fn validate(&self, object: &Value, errors: &mut Errors) {
-        let (name, value) = (meta::name(object), number(object, "value"));
+        let name = meta::name(object);
+        let value = number(object, "value");
         if name.starts_with(SYSTEM_PREFIX) {
             if let Some(reason) = system_class_error(name, value, object["globalDefault"] == true) {
                 let detail = format!(

@@ -80,7 +80,8 @@ mod tests {
             json!({"metadata": {"name": "r"}, "storageClassName": class, "capacity": size,
                 "nodeTopology": {"matchLabels": {"zone": "a"}}})
         };
-        let (old, new) = (capacity("1Gi", "fast"), capacity("2Gi", "fast"));
+        let old = capacity("1Gi", "fast");
+        let new = capacity("2Gi", "fast");
         let mut errors = Errors::new();
         CsiStorageCapacity.validate(&new, &mut errors);
         CsiStorageCapacity.validate_update(&new, &old, &mut errors);

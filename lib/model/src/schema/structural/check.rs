@@ -96,7 +96,8 @@ impl Structural {
         }
         let before = errors.len();
         if !self.type_matches(value) {
-            let (found, expected) = (json_type_name(value), self.schema_type.name());
+            let found = json_type_name(value);
+            let expected = self.schema_type.name();
             let detail = format!("{path} in body must be of type {expected}: {found:?}");
             errors.push(FieldError::type_invalid(path, found, detail));
         }

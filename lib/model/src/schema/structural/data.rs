@@ -84,7 +84,8 @@ fn object(schema: &Structural) -> Option<Shape> {
     let mut fields = BTreeMap::new();
     let mut add = |name: &str, shape: Shape| {
         if let Some(escaped) = escape(name) {
-            let (name, shape) = (name.to_owned(), Arc::new(shape));
+            let name = name.to_owned();
+            let shape = Arc::new(shape);
             fields.insert(escaped, Field { name, shape });
         }
     };
@@ -102,7 +103,8 @@ fn object(schema: &Structural) -> Option<Shape> {
     if schema.is_resource {
         let text = || Shape::of(cel::ShapeKind::String);
         let names = ["name", "generateName"].map(|name| {
-            let (name, shape) = (name.to_owned(), Arc::new(text()));
+            let name = name.to_owned();
+            let shape = Arc::new(text());
             (name.clone(), Field { name, shape })
         });
         add("apiVersion", text());

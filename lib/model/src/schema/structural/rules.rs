@@ -268,7 +268,8 @@ impl RuleEvaluator<'_> {
         before: OldValue<'a>,
         path: &str,
     ) {
-        let (rule, schema) = (context.rule, context.schema);
+        let rule = context.rule;
+        let schema = context.schema;
         let transition = program.mentions("oldSelf");
         if transition && before.old.is_none() && !rule.optional_old {
             return;

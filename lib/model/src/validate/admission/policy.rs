@@ -128,10 +128,8 @@ fn param_kind(kind: &Value, errors: &mut Errors) {
 pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     let (declarations, variables) = policy(spec, false, errors);
-    let (validations, annotations) = (
-        items(&spec["validations"]),
-        items(&spec["auditAnnotations"]),
-    );
+    let validations = items(&spec["validations"]);
+    let annotations = items(&spec["auditAnnotations"]);
     if validations.is_empty() && annotations.is_empty() {
         let detail = "validations or auditAnnotations must contain at least one item";
         for field in ["spec.validations", "spec.auditAnnotations"] {
@@ -153,15 +151,11 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             required_detail,
             errors,
         );
-        let (message, message_expression) = (
-            text(validation, "message"),
-            text(validation, "messageExpression"),
-        );
+        let message = text(validation, "message");
+        let message_expression = text(validation, "messageExpression");
         if !message_expression.is_empty() && message_expression.trim().is_empty() {
-            let (field_path, detail) = (
-                format!("{path}.messageExpression"),
-                "must be non-empty if specified",
-            );
+            let field_path = format!("{path}.messageExpression");
+            let detail = "must be non-empty if specified";
             errors.push(FieldError::invalid(field_path, message_expression, detail));
         } else if !message_expression.is_empty() {
             let declarations = Declarations {
@@ -329,13 +323,15 @@ fn param_ref(reference: &Value, errors: &mut Errors) {
         _ => {}
     }
     metadata::selector(selector, &format!("{path}.selector"), errors);
-    let (field, allowed) = ("parameterNotFoundAction", &NOT_FOUND_ACTIONS);
+    let field = "parameterNotFoundAction";
+    let allowed = &NOT_FOUND_ACTIONS;
     one_of(reference, path, field, allowed, errors);
 }
 
 /// Validates the `validationActions` of a ValidatingAdmissionPolicyBinding.
 pub(crate) fn actions(spec: &Value, errors: &mut Errors) {
-    let (path, input) = ("spec.validationActions", &spec["validationActions"]);
+    let path = "spec.validationActions";
+    let input = &spec["validationActions"];
     let mut seen = BTreeSet::new();
     for (index, action) in items(input).iter().enumerate() {
         let path = format!("{path}[{index}]");

@@ -39,7 +39,8 @@ pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
 
 /// Checks that a list is not empty, and that it has no other entries if it contains `*`.
 fn check_wildcard_list(rule: &Value, path: &str, field: &str, noun: &str, errors: &mut Errors) {
-    let (all, path) = (items(&rule[field]), format!("{path}.{field}"));
+    let all = items(&rule[field]);
+    let path = format!("{path}.{field}");
     if all.is_empty() {
         errors.push(FieldError::required(path, ""));
     } else if all.len() > 1 && all.iter().any(|entry| entry == "*") {
@@ -58,7 +59,8 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
     }
     // Record the `resource/*` and `*/subresource` wildcards seen so far, to reject later entries that a wildcard
     // already covers.
-    let (mut wildcard_resources, mut wildcard_subresources) = (BTreeSet::new(), BTreeSet::new());
+    let mut wildcard_resources = BTreeSet::new();
+    let mut wildcard_subresources = BTreeSet::new();
     for (index, entry) in all.iter().enumerate() {
         let path = format!("{path}[{index}]");
         if entry.is_empty() {

@@ -52,7 +52,8 @@ pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
     for (index, rule) in rules.iter().enumerate() {
         let path = format!("{path}[{index}]");
         one_of(rule, &path, "action", &["Restart", RESTART_ALL], errors);
-        let (codes, path) = (&rule["exitCodes"], format!("{path}.exitCodes"));
+        let codes = &rule["exitCodes"];
+        let path = format!("{path}.exitCodes");
         if codes.is_null() {
             errors.push(FieldError::required(path, "must be specified"));
             continue;

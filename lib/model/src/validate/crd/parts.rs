@@ -56,7 +56,8 @@ pub fn scale(scale: &Value, path: &str, errors: &mut Errors) {
             "should be a json path under either .spec or .status",
         ),
     ] {
-        let (json_path, path) = (text(scale, field), format!("{path}.scale.{field}"));
+        let json_path = text(scale, field);
+        let path = format!("{path}.scale.{field}");
         if json_path.is_empty() {
             if required {
                 errors.push(FieldError::required(path, ""));
@@ -75,7 +76,8 @@ pub fn columns(columns: &Value, path: &str, errors: &mut Errors) {
         if text(column, "name").is_empty() {
             errors.push(FieldError::required(field_at("name"), ""));
         }
-        let (kind, format) = (text(column, "type"), text(column, "format"));
+        let kind = text(column, "type");
+        let format = text(column, "format");
         let detail = format!("must be one of {}", TYPES.join(","));
         if kind.is_empty() {
             errors.push(FieldError::required(field_at("type"), detail));
@@ -103,7 +105,8 @@ pub fn selectable(fields: &Value, schema: &Value, path: &str, errors: &mut Error
     let schema = Structural::read(schema);
     let mut seen = BTreeSet::new();
     for (index, field) in fields.iter().enumerate() {
-        let (json_path, path) = (text(field, "jsonPath"), format!("{path}[{index}].jsonPath"));
+        let json_path = text(field, "jsonPath");
+        let path = format!("{path}[{index}].jsonPath");
         if json_path.is_empty() {
             errors.push(FieldError::required(path, ""));
             continue;

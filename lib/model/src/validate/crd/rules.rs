@@ -34,7 +34,8 @@ pub fn check_rule_fields(schema: &Value, path: &str, errors: &mut Errors) {
     {
         let rule_field = |field: &str| format!("{path}.x-kubernetes-validations[{index}].{field}");
         let has_line_breaks = |text: &str| text.contains(['\n', '\r']);
-        let (source, message) = (text(rule, "rule").trim(), text(rule, "message"));
+        let source = text(rule, "rule").trim();
+        let message = text(rule, "message");
         if source.is_empty() {
             errors.push(FieldError::required(
                 rule_field("rule"),

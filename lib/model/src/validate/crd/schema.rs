@@ -230,7 +230,8 @@ fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
         }
     }
     let keys = items(&schema["x-kubernetes-list-map-keys"]);
-    let (list, item_schema) = (text(schema, "x-kubernetes-list-type"), &schema["items"]);
+    let list = text(schema, "x-kubernetes-list-type");
+    let item_schema = &schema["items"];
     if !keys.is_empty() && list != "map" {
         let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
         let path = keyword_path("x-kubernetes-list-type");
@@ -301,7 +302,8 @@ fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors
         .iter()
         .map(Value::as_str)
         .collect();
-    let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
+    let mut seen = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for key in keys {
         let name = key.as_str().unwrap_or("");
         let property = &item_schema["properties"][name];

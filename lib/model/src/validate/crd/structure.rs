@@ -262,7 +262,8 @@ fn check_completeness(
         check_completeness(inner, schema, path, &junctor_path, errors);
     }
     if junctor["items"].is_object() {
-        let (path, junctor_path) = (format!("{path}.items"), format!("{junctor_path}.items"));
+        let path = format!("{path}.items");
+        let junctor_path = format!("{junctor_path}.items");
         check_completeness(
             &junctor["items"],
             &schema["items"],

@@ -59,7 +59,8 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
         }
         ApplyTo::NetworkFilter => {
             if HeaderLimits::read(body).is_none() {
-                let (kib, count) = (HeaderLimits::MAX_KIB, HeaderLimits::MAX_COUNT);
+                let kib = HeaderLimits::MAX_KIB;
+                let count = HeaderLimits::MAX_COUNT;
                 let detail = format!(
                     "a NETWORK_FILTER patch can only MERGE max_request_headers_kb (1 to {kib}) and \
                      common_http_protocol_options.max_headers_count (1 to {count}) into the HttpConnectionManager"

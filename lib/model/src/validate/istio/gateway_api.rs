@@ -94,10 +94,8 @@ pub fn gateway(object: &Object<GatewaySpec>, report: &mut Report) {
         listener(entry, &item_path("spec", "listeners", index), report);
     }
     for (index, address) in spec.addresses.iter().enumerate() {
-        let (path, value) = (
-            item_path("spec", "addresses", index),
-            address.value.as_str(),
-        );
+        let path = item_path("spec", "addresses", index);
+        let value = address.value.as_str();
         match address.r#type.as_str() {
             "IPAddress" if !value.is_empty() => report.check(&path, value, host::address(value)),
             "Hostname" => hostname(value, &path, report),

@@ -198,7 +198,8 @@ fn zone_aware(setting: &ZoneAwareLbSetting, path: &str, report: &mut Report) {
 
 /// Checks that the localities are well formed and do not overlap.
 fn check_localities(localities: &[&str], path: &str, report: &mut Report) {
-    let (mut seen, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
+    let mut seen = BTreeSet::new();
+    let mut prefixes = BTreeSet::new();
     for locality_name in localities {
         let stars = locality_name.matches('*').count();
         if stars > 1 || stars == 1 && !locality_name.ends_with('*') {

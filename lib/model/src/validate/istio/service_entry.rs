@@ -98,7 +98,8 @@ fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
     let mut numbers = BTreeSet::new();
     for (index, port) in spec.ports.iter().enumerate() {
         let path = item_path("spec", "ports", index);
-        let (name, number) = (port.name.as_str(), port.number);
+        let name = port.name.as_str();
+        let number = port.number;
         if !names.insert(name.to_owned()) {
             let detail = format!("service entry port name {name:?} already defined");
             report.invalid(format!("{path}.name"), name, detail);

@@ -96,7 +96,8 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
             !name.starts_with('*'),
         )
     });
-    let (mut pairs, mut widest) = (Vec::new(), None);
+    let mut pairs = Vec::new();
+    let mut widest = None;
     for index in sorted {
         match widest.filter(|it: &usize| host::overlap(&spec.hosts[*it], &spec.hosts[index])) {
             Some(other) => pairs.push((index.min(other), index.max(other))),
@@ -105,7 +106,8 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     }
     pairs.sort_unstable();
     for (index, other) in pairs {
-        let (one, other) = (&spec.hosts[index], &spec.hosts[other]);
+        let one = &spec.hosts[index];
+        let other = &spec.hosts[other];
         let detail = format!("duplicate hosts in virtual service: {one} & {other}");
         report.invalid(item_path("spec", "hosts", index), one.as_str(), detail);
     }

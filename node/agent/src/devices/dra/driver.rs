@@ -35,7 +35,8 @@ impl Driver {
 
     pub(super) async fn prepare(&self, claim: &Claim) -> Result<Vec<Device>, String> {
         const CALL: &str = "NodePrepareResources";
-        let (channel, claims) = (self.socket.channel.clone(), vec![claim.clone()]);
+        let channel = self.socket.channel.clone();
+        let claims = vec![claim.clone()];
         let request = async {
             match self.is_v1beta1 {
                 true => {
@@ -62,7 +63,8 @@ impl Driver {
 
     pub(super) async fn unprepare(&self, claim: &Claim) -> Result<(), String> {
         const CALL: &str = "NodeUnprepareResources";
-        let (channel, claims) = (self.socket.channel.clone(), vec![claim.clone()]);
+        let channel = self.socket.channel.clone();
+        let claims = vec![claim.clone()];
         let request = async {
             match self.is_v1beta1 {
                 true => {

@@ -35,7 +35,8 @@ pub(super) struct ProxyConfig {
 
 /// Builds a pod's current proxy configuration.
 pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String> {
-    let (ambient, pod) = (&member.ambient, &member.pod);
+    let ambient = &member.ambient;
+    let pod = &member.pod;
     let projection = ServiceAccountTokenProjection {
         audience: Some(TOKEN_AUDIENCE.to_owned()),
         expiration_seconds: Some(TOKEN_SECONDS),

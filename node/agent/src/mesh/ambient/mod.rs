@@ -146,7 +146,8 @@ fn restore_enrollments(
             Some(since) => (Stage::Served, since),
             None => (Stage::Joining(None), trireme_client::now()),
         };
-        let (uid, since) = (uid.to_owned(), truncate_to_seconds(since));
+        let uid = uid.to_owned();
+        let since = truncate_to_seconds(since);
         found.insert(uid, Enrollment { name, stage, since });
     }
     found

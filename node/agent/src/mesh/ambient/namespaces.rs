@@ -61,7 +61,8 @@ pub(super) async fn watch_namespaces(ambient: &Ambient) {
     };
     let (_informer, mut changes) =
         Informer::start(ambient.context.client.clone(), kinds::NAMESPACE, options);
-    let (mut names, mut is_complete) = (BTreeSet::new(), false);
+    let mut names = BTreeSet::new();
+    let mut is_complete = false;
     while let Some(change) = changes.recv().await {
         match change {
             Change::Upsert(it) => drop(names.insert(meta::name(&it).to_owned())),

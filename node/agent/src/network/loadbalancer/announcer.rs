@@ -384,7 +384,8 @@ impl State {
         if !is_here(&packet.sender) {
             return Vec::new();
         }
-        let (address, now_ms) = (IpAddr::V4(packet.sender), self.now_ms());
+        let address = IpAddr::V4(packet.sender);
+        let now_ms = self.now_ms();
         let rank = self.election.rank(address).unwrap_or_default();
         match packet.rank() {
             Some(other) => {

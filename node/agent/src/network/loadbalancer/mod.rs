@@ -41,7 +41,8 @@ const EVENT_QUEUE_CAPACITY: usize = 256;
 pub(crate) fn apply_node_change(candidates: &mut Candidates, change: &Change) -> bool {
     match change {
         Change::Upsert(node) => {
-            let (name, new) = (meta::name(node), Candidate::read(node));
+            let name = meta::name(node);
+            let new = Candidate::read(node);
             let changed = candidates.get(name) != new.as_ref();
             match new {
                 Some(new) => candidates.insert(name.to_owned(), new),

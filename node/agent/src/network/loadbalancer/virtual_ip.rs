@@ -97,8 +97,9 @@ impl VirtualIp {
         else {
             return;
         };
-        let (address, assignments, (events, mut conflicts)) =
-            (self.address, watch::Sender::default(), mpsc::channel(4));
+        let address = self.address;
+        let assignments = watch::Sender::default();
+        let (events, mut conflicts) = mpsc::channel(4);
         let announcer = Announcer {
             address: first.peer_address,
             assignments: assignments.subscribe(),
@@ -108,8 +109,11 @@ impl VirtualIp {
         // The thread ends when `assignments` is dropped.
         std::thread::spawn(move || announcer.run(&runtime));
         let labels = BTreeMap::from([("kubernetes.io/hostname".to_owned(), first.name)]);
-        let (mut speaker, mut uses_bgp, mut asked_at) = (Speaker::new(drop), false, Instant::now());
-        let (mut target, mut applied_at) = (None, Instant::now());
+        let mut speaker = Speaker::new(drop);
+        let mut uses_bgp = false;
+        let mut asked_at = Instant::now();
+        let mut target = None;
+        let mut applied_at = Instant::now();
         loop {
             if let Ok(Ok((mut node, _))) =
                 tokio::time::timeout(SYNC_INTERVAL, self.listener.accept()).await

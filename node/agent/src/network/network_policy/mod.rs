@@ -170,7 +170,8 @@ impl State {
     /// Applies a NetworkPolicy change. Returns true if the rules may need an update.
     fn apply_policy_change(&mut self, change: Change, client: &Client) -> bool {
         let key = |policy: &Value| {
-            let (namespace, name) = (meta::namespace(policy), meta::name(policy));
+            let namespace = meta::namespace(policy);
+            let name = meta::name(policy);
             (namespace.to_owned(), name.to_owned())
         };
         match change {
@@ -225,13 +226,15 @@ impl State {
     }
 
     fn apply_peer_change(&mut self, peer_change: PeerChange) -> bool {
-        let (all, namespaces) = (&mut self.cluster.all, &mut self.cluster.namespaces);
+        let all = &mut self.cluster.all;
+        let namespaces = &mut self.cluster.namespaces;
         let Some(peers) = &mut self.peers else {
             return false;
         };
         match peer_change {
             PeerChange::Pod(Change::Upsert(pod)) => {
-                let (uid, new) = (meta::uid(&pod), PolicyPod::read(&pod));
+                let uid = meta::uid(&pod);
+                let new = PolicyPod::read(&pod);
                 let changed = all.get(uid) != new.as_ref();
                 match new {
                     Some(new) => all.insert(uid.to_owned(), new),

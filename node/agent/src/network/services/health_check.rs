@@ -68,7 +68,8 @@ pub(crate) async fn serve(network: Arc<NodeNetwork>, shutdown: CancellationToken
 async fn serve_port(network: Arc<NodeNetwork>, port: u16, key: Key) {
     let mut last_message = String::new();
     loop {
-        let (shared, service) = (network.clone(), key.clone());
+        let shared = network.clone();
+        let service = key.clone();
         let Err(error) = listen(&any_address(port), move |_| {
             health_response(&shared, &service)
         })

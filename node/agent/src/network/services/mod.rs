@@ -155,7 +155,8 @@ impl Services {
         let count = u32::try_from(self.services.len()).unwrap_or(u32::MAX);
         let interval =
             (SYNC_INTERVAL_PER_SERVICE * count).clamp(MIN_SYNC_INTERVAL, MAX_SYNC_INTERVAL);
-        let (due, mut changed) = (Instant::now() + interval, false);
+        let due = Instant::now() + interval;
+        let mut changed = false;
         // Read the clock instead of only awaiting the timer, which does not fire before the runtime's next tick.
         while !changed || Instant::now() < due {
             tokio::select! {
@@ -289,7 +290,8 @@ async fn sync_rules_loop(
         () = shutdown.cancelled() => return,
     };
     let (sender, mut receiver) = mpsc::channel::<()>(1);
-    let (mut own_node, mut has_seen_node) = (network.context.node.clone(), false);
+    let mut own_node = network.context.node.clone();
+    let mut has_seen_node = false;
     let mut host_ports = network.host_ports.subscribe();
     let config = &network.context.config;
     let mut listeners = host_listeners::HostListeners::new(
@@ -299,7 +301,8 @@ async fn sync_rules_loop(
             .collect(),
     );
     let mut ipv6_cidrs = network.ipv6.subscribe();
-    let (mut ipv4_rules, mut ipv6_rules) = (RuleCache::default(), RuleCache::default());
+    let mut ipv4_rules = RuleCache::default();
+    let mut ipv6_rules = RuleCache::default();
     let mut observed_changes = 0;
     let mut rules_state = Some(KernelRules {
         ipv4: pod_cidr.and_then(|pod_cidr| ipv4_service_rules(&network, pod_cidr)),
@@ -429,7 +432,8 @@ mod tests {
         const BACKLOG: usize = 500;
         let (sender, mut services) = mpsc::channel(BACKLOG);
         let (_slice_sender, mut slices) = mpsc::channel(1);
-        let (mut current, start) = (Services::default(), Instant::now());
+        let mut current = Services::default();
+        let start = Instant::now();
         let sending = async {
             tokio::time::sleep(MAX_SYNC_INTERVAL).await;
             for number in 0..BACKLOG {

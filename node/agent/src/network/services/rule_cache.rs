@@ -58,7 +58,8 @@ impl<A: Address> RuleCache<A> {
         }
         self.services
             .retain(|key, _| current.services.contains_key(key));
-        let (mut rules, none) = (Vec::new(), Arc::default());
+        let mut rules = Vec::new();
+        let none = Arc::default();
         for (key, service) in &current.services {
             let slices = current.slices.get(key).unwrap_or(&none);
             if let Some(entry) = self.services.get(key)

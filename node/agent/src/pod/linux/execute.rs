@@ -317,7 +317,8 @@ async fn prepare_volumes(context: &Context) -> Report {
 }
 
 async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
-    let (manager, pod) = (&context.manager, &context.pod);
+    let manager = &context.manager;
+    let pod = &context.pod;
     let spec = pod.spec.clone().unwrap_or_default();
     if let Some(class) = spec.runtime_class_name.as_deref() {
         runtime_class::check(&manager.context.client, class).await?;
@@ -370,7 +371,8 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
             .network
             .policies
             .set_pod(&context.uid, Some((&**pod, addresses)));
-        let (network, uid) = (manager.network.pod_network.clone(), context.uid.clone());
+        let network = manager.network.pod_network.clone();
+        let uid = context.uid.clone();
         let created = tokio::task::spawn_blocking(move || {
             let namespace = network.setup_in(&uid, addresses, existing_netns.as_deref())?;
             // Install the traffic interception rules before any container starts, so that no connection bypasses the
@@ -432,7 +434,8 @@ pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<()
     metrics::time("remove_podsandbox", removal)
         .await
         .map_err(|error| error.to_string())?;
-    let (network, owner) = (manager.network.pod_network.clone(), uid.to_owned());
+    let network = manager.network.pod_network.clone();
+    let owner = uid.to_owned();
     match tokio::task::spawn_blocking(move || network.teardown(&owner)).await {
         Ok(result) => result.map_err(|error| error.to_string())?,
         Err(error) => return Err(error.to_string()),

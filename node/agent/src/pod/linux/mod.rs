@@ -126,7 +126,8 @@ impl PodBackend for LinuxPod {
                 if previous.spec != state.pod.spec {
                     self.watch_references(&state.pod);
                 }
-                let (old, new) = (&previous.metadata, &state.pod.metadata);
+                let old = &previous.metadata;
+                let new = &state.pod.metadata;
                 if old.labels != new.labels || old.annotations != new.annotations {
                     if self.sandbox.is_some() {
                         self.update_network_policies(state);
@@ -159,7 +160,8 @@ impl PodBackend for LinuxPod {
             for removal in self.removals.drain(..) {
                 let _ = removal.await;
             }
-            let (manager, uid) = (&self.manager, self.directory.uid());
+            let manager = &self.manager;
+            let uid = self.directory.uid();
             manager.references.set_references(uid, &BTreeSet::new());
             manager.tokens.remove_pod(uid);
             manager.users.release(uid);

@@ -100,7 +100,8 @@ impl NodeBackend for LinuxNode {
 
     fn remove_orphans(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let (runtime, recovered) = (&self.manager.runtime, take(&mut self.recovered));
+            let runtime = &self.manager.runtime;
+            let recovered = take(&mut self.recovered);
             // These containers were being removed when the previous agent process stopped.
             for (uid, containers) in take(&mut self.containers) {
                 for (name, attempt) in containers.into_keys() {

@@ -162,7 +162,9 @@ mod tests {
             memory_bytes,
             ..Limits::default()
         };
-        let (none, ten, twenty) = (limits(None), limits(Some(10)), limits(Some(20)));
+        let none = limits(None);
+        let ten = limits(Some(10));
+        let twenty = limits(Some(20));
         assert_eq!(check_memory_limit(Some(9), &twenty, &ten, "pod"), Ok(()));
         assert_eq!(check_memory_limit(None, &twenty, &ten, "pod"), Ok(()));
         assert_eq!(check_memory_limit(Some(99), &none, &none, "pod"), Ok(()));

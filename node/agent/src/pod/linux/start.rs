@@ -41,7 +41,8 @@ pub(crate) async fn ensure_image(
     image: &str,
     policy: &str,
 ) -> ImageOutcome {
-    let (directory, name) = (&context.directory, &container.name);
+    let directory = &context.directory;
+    let name = &container.name;
     let volumes: Vec<_> = volumes::image::all(&context.pod).collect();
     for (volume, source) in volumes {
         let is_mounted = container
@@ -75,7 +76,8 @@ pub(crate) async fn ensure_image(
 
 /// Looks up an image that should already be in the store.
 async fn stored(context: &Context, name: &str) -> Result<Image, String> {
-    let (store, reference) = (context.manager.images.store().clone(), name.to_owned());
+    let store = context.manager.images.store().clone();
+    let reference = name.to_owned();
     tokio::task::spawn_blocking(move || store.get(&reference))
         .await
         .map_err(|error| error.to_string())?

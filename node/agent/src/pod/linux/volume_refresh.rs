@@ -63,15 +63,11 @@ impl LinuxPod {
             return;
         }
         self.refresh.is_running = true;
-        let (manager, pod, directory) = (
-            self.manager.clone(),
-            state.allocated_pod.clone(),
-            self.directory.clone(),
-        );
-        let (sender, downward_values) = (
-            state.sender.clone(),
-            execute::downward_values(&manager, state),
-        );
+        let manager = self.manager.clone();
+        let pod = state.allocated_pod.clone();
+        let directory = self.directory.clone();
+        let sender = state.sender.clone();
+        let downward_values = execute::downward_values(&manager, state);
         state.tasks.spawn(async move {
             let sources = volumes::payload::Sources {
                 pod: &pod,

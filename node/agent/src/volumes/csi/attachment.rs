@@ -16,7 +16,8 @@ use trireme_node_lifecycle::csi::may_mount;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn name(request: &MountRequest<'_>) -> String {
-    let (volume, node) = (request.volume, &request.manager.context.config.name);
+    let volume = request.volume;
+    let node = &request.manager.context.config.name;
     attachment_name(&volume.driver, &volume.handle, node)
 }
 
@@ -35,12 +36,11 @@ fn is_terminating(snapshot: &PodSnapshot) -> bool {
 /// Waits until a CSI volume is attached to this node. Returns the attachment metadata that must be passed to the driver
 /// as `publish_context`.
 pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, String>, String> {
-    let (manager, volume) = (request.manager, request.volume);
+    let manager = request.manager;
+    let volume = request.volume;
     let volume_name = status_name(&volume.driver, &volume.handle);
-    let (mut reported, mut node) = (
-        manager.drivers.reported.subscribe(),
-        manager.context.node.clone(),
-    );
+    let mut reported = manager.drivers.reported.subscribe();
+    let mut node = manager.context.node.clone();
     let attach_completed = async {
         let since = match reported
             .wait_for(|reported| reported.contains_key(&volume_name))
@@ -64,7 +64,8 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
         }
     };
     let describe_wait = || {
-        let (attachment, driver) = (name(request), &volume.driver);
+        let attachment = name(request);
+        let driver = &volume.driver;
         format!(
             "waiting for the controller of driver {driver} to attach the volume to this node (VolumeAttachment \
              {attachment})"

@@ -73,7 +73,8 @@ pub(super) async fn write(
     node: &Node,
     infos: &DriverInfos,
 ) -> Result<(), trireme_client::Error> {
-    let (client, name) = (&context.client, context.config.name.as_str());
+    let client = &context.client;
+    let name = context.config.name.as_str();
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": node.metadata.uid});
     let mut object = json!({
         "metadata": {"ownerReferences": [owner]},

@@ -244,11 +244,10 @@ async fn report_expanded(
     claim: &Value,
     capacity: &str,
 ) -> Result<(), String> {
-    let (kind, patch) = (
-        kinds::PERSISTENT_VOLUME_CLAIM,
-        expanded_status_patch(claim, capacity),
-    );
-    let (namespace, name) = (meta::namespace(claim), meta::name(claim));
+    let kind = kinds::PERSISTENT_VOLUME_CLAIM;
+    let patch = expanded_status_patch(claim, capacity);
+    let namespace = meta::namespace(claim);
+    let name = meta::name(claim);
     let client = &manager.context.client;
     match client
         .patch(kind, namespace, name, "status", PatchType::Merge, &patch)

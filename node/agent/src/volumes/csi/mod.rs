@@ -197,7 +197,8 @@ pub(super) struct MountRequest<'a> {
 
 impl MountRequest<'_> {
     pub async fn mount(&self, entry: &mut Entry) -> Result<(), String> {
-        let (manager, volume) = (self.manager, self.volume);
+        let manager = self.manager;
+        let volume = self.volume;
         let driver = manager.drivers.get(&volume.driver)?;
         let publish_context = match entry.record.attached {
             true => attachment::wait(self).await?,
@@ -260,7 +261,8 @@ impl MountRequest<'_> {
         driver: &Driver,
         publish_context: BTreeMap<String, String>,
     ) -> Result<(), String> {
-        let (manager, volume) = (self.manager, self.volume);
+        let manager = self.manager;
+        let volume = self.volume;
         let node = &manager.context.config.data;
         let mut secrets = secrets(manager, volume.publish_secret.as_ref()).await?;
         let mut context = volume.volume_context(self.pod, self.driver_spec);

@@ -203,7 +203,8 @@ impl Decoder {
         prefix: u32,
         position: &mut usize,
     ) -> Result<Entry, DecodeError> {
-        let (start, at) = (*block, *position);
+        let start = *block;
+        let at = *position;
         *position += 1;
         if let Some(Literal {
             octets,

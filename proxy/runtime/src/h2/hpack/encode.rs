@@ -382,7 +382,8 @@ mod tests {
 
     #[test]
     fn only_repeated_fields_are_indexed() {
-        let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new(TABLE_BYTES));
+        let mut encoder = Encoder::new();
+        let mut decoder = Decoder::new(TABLE_BYTES);
         let lengths: Vec<usize> = (0..3)
             .map(|_| block(&mut encoder, "the same").len())
             .collect();

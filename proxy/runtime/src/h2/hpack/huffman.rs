@@ -107,7 +107,8 @@ pub fn decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
     out.reserve(input.len() * 8 / 5);
     let mut rest = input;
     // Unconsumed bits, left-aligned, and their count.
-    let (mut window, mut bits) = (0_u64, 0_u32);
+    let mut window = 0_u64;
+    let mut bits = 0_u32;
     loop {
         if bits <= 32 {
             if let Some((word, after)) = rest.split_first_chunk() {
@@ -218,7 +219,8 @@ mod tests {
     #[test]
     fn all_bytes_round_trip() {
         let all: Vec<u8> = (0..=255).collect();
-        let (mut encoded, mut decoded) = (Vec::new(), Vec::new());
+        let mut encoded = Vec::new();
+        let mut decoded = Vec::new();
         encode(&all, &mut encoded);
         assert_eq!(decode(&encoded, &mut decoded), Some(()));
         assert_eq!(decoded, all);

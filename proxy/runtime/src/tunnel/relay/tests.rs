@@ -32,17 +32,16 @@ struct TestTunnel {
 async fn side() -> (Side, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy_socket = TcpStream::connect(listener.local_addr().unwrap());
-    let (proxy_socket, (other, _)) = (
-        proxy_socket.await.unwrap(),
-        listener.accept().await.unwrap(),
-    );
+    let proxy_socket = proxy_socket.await.unwrap();
+    let (other, _) = listener.accept().await.unwrap();
     SockRef::from(&proxy_socket)
         .set_send_buffer_size(8192)
         .unwrap();
     for socket in [&proxy_socket, &other] {
         socket.set_nodelay(true).unwrap();
     }
-    let (io, unsent) = (Box::new(Socket::new(proxy_socket)), Vec::new());
+    let io = Box::new(Socket::new(proxy_socket));
+    let unsent = Vec::new();
     (Side { io, unsent }, other)
 }
 
@@ -54,7 +53,8 @@ fn lent() -> usize {
 impl TestTunnel {
     /// Creates a tunnel and exchanges messages until the tunnel has lent its sockets to the relay.
     async fn lent(idle_timeout: Option<Duration>) -> TestTunnel {
-        let ((first, client), (second, server)) = (side().await, side().await);
+        let (first, client) = side().await;
+        let (second, server) = side().await;
         let counted = TestCounter::default();
         let mut count = counted.clone();
         let tunnel = async move { join(first, second, idle_timeout, &mut count).await };
@@ -98,7 +98,8 @@ async fn transfer(
     let max_chunk = [100, 3000, MAX_MESSAGE_BYTES + 1, 100_000][rng.random_range(0..4)];
     let mut bytes = vec![0; max_chunk * rng.random_range(0..100)];
     rng.fill_bytes(&mut bytes);
-    let (late, mut received) = (rng.random_range(0..200), Vec::new());
+    let late = rng.random_range(0..200);
+    let mut received = Vec::new();
     let writing = async {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
@@ -125,7 +126,8 @@ fn bytes_arrive_in_order_and_are_counted() {
         for seed in 0..200 {
             let mut fixture = TestTunnel::lent(None).await;
             let before = fixture.read();
-            let (client, server) = (fixture.client.split(), fixture.server.split());
+            let client = fixture.client.split();
+            let server = fixture.server.split();
             let (forward, backward) = tokio::join!(
                 transfer(client.1, server.0, 2 * seed),
                 transfer(server.1, client.0, 2 * seed + 1)

@@ -77,7 +77,8 @@ fn is_namespace_cleanup(review: &Review<'_>) -> bool {
 /// create such a pod could impersonate the webhook anyway.
 pub(super) fn creates_webhook_pod(review: &Review<'_>, client: &Value) -> bool {
     let service = &client["service"];
-    let (namespace, name) = (&service["namespace"], &service["name"]);
+    let namespace = &service["namespace"];
+    let name = &service["name"];
     let (Some(namespace), Some(name)) = (namespace.as_str(), name.as_str()) else {
         return false;
     };

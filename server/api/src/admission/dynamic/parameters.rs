@@ -23,7 +23,8 @@ pub(super) async fn resolve(
     }
     let context = review.context();
     let text = |value: &Value, field: &str| value[field].as_str().unwrap_or_default().to_owned();
-    let (version, name) = (text(param_kind, "apiVersion"), text(param_kind, "kind"));
+    let version = text(param_kind, "apiVersion");
+    let name = text(param_kind, "kind");
     let kinds = context.crds.kinds();
     let kind = kinds.find_kind(&version, &name).ok_or_else(|| {
         format!("paramKind kind `&ParamKind{{APIVersion:{version},Kind:{name},}}` not known")

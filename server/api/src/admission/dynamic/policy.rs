@@ -189,7 +189,8 @@ pub(super) async fn mutate(
         return Ok(matched);
     };
     let format_denial = |denial: &Denial| {
-        let (policy, why) = (&policy.name, &denial.message);
+        let policy = &policy.name;
+        let why = &denial.message;
         match &denial.binding {
             Some(binding) => {
                 format!("policy '{policy}' with binding '{binding}' denied request: {why}")
@@ -301,7 +302,8 @@ impl Verdict {
         if self.denied.is_some() {
             return;
         }
-        let (name, error) = (&policy.name, &denial.message);
+        let name = &policy.name;
+        let error = &denial.message;
         let message = match &denial.binding {
             Some(binding) => format!(
                 "ValidatingAdmissionPolicy '{name}' with binding '{binding}' denied request: {error}"

@@ -296,7 +296,8 @@ fn rejection_status(name: &str, result: &Value) -> Status {
 /// sent. Returns its `response` field, with `patch` decoded into JSON Patch operations.
 fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Result<Value, String> {
     let strict = version == "v1";
-    let (api_version, kind) = (meta::api_version(&reply), meta::kind(&reply));
+    let api_version = meta::api_version(&reply);
+    let kind = meta::kind(&reply);
     let expected = format!("admission.k8s.io/{version}");
     // v1beta1 webhooks may omit `apiVersion` and `kind`.
     let untyped = !strict && api_version.is_empty() && kind.is_empty();

@@ -62,9 +62,12 @@ impl BuiltinPlugin for Ambient {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let (kind, object, old) = (review.kind(), review.object(), review.old());
+        let kind = review.kind();
+        let object = review.object();
+        let old = review.old();
         let store = &review.context().store;
-        let (mut is_enrolled, mut has_node_proxy) = (false, false);
+        let mut is_enrolled = false;
+        let mut has_node_proxy = false;
         // Errors while computing a warning are ignored, so that they do not fail the write.
         let warnings = if let Some((path, pod)) = pod_or_template(kind, object) {
             let before = old.and_then(|old| pod_or_template(kind, old));
@@ -238,7 +241,8 @@ fn pod_warnings(
 fn namespace_warnings(namespace: &Value) -> Vec<String> {
     let mut warnings = Vec::from_iter(invalid_label_warning("", namespace));
     warnings.extend(waypoint_warnings("", namespace));
-    let (name, labels) = (meta::name(namespace), meta::labels(namespace));
+    let name = meta::name(namespace);
+    let labels = meta::labels(namespace);
     let label = format!("metadata.labels[{LABEL}]");
     if is_ambient(&labels) && ambient::is_excluded_namespace(name) {
         warnings.push(format!(

@@ -22,7 +22,9 @@ impl BuiltinPlugin for Experiments {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let (kind, object, namespace) = (review.kind(), review.object(), review.namespace());
+        let kind = review.kind();
+        let object = review.object();
+        let namespace = review.namespace();
         let invalid = |error| Status::invalid(kind, meta::name(object), vec![error]);
         match review.old() {
             Some(old) if old["spec"] == object["spec"] => return Ok(()),

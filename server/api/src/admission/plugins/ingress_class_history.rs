@@ -43,10 +43,8 @@ impl BuiltinPlugin for FormerIngressClasses {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let (store, key) = (
-            &review.context().store,
-            NAMESPACE.key("", SETTINGS_NAMESPACE),
-        );
+        let store = &review.context().store;
+        let key = NAMESPACE.key("", SETTINGS_NAMESPACE);
         let Some(stored) = store.read(&key)? else {
             return Ok(());
         };

@@ -136,7 +136,8 @@ impl Lookup<'_> {
             ));
             return Ok(());
         }
-        let (name, port) = (&backend["service"]["name"], &backend["service"]["port"]);
+        let name = &backend["service"]["name"];
+        let port = &backend["service"]["port"];
         let Some(service) = self.read(SERVICE, name.as_str().unwrap_or_default())? else {
             found.push(format!(
                 "{field_path}.service: Service {name} not found: {OUTCOME}"

@@ -157,7 +157,8 @@ fn check_duplicate_hosts(lookup: &Lookup<'_>, object: &VirtualService, found: &m
         let host = lookup.qualify(host, namespace);
         let others = lookup.mentioning::<VirtualServiceSpec>(VIRTUAL_SERVICE, &host);
         for other in others {
-            let (own, name) = (other.namespace(), other.name());
+            let own = other.namespace();
+            let name = other.name();
             let is_same_object = own == namespace && name == object.name();
             let claims = other
                 .spec

@@ -140,7 +140,8 @@ fn forbidden_labels(new: &Value, old: Option<&Value>) -> Vec<String> {
             .cloned()
             .unwrap_or_default()
     };
-    let (new_labels, old_labels) = (labels_of(new), old.map(labels_of).unwrap_or_default());
+    let new_labels = labels_of(new);
+    let old_labels = old.map(labels_of).unwrap_or_default();
     let mut forbidden: Vec<String> = new_labels
         .keys()
         .chain(old_labels.keys())

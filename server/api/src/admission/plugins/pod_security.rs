@@ -78,7 +78,8 @@ impl BuiltinPlugin for PodSecurity {
             let found = format_violations(standard, subject)?;
             Some(format!("would violate PodSecurity \"{standard}\": {found}"))
         };
-        let (warning, annotation) = (would_violate(policy.warn), would_violate(policy.audit));
+        let warning = would_violate(policy.warn);
+        let annotation = would_violate(policy.audit);
         if let Some(warning) = warning {
             review.warn(warning);
         }
@@ -132,7 +133,8 @@ fn admit_namespace(review: &mut Review<'_>) -> Result<(), Status> {
     if !errors.is_empty() && errors != old_errors {
         return Err(Status::invalid(review.kind(), review.name(), errors));
     }
-    let (new, old) = (policy.enforce, before.enforce);
+    let new = policy.enforce;
+    let old = before.enforce;
     let is_relaxed = new.minor == old.minor && new.level <= old.level;
     if new == old || new.level == Level::Privileged || is_relaxed {
         return Ok(());

@@ -72,7 +72,8 @@ fn usage_error(error: impl std::fmt::Display) -> Status {
 /// Returns the ResourceQuota's `status.used` with the written object's usage added, or `None` if the write does not
 /// increase usage. Fails if the quota does not allow the write.
 fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status> {
-    let (kind, now) = (review.kind(), clock::now());
+    let kind = review.kind();
+    let now = clock::now();
     let status = quota.status.clone().unwrap_or_default();
     let hard = read(status.hard.as_ref());
     let limited: Vec<&str> = hard

@@ -59,7 +59,8 @@ impl ServiceNetwork {
                 (true, _) => Err(invalid("the IPv6 prefix length must be at most 124")),
             }
         };
-        let (first, second) = (read(first)?, second.map(read).transpose()?);
+        let first = read(first)?;
+        let second = second.map(read).transpose()?;
         if second.is_some_and(|second| second.is_ipv6() == first.is_ipv6()) {
             return Err(invalid("the two CIDRs must be of different IP families"));
         }

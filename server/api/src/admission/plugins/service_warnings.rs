@@ -130,7 +130,8 @@ impl Lookup<'_> {
             (CRON_JOB, "/spec/jobTemplate/spec/template"),
             (POD, ""),
         ];
-        let (mut sources, mut scanned) = (Vec::new(), 0);
+        let mut sources = Vec::new();
+        let mut scanned = 0;
         for (kind, pointer) in kinds {
             if is_enough(&sources) {
                 break;

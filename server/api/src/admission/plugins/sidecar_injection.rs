@@ -134,7 +134,8 @@ pub(super) fn should_inject(
         Some(_) => return false,
         None => labels.contains_key(REVISION_LABEL),
     };
-    let (pod_labels, annotations) = (meta::labels(pod), meta::annotations(pod));
+    let pod_labels = meta::labels(pod);
+    let annotations = meta::annotations(pod);
     match pod_labels
         .get(INJECT)
         .or_else(|| annotations.get(INJECT))
@@ -382,7 +383,8 @@ fn workload(pod: &Value) -> (String, String) {
         return (name.to_owned(), path("v1", "pods", name));
     };
     let field = |name: &str| owner[name].as_str().unwrap_or("");
-    let (kind, name) = (field("kind"), field("name"));
+    let kind = field("kind");
+    let name = field("name");
     let labels = meta::labels(pod);
     let hash = labels.get("pod-template-hash").map(String::as_str);
     if kind == "ReplicaSet"

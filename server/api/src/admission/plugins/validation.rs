@@ -18,7 +18,9 @@ impl BuiltinPlugin for Validation {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let (kind, target, new) = (&review.write.kind, review.write.target, &review.object);
+        let kind = &review.write.kind;
+        let target = review.write.target;
+        let new = &review.object;
         let (mut errors, warnings) = match (review.old, target.subresource_name()) {
             (None, _) => {
                 let (mut errors, warnings) = validate::with_warnings(kind, new, None);

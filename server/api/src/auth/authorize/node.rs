@@ -203,18 +203,14 @@ fn requested_name<'a>(request: &Attributes<'a>) -> &'a str {
 
 /// Returns true if a pod on this node references the requested object.
 fn is_referenced(graph: &Graph, node: &str, request: &Attributes<'_>, kind: ReferenceKind) -> bool {
-    let (namespace, name) = (
-        request.namespace.unwrap_or_default(),
-        requested_name(request),
-    );
+    let namespace = request.namespace.unwrap_or_default();
+    let name = requested_name(request);
     graph.query(|index| index.is_referenced(node, kind, namespace, name))
 }
 
 /// Returns true if a volume mounted by a pod on this node references the requested Secret.
 fn is_volume_secret(graph: &Graph, node: &str, request: &Attributes<'_>) -> bool {
-    let (namespace, name) = (
-        request.namespace.unwrap_or_default(),
-        requested_name(request),
-    );
+    let namespace = request.namespace.unwrap_or_default();
+    let name = requested_name(request);
     graph.query(|index| index.is_volume_secret(node, namespace, name))
 }

@@ -33,7 +33,8 @@ async fn discover(source: &JwksSource) -> Result<Value, String> {
     let metadata = get(&tls, &source.discovery_url).await?;
     let issuer = metadata["issuer"].as_str().unwrap_or_default();
     if issuer != source.issuer {
-        let (expected, url) = (&source.issuer, &source.discovery_url);
+        let expected = &source.issuer;
+        let url = &source.discovery_url;
         return Err(format!(
             "the discovery document at {url} has issuer {issuer:?}, expected {expected:?}"
         ));

@@ -11,10 +11,8 @@ pub const MAX_STATUS_BYTES: usize = 2200;
 const MAX_MESSAGE_BYTES: usize = 800;
 
 pub fn details(status: &Status) -> ErrorDetails {
-    let (details, text) = (
-        status.details.as_ref().unwrap_or(&Value::Null),
-        |it: &Value| it.as_str().unwrap_or_default().to_owned(),
-    );
+    let details = status.details.as_ref().unwrap_or(&Value::Null);
+    let text = |it: &Value| it.as_str().unwrap_or_default().to_owned();
     let position = ["operation", "precondition"]
         .into_iter()
         .filter_map(|it| Some((it.to_owned(), details.get(it)?.to_string())));

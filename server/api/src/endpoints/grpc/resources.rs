@@ -303,7 +303,8 @@ async fn watch(
     request: v1::WatchRequest,
     topology_only: bool,
 ) -> Result<Watcher, Status> {
-    let (labels, fields) = (&request.label_selector, &request.field_selector);
+    let labels = &request.label_selector;
+    let fields = &request.field_selector;
     let (target, selection) = call
         .target_with_selection(&request.resource, &request.namespace, labels, fields)
         .await?;

@@ -180,7 +180,8 @@ mod tests {
         let account = "system:serviceaccount:default:a";
         let accounts = "system:serviceaccounts system:authenticated";
         let system_account = "system:serviceaccount:kube-system:a";
-        let (node, eve) = ("system:nodes", "system:authenticated");
+        let node = "system:nodes";
+        let eve = "system:authenticated";
         for (user, groups, verb, target, expected) in [
             ("root", "system:masters", "get", pods, "exempt/exempt"),
             (

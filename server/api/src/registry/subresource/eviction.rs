@@ -144,10 +144,8 @@ fn number(status: &Value, field: &str) -> i64 {
 /// is still starting.
 fn allows_unready_eviction(budget: &Value) -> bool {
     let status = &budget["status"];
-    let (healthy, desired) = (
-        number(status, "currentHealthy"),
-        number(status, "desiredHealthy"),
-    );
+    let healthy = number(status, "currentHealthy");
+    let desired = number(status, "desiredHealthy");
     budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
         || desired > 0 && healthy >= desired
 }
@@ -177,10 +175,8 @@ fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Re
     }
     let allowed = number(status, "disruptionsAllowed");
     if allowed <= 0 {
-        let (healthy, desired) = (
-            number(status, "currentHealthy"),
-            number(status, "desiredHealthy"),
-        );
+        let healthy = number(status, "currentHealthy");
+        let desired = number(status, "desiredHealthy");
         let message = match sync_failure {
             Some(failure) => format!(
                 "The disruption budget {name} does not allow evicting pods currently because it failed sync: {failure}"

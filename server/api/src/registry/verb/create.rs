@@ -175,7 +175,8 @@ fn admit(
 
 /// Returns the error for a create that kept conflicting on a name, IP or port.
 fn conflict_error(write: &Write<'_>, generated: bool) -> Status {
-    let (kind, name) = (&write.kind, &write.target.name);
+    let kind = &write.kind;
+    let name = &write.target.name;
     if !generated {
         return errors::unavailable(format!(
             "failed to create {} {name:?}: too many conflicts with concurrent writes; retry the request",
@@ -225,7 +226,8 @@ pub(crate) fn check_type(kind: &Kind, object: &Value) -> Result<(), Status> {
 }
 
 pub(crate) fn check_type_of(api_version: &str, kind: &str, object: &Value) -> Result<(), Status> {
-    let (body_version, body_kind) = (meta::api_version(object), meta::kind(object));
+    let body_version = meta::api_version(object);
+    let body_kind = meta::kind(object);
     if !body_kind.is_empty() && body_kind != kind {
         let version = if body_version.is_empty() {
             api_version

@@ -53,7 +53,8 @@ pub(crate) fn propose(
     decisions: &Decisions,
     current: &Value,
 ) -> Result<(Proposal, Feedback), Halt> {
-    let (target, kind) = (write.target, &write.kind);
+    let target = write.target;
+    let kind = &write.kind;
     check_preconditions(
         &target.kind,
         current,

@@ -189,7 +189,9 @@ impl Continue {
 }
 
 pub(crate) async fn list(caller: &Caller<'_>, request: ListRequest) -> Result<Listed, Status> {
-    let (registry, target, selection) = (caller.registry, &request.target, &request.selection);
+    let registry = caller.registry;
+    let target = &request.target;
+    let selection = &request.selection;
     caller.authorize("list", target, Some(selection)).await?;
     if target.kind.is_metrics() {
         let listing = resource_metrics::list(&registry.resource_metrics, target, selection).await;

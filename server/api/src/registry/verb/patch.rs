@@ -166,7 +166,8 @@ pub(crate) async fn server_side(
     for attempt in 0..MAX_APPLY_ATTEMPTS {
         let result = guaranteed_update(caller.registry, &edit.write, |decisions, current| {
             let now = clock::now();
-            let (manager, force) = (&options.field_manager, options.force);
+            let manager = &options.field_manager;
+            let force = options.force;
             let new = apply::apply_subresource(
                 kind,
                 Some(current),
@@ -251,7 +252,8 @@ async fn apply_scale(
     let edit = Edit::new(caller, target, options, false);
     let (changed, feedback) =
         guaranteed_update(caller.registry, &edit.write, |decisions, current| {
-            let (manager, now) = (&options.field_manager, clock::now());
+            let manager = &options.field_manager;
+            let now = clock::now();
             let mut new = apply::apply_subresource(
                 kind,
                 Some(current),

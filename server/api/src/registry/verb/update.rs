@@ -103,7 +103,8 @@ fn check_version(target: &Target, object: &Value) -> Result<(), Status> {
             "must be specified for an update",
         );
         // Kubernetes uses the resource name instead of the kind in this error.
-        let (group, plural) = (target.kind.group(), target.kind.plural());
+        let group = target.kind.group();
+        let plural = target.kind.plural();
         return Err(Status::invalid_kind(
             group,
             plural,
@@ -282,7 +283,8 @@ impl<'a> Edit<'a> {
     }
 
     fn check_identity(&self, new: &mut Value) -> Result<(), Status> {
-        let (name, url) = (meta::name(new), &self.write.target.name);
+        let name = meta::name(new);
+        let url = &self.write.target.name;
         if name.is_empty() {
             return Err(Status::bad_request(format!(
                 "the name of the object ({url} based on URL) was undeterminable: name must be provided"

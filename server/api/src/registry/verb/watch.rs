@@ -108,7 +108,8 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         Some(revision) => Freshness::NotOlderThan(revision),
     };
     let mut failure = None;
-    let (mut initial, mut starts_large) = (None, false);
+    let mut initial = None;
+    let mut starts_large = false;
     let after = if sends_initial {
         let list = ListRequest {
             selection: request.selection.clone(),
@@ -225,7 +226,8 @@ impl Watcher {
             if self.kind.is_from_crd() {
                 // Look up the custom resource's kind again, because its CRD may have changed during the watch. If the
                 // CRD was deleted, end the watch.
-                let (kinds, old) = (self.registry.crds.kinds(), &self.kind);
+                let kinds = self.registry.crds.kinds();
+                let old = &self.kind;
                 let now = kinds.find(old.group(), old.version(), old.plural())?;
                 self.kind = now.clone();
             }
@@ -322,7 +324,8 @@ impl Watcher {
                 (false, false) => EventType::Added,
             }));
         }
-        let (selection, event) = (&self.selection, shared.event());
+        let selection = &self.selection;
+        let event = shared.event();
         let has_one_requirement =
             selection.labels.is_everything() && selection.fields.requirements().len() == 1;
         let (before, after) = match selection.single_node(&self.kind) {

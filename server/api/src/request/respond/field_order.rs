@@ -81,7 +81,8 @@ pub(crate) fn remove_type(json: &mut Vec<u8>, start: usize) {
 /// Finds the top-level members that start with one of `prefixes` and whose values have no escapes. Each range includes
 /// the preceding comma or brace.
 fn string_members(json: &[u8], prefixes: &[&[u8]]) -> impl Iterator<Item = Range<usize>> {
-    let (mut depth, mut at) = (0, 0);
+    let mut depth = 0;
+    let mut at = 0;
     std::iter::from_fn(move || {
         loop {
             match *json.get(at)? {

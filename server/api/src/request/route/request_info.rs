@@ -61,7 +61,9 @@ impl<'a> RequestInfo<'a> {
             all => ("", all),
         };
         let at = |index: usize| rest.get(index).copied().unwrap_or("");
-        let (resource, name, part) = (at(0), at(1), at(2));
+        let resource = at(0);
+        let name = at(1);
+        let part = at(2);
         let verb = match *request.method() {
             Method::POST => "create",
             Method::PUT => "update",

@@ -118,7 +118,8 @@ async fn handle_query(
 ) -> Response<Body> {
     let started = tokio::time::Instant::now();
     let name = audit::assign_id(&mut request);
-    let (path, headers) = (request.uri().path(), request.headers());
+    let path = request.uri().path();
+    let headers = request.headers();
     let impersonator = audit::impersonator(&handler.auditor, &certificate, path, headers).await;
     let identity = match authenticate::authenticate_request(
         &handler.authenticator,

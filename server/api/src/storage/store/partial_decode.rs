@@ -49,7 +49,8 @@ pub(crate) fn node_name(json: &[u8]) -> Option<String> {
 /// Returns the offset just past the closing brace of a JSON object whose opening brace has already been consumed.
 pub(super) fn end_of_map(json: &[u8]) -> Option<usize> {
     let mut depth = 1;
-    let (mut quoted, mut escaped) = (false, false);
+    let mut quoted = false;
+    let mut escaped = false;
     for (index, byte) in json.iter().enumerate() {
         match byte {
             _ if escaped => escaped = false,

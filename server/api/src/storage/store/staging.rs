@@ -90,13 +90,11 @@ pub(super) fn record(store: &Store, txn: Txn) -> Result<TxnReply, Status> {
             .read(&String::from_utf8_lossy(key))
             .map(|it| it.map_or(0, |it| it.mod_revision))
     };
-    let (mut reply, mut compared) = (
-        TxnReply {
-            revision: store.revision(),
-            ..Default::default()
-        },
-        Vec::new(),
-    );
+    let mut reply = TxnReply {
+        revision: store.revision(),
+        ..Default::default()
+    };
+    let mut compared = Vec::new();
     for compare in &txn.compare {
         let (key, equals) = match compare {
             Compare::ModRevision { key, equals } => (key, Some(*equals)),

@@ -76,7 +76,8 @@ pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool
         .spec
         .iter()
         .flat_map(|spec| spec.taints.iter().flatten());
-    let (mut should_run, mut should_continue_running) = (true, true);
+    let mut should_run = true;
+    let mut should_continue_running = true;
     for taint in taints.filter(|taint| !tolerations.iter().any(|it| tolerates(it, taint))) {
         should_run &= !matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
         should_continue_running &= taint.effect != "NoExecute";

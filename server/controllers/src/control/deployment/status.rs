@@ -235,7 +235,8 @@ fn sync_progress_condition(
     let count = |value: Option<i32>| value.unwrap_or(0);
     let existing = find_condition(conditions, PROGRESSING).cloned();
     let existing_reason = existing.as_ref().and_then(|it| it.reason.as_deref());
-    let (replicas, updated) = (count(new.replicas), count(new.updated_replicas));
+    let replicas = count(new.replicas);
+    let updated = count(new.updated_replicas);
     if replicas == updated && existing_reason == Some(COMPLETE) {
         // The rollout is complete. Later pod failures do not restart the progress deadline.
         return None;

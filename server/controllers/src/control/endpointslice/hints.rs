@@ -263,7 +263,10 @@ fn assign_zones(
         ) else {
             return zones;
         };
-        let (donor, most, recipient, lack) = (*donor, *most, *recipient, -*least);
+        let donor = *donor;
+        let most = *most;
+        let recipient = *recipient;
+        let lack = -*least;
         if most < 0.5 || lack < 0.5 || (most < 1.0 && lack < 1.0) {
             return zones;
         }

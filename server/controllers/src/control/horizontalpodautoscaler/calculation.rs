@@ -218,7 +218,8 @@ fn group_pods(
     container: Option<&str>,
 ) -> Result<(PodValues, PodGroups), String> {
     let mut groups = PodGroups::default();
-    let (mut used, mut is_measured) = (PodValues::new(), false);
+    let mut used = PodValues::new();
+    let mut is_measured = false;
     for pod in context.pods {
         let name = pod.metadata.name.clone().unwrap_or_default();
         let key = ObjectKey::new(context.namespace, name.as_str());

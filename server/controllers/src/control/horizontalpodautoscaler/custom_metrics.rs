@@ -36,7 +36,8 @@ pub fn metric_queries(view: &View) -> BTreeSet<MetricQuery> {
         };
         let metrics = spec.metrics.iter().flatten();
         queries.extend(metrics.filter_map(|metric| {
-            let (kinds, namespace) = (view.kinds(), key.namespace.as_str());
+            let kinds = view.kinds();
+            let namespace = key.namespace.as_str();
             build_query(kinds, namespace, &target.selector, metric)
         }));
     }
@@ -81,7 +82,9 @@ fn build_query(
         let version = object.api_version.as_deref().unwrap_or_default();
         let mut known = kinds.all().iter();
         let kind = known.find(|kind| kind.is_named_by(version, &object.kind))?;
-        let (resource, name, measured) = (kind.group_resource(), &object.name, &source.metric.name);
+        let resource = kind.group_resource();
+        let name = &object.name;
+        let measured = &source.metric.name;
         let path = if kind == kinds::NAMESPACE {
             format!("namespaces/{name}/metrics/{measured}")
         } else if kind.is_namespaced() {
@@ -219,7 +222,8 @@ fn calculate_for_pods(
         .collect();
     let target_value =
         positive_target(target.average_value.as_ref()).ok_or("the metric has no target value")?;
-    let (mut used, mut groups) = (PodValues::new(), PodGroups::default());
+    let mut used = PodValues::new();
+    let mut groups = PodGroups::default();
     for pod in context.pods {
         let name = pod.metadata.name.clone().unwrap_or_default();
         if is_terminating(pod) || phase_of(pod) == "Failed" {

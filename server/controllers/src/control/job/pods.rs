@@ -115,7 +115,8 @@ fn excess_pods<'v>(
     tally: &Tally<'v>,
     min_count: usize,
 ) -> Vec<&'v Arc<Pod>> {
-    let (mut surplus, mut rest) = (Vec::new(), tally.active.clone());
+    let mut surplus = Vec::new();
+    let mut rest = tally.active.clone();
     if is_indexed(spec) {
         let mut used_indexes = BTreeSet::new();
         (rest, surplus) = rest

@@ -63,11 +63,15 @@ impl Disruption {
             return Disruption::FULL;
         }
         let zone = zone_of(node);
-        let (mut has_heartbeat, mut healthy_in_zone, mut in_zone) = (false, 0usize, 0usize);
-        let (mut last_eviction, mut ahead) = (None, 0);
+        let mut has_heartbeat = false;
+        let mut healthy_in_zone = 0usize;
+        let mut in_zone = 0usize;
+        let mut last_eviction = None;
+        let mut ahead = 0;
         // Nodes can have different grace periods. Only a heartbeat from well after this node's last one shows that the
         // control plane was not cut off at that time.
-        let (own_age, own_period) = (heartbeat_age(view, node), grace_period(view, node));
+        let own_age = heartbeat_age(view, node);
+        let own_period = grace_period(view, node);
         let is_later = |age| own_age < own_period || age < own_age - own_period / 2;
         for other in view.nodes() {
             let age = heartbeat_age(view, other);

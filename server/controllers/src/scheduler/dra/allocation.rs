@@ -47,11 +47,14 @@ pub(in crate::scheduler) fn allocate(
     // The search for devices for this pod and node already succeeded during filtering, and is now repeated. Give it a
     // fresh step budget so that it cannot fail by running out of steps.
     claims.budget = SearchBudget::within(Rc::default());
-    let (view, state) = (cluster.view, &cluster.nodes[node]);
+    let view = cluster.view;
+    let state = &cluster.nodes[node];
     let Ok((pod_requests, picks)) = claims.allocate_on(state) else {
         return Some(Vec::new());
     };
-    let (mut intents, mut allocated, mut waits) = (Vec::new(), Vec::new(), false);
+    let mut intents = Vec::new();
+    let mut allocated = Vec::new();
+    let mut waits = false;
     for (number, claim) in pod_requests.claims.iter().enumerate() {
         if is_reserved_for(claim, pod) {
             waits |= binding::pending_condition(claim).is_some();
@@ -219,7 +222,8 @@ fn result(claim: &ResourceClaim, resolved: &ResolvedPick<'_>) -> DeviceRequestAl
         request: alternative,
         device: entry,
     } = resolved;
-    let (device, (driver, pool)) = (entry.device(), entry.slice.pool());
+    let device = entry.device();
+    let (driver, pool) = entry.slice.pool();
     let share = entry
         .capacities()
         .zip(&pick.share)
@@ -257,7 +261,8 @@ fn config(
 ) -> Vec<DeviceAllocationConfiguration> {
     let mut alternatives: Vec<&Alternative> = resolved.iter().map(|it| it.request).collect();
     alternatives.dedup_by(|one, other| one.name == other.name);
-    let (mut all, mut classes) = (Vec::new(), BTreeSet::new());
+    let mut all = Vec::new();
+    let mut classes = BTreeSet::new();
     for alternative in alternatives
         .iter()
         .filter(|it| classes.insert(&it.spec.device_class_name))
@@ -300,7 +305,8 @@ fn config(
 
 /// Returns a selector for the nodes that can access all these devices, or `None` if all nodes can.
 fn node_selector_for(resolved: &[ResolvedPick<'_>], node: &str) -> Option<NodeSelector> {
-    let (mut fields, mut labels) = (Vec::new(), Vec::new());
+    let mut fields = Vec::new();
+    let mut labels = Vec::new();
     let offers = resolved.iter().map(|it| it.device);
     if offers
         .clone()

@@ -72,7 +72,8 @@ pub(super) fn claim(
     let Some(spec) = pod.spec.as_ref().filter(|_| !resources.is_empty()) else {
         return Ok(None);
     };
-    let (mut requests, mut request_mappings) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut request_mappings = Vec::new();
     for resource in resources {
         let mut first_free = requests.len();
         let init = spec

@@ -134,7 +134,8 @@ pub(super) struct Inventory {
 
 impl Inventory {
     pub fn of(view: &View) -> (Inventory, Availability) {
-        let (mut inventory, mut availability) = (Inventory::default(), Availability::default());
+        let mut inventory = Inventory::default();
+        let mut availability = Availability::default();
         for pool in view.index.devices.slices_by_pool.keys() {
             let slices = view.slices_in(pool);
             match pool_devices(&slices, &mut availability.remaining) {
@@ -245,7 +246,8 @@ fn pool_devices(
             }
         }
     }
-    let (mut entries, mut names) = (Vec::new(), BTreeSet::new());
+    let mut entries = Vec::new();
+    let mut names = BTreeSet::new();
     for slice in slices {
         for (index, device) in slice.devices().iter().enumerate() {
             if !names.insert(&device.name) {

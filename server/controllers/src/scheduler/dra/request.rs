@@ -54,7 +54,8 @@ pub(super) struct Alternative {
 
 /// Returns true if a list of request names includes this request or its parent. An empty list includes all requests.
 pub(super) fn applies_to(requests: Option<&[String]>, request_name: &str) -> bool {
-    let (requests, outer) = (requests.unwrap_or_default(), request_name.split('/').next());
+    let requests = requests.unwrap_or_default();
+    let outer = request_name.split('/').next();
     requests.is_empty()
         || requests
             .iter()

@@ -114,10 +114,8 @@ pub(super) fn find(
         picks: Vec::new(),
         consumed: BTreeMap::new(),
     };
-    let (devices, pool_error) = (
-        inventory.accessible_from(node),
-        inventory.pool_error_on(node),
-    );
+    let devices = inventory.accessible_from(node);
+    let pool_error = inventory.pool_error_on(node);
     let choices = (0..requests.len()).map(|request| search.choices(request, &devices, pool_error));
     let choices: Vec<Vec<Choice>> = choices.collect::<Result<_, _>>()?;
     match !search.is_oversubscribed(&choices) && search.satisfy(&choices)? {
@@ -141,10 +139,13 @@ impl<'a> Search<'a> {
         devices: &[usize],
         pool_error: Option<&str>,
     ) -> Result<Vec<Choice>, AllocationFailure> {
-        let (mut choices, mut problems) = (Vec::new(), Vec::new());
+        let mut choices = Vec::new();
+        let mut problems = Vec::new();
         for (number, sub_request) in self.requests[request].alternatives.iter().enumerate() {
             self.budget.spend(devices.len() as u64)?;
-            let (mut selected, mut tainted, mut candidates) = (0, 0, Vec::new());
+            let mut selected = 0;
+            let mut tainted = 0;
+            let mut candidates = Vec::new();
             for &device in devices {
                 let entry = &self.inventory.pool_devices[device];
                 if !sub_request.selects(device, entry, self.budget)? {

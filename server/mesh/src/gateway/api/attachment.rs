@@ -75,7 +75,8 @@ impl<'a> AnyRoute<'a> {
     }
 
     fn is_allowed(self, view: &View, gateway: &Gateway, listener: &Listener) -> bool {
-        let (allowed, own) = (&listener.allowed_routes.namespaces, self.object.namespace());
+        let allowed = &listener.allowed_routes.namespaces;
+        let own = self.object.namespace();
         let namespace_allowed = match allowed.from.as_str() {
             "All" => true,
             "Selector" => match (
@@ -93,7 +94,8 @@ impl<'a> AnyRoute<'a> {
     }
 
     fn hosts(self, listener: &'a Listener) -> Vec<&'a str> {
-        let (outer, own) = (hostname(listener), &self.object.spec.hostnames);
+        let outer = hostname(listener);
+        let own = &self.object.spec.hostnames;
         if own.is_empty() {
             return vec![outer];
         }

@@ -108,7 +108,8 @@ pub fn readiness_error(view: &View, gateway: &ManagedGateway<'_>) -> Option<Cond
 }
 
 fn desired_object(gateway: &ManagedGateway<'_>, kind: &Kind, ports: &BTreeSet<u32>) -> Value {
-    let (object, name) = (gateway.object, &gateway.service.name);
+    let object = gateway.object;
+    let name = &gateway.service.name;
     let mut labels = object.spec.infrastructure.labels.clone();
     labels.extend(selector(object));
     let propagated =

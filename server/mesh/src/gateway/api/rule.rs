@@ -159,7 +159,8 @@ fn path_of(call: &GrpcMethod) -> StringMatch {
             format!("(?:{text})")
         }
     };
-    let (service, method) = (call.service.as_str(), call.method.as_str());
+    let service = call.service.as_str();
+    let method = call.method.as_str();
     if call.r#type == EXPRESSION || service.is_empty() {
         return StringMatch::Regex(format!("/{}/{}", part(service), part(method)));
     }

@@ -41,7 +41,8 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
     let mut intents: Vec<Intent> = managed.filter_map(|it| class_status(it, now)).collect();
     for gateway in ManagedGateway::all(view) {
         intents.extend(gateway_status(view, &gateway, now));
-        let (key, metadata) = (gateway.key(), &gateway.object.metadata);
+        let key = gateway.key();
+        let metadata = &gateway.object.metadata;
         let failure = EventRecord {
             regarding: Regarding {
                 kind: kinds::KUBERNETES_GATEWAY.clone(),
@@ -100,7 +101,8 @@ fn same(one: &Value, other: &Value) -> bool {
             .chain(right.keys())
             .all(|it| same(&one[it], &other[it])),
         (Value::Array(_) | Value::Null, Value::Array(_) | Value::Null) => {
-            let (one, other) = (list(one), list(other));
+            let one = list(one);
+            let other = list(other);
             one.len() == other.len() && one.iter().zip(other).all(|(one, other)| same(one, other))
         }
         _ => one == other,
@@ -206,7 +208,8 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
             .filter_map(|it| it.listener)
             .collect::<Vec<_>>()
     });
-    let (mut listeners, mut invalid) = (Vec::new(), Vec::new());
+    let mut listeners = Vec::new();
+    let mut invalid = Vec::new();
     for (index, listener) in object.spec.listeners.iter().enumerate() {
         let is_served = served
             .as_ref()
@@ -398,7 +401,8 @@ fn not_owned(
 }
 
 fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Intent> {
-    let (view, object) = (mesh.view(), route.object);
+    let view = mesh.view();
+    let object = route.object;
     let writer = Writer { object, now };
     let before = list(&writer.before()["parents"]);
     let is_managed = |it: &Value| it["controllerName"] == CONTROLLER;

@@ -81,7 +81,8 @@ impl Node {
             assignments,
             events: event_sender,
         };
-        let (path, runtime) = (path.to_owned(), runtime.handle().clone());
+        let path = path.to_owned();
+        let runtime = runtime.handle().clone();
         let run = move || run_in(&path, || announcer.run(&runtime)).unwrap();
         sender.send_replace(Arc::new(BTreeMap::from([(BALANCER, assignment)])));
         Node {
@@ -144,8 +145,10 @@ fn fails_over_within_a_second_and_fails_back() {
     let lab = Topology::new(&[("one", one), ("two", two), ("client", CLIENT)]);
     let runtime = Runtime::new().unwrap();
     let (client, _) = lab.listen("client");
-    let ((mac_one, link_one), (mac_two, link_two)) = (lab.listen("one"), lab.listen("two"));
-    let (mac_one, mac_two) = (mac_one.hardware().unwrap(), mac_two.hardware().unwrap());
+    let (mac_one, link_one) = lab.listen("one");
+    let (mac_two, link_two) = lab.listen("two");
+    let mac_one = mac_one.hardware().unwrap();
+    let mac_two = mac_two.hardware().unwrap();
     let assignment = |rank: u8, predecessors: Vec<SocketAddr>, link: u32| Assignment {
         rank,
         predecessors,

@@ -67,10 +67,8 @@ pub(super) fn open(peer: &Peer, router_id: Ipv4Addr) -> Vec<u8> {
         &peer.local_asn.to_be_bytes(),
     ]
     .concat();
-    let (asn, length) = (
-        u16::try_from(peer.local_asn).unwrap_or(AS_TRANS),
-        capabilities.len() as u8,
-    );
+    let asn = u16::try_from(peer.local_asn).unwrap_or(AS_TRANS);
+    let length = capabilities.len() as u8;
     let hold_time = peer.hold_time.as_secs() as u16;
     message(
         OPEN,

@@ -224,7 +224,8 @@ fn policy(random: &mut StdRng, name: usize) -> Value {
 }
 
 fn pod_status(number: usize, phase: &str) -> Value {
-    let (ipv4, ipv6) = (format!("10.42.0.{number}"), format!("fd42::{number}"));
+    let ipv4 = format!("10.42.0.{number}");
+    let ipv6 = format!("fd42::{number}");
     json!({"podIP": ipv4, "podIPs": [{"ip": ipv4}, {"ip": ipv6}], "phase": phase})
 }
 
@@ -269,7 +270,8 @@ fn rules_match_documented_semantics() {
 
 fn assert_matches_reference<A: Address>(pods: impl Iterator<Item = A>, outside: A) {
     let addresses: Vec<A> = pods.chain([outside]).collect();
-    let (mut allowed, mut denied) = (0, 0);
+    let mut allowed = 0;
+    let mut denied = 0;
     for seed in 0..1000 {
         let cluster = cluster(&mut StdRng::seed_from_u64(seed));
         let rules = rules::<A>(&cluster.state());

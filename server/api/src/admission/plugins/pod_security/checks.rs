@@ -226,7 +226,8 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
         "forbidden AppArmor profiles",
         values.len(),
     );
-    let (offenders, values) = (offenders.join(" and "), quoted(values));
+    let offenders = offenders.join(" and ");
+    let values = quoted(values);
     violation(
         reason,
         format!("{offenders} must not set AppArmor profile type to {values}"),
@@ -465,7 +466,9 @@ fn selinux(subject: Subject<'_>, minor: u32) -> Option<Violation> {
         "container_engine_t" => minor >= 31,
         _ => false,
     };
-    let (mut types, mut user, mut role) = (BTreeSet::new(), false, false);
+    let mut types = BTreeSet::new();
+    let mut user = false;
+    let mut role = false;
     let mut bad = |context: &Value| {
         let options = &context["seLinuxOptions"];
         let kind = text(&options["type"]);

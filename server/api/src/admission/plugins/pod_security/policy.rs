@@ -77,8 +77,8 @@ impl Policy {
         let labels = &namespace["metadata"]["labels"];
         let mut errors = Vec::new();
         let mut read = |mode: &str, fallback: Level| {
-            let (level_key, version_key) =
-                (format!("{PREFIX}{mode}"), format!("{PREFIX}{mode}-version"));
+            let level_key = format!("{PREFIX}{mode}");
+            let version_key = format!("{PREFIX}{mode}-version");
             let mut add_error = |key: &str, value: &str, detail: &str| {
                 let field = format!("metadata.labels[{key}]");
                 errors.push(FieldError::invalid(field, value, detail));

@@ -98,7 +98,8 @@ pub(super) fn pick(
 /// Adds commit preconditions for `address`. The write fails if an IPAddress object concurrently reserves the IP, or if
 /// the ServiceCIDR that contains the IP is concurrently deleted.
 pub(super) fn add_preconditions(review: &mut Review<'_>, address: IpAddr) -> Result<(), Status> {
-    let (context, key) = (review.context(), object_key(address));
+    let context = review.context();
+    let key = object_key(address);
     let revision = match context.store.read(&key)? {
         Some(stored) if !is_reservation(&stored.value()?) => stored.mod_revision,
         _ => 0,

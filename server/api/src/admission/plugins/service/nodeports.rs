@@ -102,7 +102,8 @@ fn pick_port(
     let free = |port: i64| -> Result<bool, Status> {
         Ok(!used.contains(&port) && context.store.read(&port_key(port))?.is_none())
     };
-    let (start, end) = (i64::from(*range.start()), i64::from(*range.end()));
+    let start = i64::from(*range.start());
+    let end = i64::from(*range.end());
     let size = u32::try_from(end - start + 1).unwrap_or(0);
     let first = start + i64::from(static_band_size(size, 32, 128));
     for _ in 0..RANDOM_PICKS {
@@ -135,7 +136,8 @@ pub(super) fn health_check_node_port(
     }
     let used: BTreeSet<i64> = ports(service).iter().map(node_port).collect();
     let requested = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
-    let (range, key) = (&context.node_port_range, port_key(requested));
+    let range = &context.node_port_range;
+    let key = port_key(requested);
     let message = if requested == 0 {
         if let Some(picked) = pick_port(context, &used, rng)? {
             service["spec"]["healthCheckNodePort"] = picked.into();

@@ -37,10 +37,8 @@ pub(super) fn resolve(store: &Store, pod: &Value) -> Result<ProxySettings, Statu
                 .all(|(name, value)| pod["metadata"]["labels"][name] == *value),
         )
     };
-    let (root, own) = (
-        specs(mesh["rootNamespace"].as_str().unwrap_or(NAMESPACE))?,
-        specs(meta::namespace(pod))?,
-    );
+    let root = specs(mesh["rootNamespace"].as_str().unwrap_or(NAMESPACE))?;
+    let own = specs(meta::namespace(pod))?;
     let mut settings = ProxySettings::from_mesh_config(&mesh["defaultConfig"]);
     for spec in [&root, &own]
         .iter()

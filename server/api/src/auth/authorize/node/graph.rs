@@ -272,7 +272,8 @@ fn volume(volume: &Value) -> Option<Volume> {
 
 /// Returns all objects that a pod references.
 fn references(pod: &Value) -> Vec<Reference> {
-    let (namespace, spec) = (meta::namespace(pod), &pod["spec"]);
+    let namespace = meta::namespace(pod);
+    let spec = &pod["spec"];
     let mut found = Vec::new();
     let mut add = |kind, name: &Value| {
         if let Some(name) = name.as_str().filter(|name| !name.is_empty()) {

@@ -22,7 +22,8 @@ pub(super) async fn bind(
 ) -> Result<v1::BindReply, Status> {
     call.resource = ResourceLabels::new(trireme_model::kinds::POD, "binding", true, true);
     let options = call.options(false, request.field_manager, v1::Validation::Strict.into());
-    let (call, options) = (&*call, &options);
+    let call = &*call;
+    let options = &options;
     let refusals = futures_util::stream::iter(request.bindings)
         .map(|binding| bind_one(call, options, binding))
         .buffered(MAX_CONCURRENT_BINDINGS);

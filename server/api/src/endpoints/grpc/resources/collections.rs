@@ -48,7 +48,8 @@ pub(super) fn finish<T: AuditResponse + Default>(
 }
 
 async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listed, Status> {
-    let (labels, fields) = (&request.label_selector, &request.field_selector);
+    let labels = &request.label_selector;
+    let fields = &request.field_selector;
     let (target, selection) = call
         .target_with_selection(&request.resource, &request.namespace, labels, fields)
         .await?;
@@ -130,7 +131,8 @@ pub(super) async fn delete(
     call: &mut Call,
     request: v1::DeleteCollectionRequest,
 ) -> Result<Reply<v1::ListReply>, Status> {
-    let (labels, fields) = (&request.label_selector, &request.field_selector);
+    let labels = &request.label_selector;
+    let fields = &request.field_selector;
     let (target, selection) = call
         .target_with_selection(&request.resource, &request.namespace, labels, fields)
         .await?;

@@ -124,7 +124,8 @@ async fn perform(
         write.field_manager.to_owned(),
         v1::Validation::Strict.into(),
     );
-    let (caller, duplicates) = (call.caller(), Vec::new());
+    let caller = call.caller();
+    let duplicates = Vec::new();
     match write.verb {
         LocalVerb::Create(object) => match write.subresource {
             "" => {

@@ -198,7 +198,8 @@ impl Service {
 #[tonic::async_trait]
 impl Objects for Service {
     async fn discover(&self, request: Request<v2::DiscoverRequest>) -> Reply<v2::DiscoverReply> {
-        let ((call, _), registry) = (self.begin("get", request), &self.handler.registry);
+        let (call, _) = self.begin("get", request);
+        let registry = &self.handler.registry;
         let _permit = call.enqueue(&None, "").permit().await.map_err(failure)?;
         registry
             .authorizer

@@ -143,7 +143,8 @@ impl Cursor {
     }
 
     fn is_page_full(&self) -> bool {
-        let (request, matched) = (&self.request, self.matched);
+        let request = &self.request;
+        let matched = self.matched;
         request.limit > 0 && matched.objects >= request.limit
             || request.limit_bytes > 0 && matched.bytes >= request.limit_bytes
     }
@@ -196,7 +197,8 @@ impl Cursor {
     /// Counts one stored object as scanned, and appends it to `buffered` if it matches the selectors.
     fn select(&mut self, kv: &KeyValue, document: Document) -> Result<(), Status> {
         self.scanned.add(kv.value.len());
-        let (kind, selection) = (&self.request.target.kind, &self.request.selection);
+        let kind = &self.request.target.kind;
+        let selection = &self.request.selection;
         if selection.is_everything() || selection.matches(kind, &*document.decode_partial()?) {
             self.matched.add(kv.value.len());
             self.buffered.push(document);
@@ -257,7 +259,8 @@ impl Cursor {
     }
 
     fn read_candidates(&mut self) -> Result<RangeReply, Status> {
-        let (mut chunk, mut bytes) = (RangeReply::default(), 0);
+        let mut chunk = RangeReply::default();
+        let mut bytes = 0;
         for key in self.candidates.iter().flatten() {
             if *key < self.next_key || !key.starts_with(self.prefix.as_bytes()) {
                 continue;

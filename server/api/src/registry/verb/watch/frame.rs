@@ -139,7 +139,8 @@ pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Res
     let Some(first) = events.first().filter(|it| conversion::is_needed(&it.kind)) else {
         return Ok(());
     };
-    let (mut slots, mut stored) = (Vec::new(), Vec::new());
+    let mut slots = Vec::new();
+    let mut stored = Vec::new();
     for shared in events {
         let current = match shared.event.kind {
             EventKind::Put => Some(Stored::new(&shared.event.kv)),

@@ -63,14 +63,13 @@ pub async fn run(
             "the transaction has {count} operations and preconditions; expected 1 to {MAX_ITEMS}"
         )));
     }
-    let (registry, mut parts) = (&service.handler.registry, Vec::new());
+    let registry = &service.handler.registry;
+    let mut parts = Vec::new();
     let arrival = call.enqueue_with_seats(&None, "", count.div_ceil(ITEMS_PER_SEAT) as u64);
     let committing = async {
         offload::leave_runtime().await;
-        let (transaction, mut attempts) = (
-            Transaction::new(call, request).await?,
-            Attempts::begin(&registry.admission).await?,
-        );
+        let transaction = Transaction::new(call, request).await?;
+        let mut attempts = Attempts::begin(&registry.admission).await?;
         let conflict = || {
             Status::new(
                 409,
@@ -161,7 +160,9 @@ async fn check(
 
 impl Transaction {
     async fn new(call: &Call, request: v2::TransactRequest) -> Result<Transaction, Status> {
-        let (mut preconditions, mut writes, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut preconditions = Vec::new();
+        let mut writes = Vec::new();
+        let mut seen = BTreeSet::new();
         for (index, mut precondition) in request.preconditions.into_iter().enumerate() {
             let target = resolve(call, precondition.target.take())
                 .await
@@ -236,7 +237,9 @@ impl Transaction {
         parts: &mut Vec<Call>,
     ) -> Result<Option<Vec<(Effect, Value)>>, Status> {
         let (objects, stage) = staging::collect(self.stage(call, parts)).await;
-        let (objects, registry, mut results) = (objects?, &call.handler.registry, Vec::new());
+        let objects = objects?;
+        let registry = &call.handler.registry;
+        let mut results = Vec::new();
         let committed = if self.options.dry_run {
             Some(Default::default())
         } else {

@@ -46,10 +46,8 @@ impl Write {
             Operation::Patch(request) => (request.target.take(), None),
             Operation::Delete(request) => (request.target.take(), None),
             Operation::Create(request) | Operation::Update(request) | Operation::Apply(request) => {
-                let ((object, json), mut target) = (
-                    encoding::decode(request.object.take()).await?,
-                    request.target.take().unwrap_or_default(),
-                );
+                let (object, json) = encoding::decode(request.object.take()).await?;
+                let mut target = request.target.take().unwrap_or_default();
                 for (field, default) in [
                     (&mut target.api_version, meta::api_version(&object)),
                     (&mut target.kind, meta::kind(&object)),
