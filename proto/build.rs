@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .compile_fds(descriptors)?;
+
     // The server encodes Kubernetes' messages without generated types, so only reflection needs them.
     let mut kubernetes = std::fs::read_dir("trireme/k8s")?
         .map(|it| Ok(it?.path()))
@@ -29,6 +30,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             .open_files(kubernetes)?
             .encode_file_descriptor_set(),
     )?;
+
     // Compile the CSI and kubelet plugin APIs separately from Trireme's own `.proto` files, so that gRPC reflection on
     // Trireme's API lists only Trireme's services.
     let plugins = [

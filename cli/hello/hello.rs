@@ -77,6 +77,7 @@ fn main() {
         eprintln!("hello: PORT={port_text:?} is not a port number (1 to 65535)");
         std::process::exit(2);
     };
+
     let identity = Arc::new(Identity {
         pod: variable("POD_NAME", || variable("HOSTNAME", host)),
         node: variable("NODE_NAME", || UNKNOWN.to_owned()),
@@ -89,6 +90,7 @@ fn main() {
     if let (Some(target), rate @ 0.001..) = (&identity.upstream, number("LOAD_RATE", 0.0)) {
         return load::run(target, rate, Duration::from_millis(number("LOAD_TIMEOUT_MS", 1000)));
     }
+
     let listener = TcpListener::bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
         .or_else(|_| TcpListener::bind(SocketAddr::from(([0, 0, 0, 0], port))));
     let listener = match listener {
@@ -102,6 +104,7 @@ fn main() {
         "hello {} on pod {} listens on port {port}",
         identity.version, identity.pod
     );
+
     let open = Arc::new(AtomicUsize::new(0));
     for stream in listener.incoming() {
         let Ok(stream) = stream else { continue };
@@ -135,6 +138,7 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
         if head.read_line(&mut line)? == 0 {
             return Ok(());
         }
+
         let _answering = graceful_shutdown::InFlightRequest::begin();
         let request_line = line.trim().to_owned();
         let mut json = false;
@@ -161,22 +165,26 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
                 _ => {}
             }
         }
+
         std::io::copy(&mut (&mut reader).take(body_bytes), &mut std::io::sink())?;
         let mut words = request_line.split(' ');
         let method = words.next().unwrap_or("");
         let path = words.next().unwrap_or("/");
         close |= words.next() == Some("HTTP/1.0");
+
         let (status, passed, body) = respond(path, json, identity, headers);
         // Do not log health probes, which would flood the log.
         if path != "/healthz" {
             println!("{method} {path} {status}");
         }
+
         let kind = if json {
             "application/json"
         } else {
             "text/plain; charset=utf-8"
         };
         close |= graceful_shutdown::is_shutting_down();
+
         let connection = if close { "close" } else { "keep-alive" };
         let passed: String = passed
             .iter()
@@ -223,18 +231,21 @@ fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, St
     if bare == "/healthz" {
         return plain(200, "ok\n".to_owned());
     }
+
     if let Some(target) = path
         .strip_prefix("/call/")
         .and_then(upstream::Target::parse)
     {
         return call(&target, headers);
     }
+
     if bare == "/headers" {
         let lines = headers
             .iter()
             .map(|(name, value)| format!("{name}: {value}\n"));
         return plain(200, lines.collect());
     }
+
     let requested = bare
         .strip_prefix("/status/")
         .and_then(|code| code.parse::<u16>().ok());
@@ -248,6 +259,7 @@ fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, St
     std::thread::sleep(Duration::from_millis(
         delay_ms.unwrap_or(identity.delay_ms).min(MAX_DELAY_MS),
     ));
+
     let Identity {
         pod, node, version, ..
     } = identity;
@@ -260,6 +272,7 @@ fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, St
         );
         return plain(status, body);
     }
+
     let location = if node == UNKNOWN {
         String::new()
     } else {

@@ -65,6 +65,7 @@ pub fn get(target: &Target, headers: &[(String, String)], timeout: Duration) -> 
     for (name, value) in headers {
         request.push_str(&format!("{name}: {value}\r\n"));
     }
+
     request.push_str("\r\n");
     (&stream).write_all(request.as_bytes())?;
     let mut reader = BufReader::new(stream);
@@ -72,6 +73,7 @@ pub fn get(target: &Target, headers: &[(String, String)], timeout: Duration) -> 
     let mut line = String::new();
     let mut head = (&mut reader).take(MAX_HEAD_BYTES);
     head.read_line(&mut line)?;
+
     let status = line
         .split(' ')
         .nth(1)
@@ -97,6 +99,7 @@ pub fn get(target: &Target, headers: &[(String, String)], timeout: Duration) -> 
         }
         headers.push((name, value));
     }
+
     let mut body = Vec::new();
     if chunked {
         loop {
@@ -115,6 +118,7 @@ pub fn get(target: &Target, headers: &[(String, String)], timeout: Duration) -> 
             .take(length.unwrap_or(MAX_BODY_BYTES).min(MAX_BODY_BYTES))
             .read_to_end(&mut body)?;
     }
+
     Ok(Response {
         status,
         headers,
@@ -130,6 +134,7 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
     if host == "localhost" {
         return Ok(Ipv4Addr::LOCALHOST.into());
     }
+
     let text = std::fs::read_to_string("/etc/resolv.conf")?;
     let words = |key: &str| -> Vec<String> {
         let lines = text
@@ -157,6 +162,7 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
         if dots >= enough { 0 } else { names.len() },
         host.to_owned(),
     );
+
     let mut failure = io::Error::new(io::ErrorKind::NotFound, format!("no address found for {host}"));
     for name in &names {
         for server in &servers {
@@ -189,6 +195,7 @@ fn query_dns(server: IpAddr, name: &str, kind: u16) -> io::Result<Option<IpAddr>
     })?;
     socket.connect((server, DNS_PORT))?;
     socket.set_read_timeout(Some(DNS_TIMEOUT))?;
+
     // The ephemeral port serves as the query ID, because it is as hard to guess as a random number.
     let id = socket.local_addr()?.port().to_be_bytes();
     let mut question = vec![id[0], id[1], 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
@@ -200,6 +207,7 @@ fn query_dns(server: IpAddr, name: &str, kind: u16) -> io::Result<Option<IpAddr>
         question.push(length);
         question.extend_from_slice(label.as_bytes());
     }
+
     let [high, low] = kind.to_be_bytes();
     question.extend_from_slice(&[0, high, low, 0, 1]);
     let mut last = io::Error::from(io::ErrorKind::TimedOut);

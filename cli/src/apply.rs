@@ -86,6 +86,7 @@ fn read(paths: &[PathBuf]) -> Result<Vec<(String, Value)>> {
             );
         }
     }
+
     ensure!(!objects.is_empty(), "found no objects to apply");
     objects.sort_by_key(|it| {
         FIRST_KINDS
@@ -145,6 +146,7 @@ pub async fn run(options: Options) -> Result<()> {
             })),
         });
     }
+
     let write = v2::WriteOptions {
         dry_run: options.dry_run,
         field_manager: options.field_manager,

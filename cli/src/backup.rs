@@ -204,6 +204,7 @@ async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<
             file.display()
         );
     }
+
     let mut parts = cluster
         .client()?
         .backup(without_key)
@@ -224,6 +225,7 @@ async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<
             Ok(())
         })
     });
+
     let written = writing.await?;
     written.with_context(|| format!("failed to write {}", file.display()))?;
     read(file).inspect_err(|_| _ = std::fs::remove_file(file))

@@ -66,6 +66,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         .with_context(|| format!("failed to listen on {}", options.listen))?;
     let configured: Vec<String> = options.servers.iter().map(ToString::to_string).collect();
     tracing::info!(listen = %options.listen, servers = %configured.join(","), "balancing");
+
     let tracker = member_tracker(&configured, options.state_file)?;
     let mut known = tracker.known_servers();
     let first = known
@@ -76,6 +77,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let tls = TlsConnector::from(Arc::new(trireme_client::unverified_config()?));
     let mut backends = Backends::new(configured, listener.local_addr()?, tls);
     backends.update(&known.borrow_and_update());
+
     let servers = backends.current.subscribe();
     let _updating = AbortOnDropHandle::new(tokio::spawn(async move {
         while known.changed().await.is_ok() {
@@ -210,6 +212,7 @@ mod tests {
             relays.spawn(async move { relay(accepted, &servers, &preferred).await });
             Ok(client)
         };
+
         let mut client = connect().await?;
         // Simulate a suspended server, which accepts the connection and keeps it open but never responds.
         let _silent = stopped.accept().await?;
@@ -222,6 +225,7 @@ mod tests {
             0,
             "the connection should be closed so that the client reconnects"
         );
+
         let _client = connect().await?;
         healthy.accept().await?;
         Ok(())

@@ -72,6 +72,7 @@ fn certificate_rows(data: &Path) -> Result<Vec<Vec<String>>> {
         name.is_some_and(|name| name.ends_with(".pem") && !name.ends_with("-key.pem"))
     });
     files.sort();
+
     let row = |file: &PathBuf| -> Result<Vec<String>> {
         let pem = std::fs::read_to_string(file)?;
         let validity = Validity::of(&pem)?;
@@ -95,6 +96,7 @@ fn certificate_rows(data: &Path) -> Result<Vec<Vec<String>>> {
             (remaining.as_secs() / DAY.as_secs()).to_string(),
         ])
     };
+
     let rows = files
         .iter()
         .map(|file| row(file).with_context(|| file.display().to_string()));

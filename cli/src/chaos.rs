@@ -110,6 +110,7 @@ async fn stop(client: &Client, namespace: Option<String>) -> Result<()> {
             }
         }
     }
+
     println!("Disabled {disabled} namespace(s) and paused {paused} experiment(s)");
     ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())

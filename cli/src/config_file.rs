@@ -63,6 +63,7 @@ impl Settings {
         if path != DEFAULT_PATH || path.exists() {
             files.insert(0, path.to_owned());
         }
+
         let mut settings = Settings::default();
         for file in files {
             settings
@@ -163,6 +164,7 @@ pub fn additional_arguments(program: &Command, matches: &ArgMatches) -> Result<V
             inner,
         );
     }
+
     let Ok(Some(path)) = given.try_get_one::<PathBuf>("config") else {
         return Ok(Vec::new());
     };
@@ -195,6 +197,7 @@ pub fn additional_arguments(program: &Command, matches: &ArgMatches) -> Result<V
             return Ok(Vec::new());
         }
     };
+
     let excludes = |one: &Arg, other: &Arg| {
         one == other || command.get_arg_conflicts_with(one).contains(&other)
     };

@@ -86,6 +86,7 @@ impl ClusterFlags {
             refresh(file)?;
             return Connection::new(Kubeconfig::load(file)?.select(context)?);
         }
+
         if let Some(data) = &self.data {
             return connect_to_directory(data, context);
         }
@@ -100,6 +101,7 @@ impl ClusterFlags {
             );
             return Connection::new(config.select(context)?);
         }
+
         let default = environment.home.iter().map(|it| it.join(".kube/config"));
         let config = Kubeconfig::merge(&default.collect::<Vec<_>>())?;
         let local = environment.local_directory();
@@ -114,11 +116,13 @@ impl ClusterFlags {
             }
             return Connection::new(access);
         }
+
         if context.is_none()
             && let Some(access) = (environment.in_cluster)()?
         {
             return Connection::new(access);
         }
+
         match local {
             Some(data) => connect_to_directory(data, context),
             None => bail!(

@@ -65,6 +65,7 @@ pub async fn run(options: Options) -> Result<()> {
         // reachable.
         _ => {}
     }
+
     let relay = Arc::new(Relay {
         secret: format!("{:032x}", rand::random::<u128>()),
         client,
@@ -85,6 +86,7 @@ pub async fn run(options: Options) -> Result<()> {
         "Open this link in a browser. Any user of this machine who has the link gets your permissions. Press \
          Ctrl-C to stop."
     );
+
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let slot = slots.clone().acquire_owned().await?;

@@ -45,6 +45,7 @@ pub fn run(options: Options) -> Result<()> {
         }
         return Ok(());
     }
+
     let _lock = data.exists().then(|| lock(&data)).transpose()?;
     remove(&data)?;
     let files = match data.exists() {
@@ -90,6 +91,7 @@ pub fn remove(data: &Path) -> Result<()> {
         let processes = state.machines.iter().filter_map(|machine| machine.process);
         terminate_all(processes.chain(state.balancer).collect());
     }
+
     let owns_network = !is_copy && record::successor(&state, data).is_none();
     if owns_network {
         stop_machines(&state)?;
@@ -102,6 +104,7 @@ pub fn remove(data: &Path) -> Result<()> {
     if owns_network {
         network::remove(&state)?;
     }
+
     for machine in &machines {
         // A node that an earlier release created has no log directory of its own, and uses the host's `/var/log`.
         if !is_copy && machine.join("pods").is_dir() {
@@ -110,22 +113,26 @@ pub fn remove(data: &Path) -> Result<()> {
         }
         remove_tree(machine)?;
     }
+
     remove_empty_parents();
     crate::image::remove_store(&data.join("images"))?;
     let logs = state.machines.iter().filter_map(|it| it.log.file_name());
     for log in logs.chain(["balance.log".as_ref()]) {
         remove_file(&data.join("logs").join(log))?;
     }
+
     let _ = std::fs::remove_dir(data.join("logs"));
     unshare(data)?;
     for file in ["kubeconfig", "up.json"] {
         remove_file(&data.join(file))?;
     }
+
     // Remove the cluster from the host's list of clusters last. This releases the cluster's number, which a new cluster
     // can take immediately.
     if owns_network {
         record::remove(&state);
     }
+
     // Remove the data directory only if it is now empty. If it contains files that do not belong to the cluster, the
     // call fails and the error is ignored.
     let _ = std::fs::remove_dir(data);
@@ -173,6 +180,7 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
             foreign = Some(path);
         }
     }
+
     let kubeconfig = Some(data.join("kubeconfig")).filter(|it| !has_state && it.exists());
     if let Some(path) = foreign.or(kubeconfig) {
         bail!(

@@ -97,11 +97,13 @@ pub async fn run(options: Options) -> Result<()> {
         context: None,
     }
     .connect()?;
+
     // The default kubeconfig may well be that of the source.
     let address = connection.access.address();
     connection.client()?.server_status().await.with_context(|| {
         format!("the target {address} is not a Trireme cluster that you administer; set --target-kubeconfig")
     })?;
+
     let mut results = Results {
         format: options.output,
         counts: BTreeMap::new(),
@@ -122,6 +124,7 @@ pub async fn run(options: Options) -> Result<()> {
             source::cluster(&mut Api::new(source), &mut results).await?
         }
     };
+
     let imported =
         target::import(Api::new(connection), objects, options.dry_run, &mut results).await;
     imported.context("the import was interrupted; run the same command again to continue")?;

@@ -63,6 +63,7 @@ pub fn run(options: Options) -> Result<()> {
             "stopping containers and removing their network requires root: run `sudo trireme leave`"
         );
     }
+
     let data = &options.data;
     let name = match data.join(IDENTITY).exists() {
         true => node::name_in(data)?,
@@ -82,6 +83,7 @@ pub fn run(options: Options) -> Result<()> {
             (false, true) => {}
         }
     }
+
     let data = data.canonicalize()?;
     let Ok(_lock) = lock(&data) else {
         let node = name.map_or("a node".to_owned(), |name| format!("node {name}"));
@@ -100,17 +102,20 @@ pub fn run(options: Options) -> Result<()> {
              `kubectl delete node {name}` to remove it from the cluster"
         );
     }
+
     if options.delete_volumes {
         for volume in volumes(&data)? {
             remove_tree(&volume)?;
             println!("deleted volume data: {}", volume.display());
         }
     }
+
     // `remove_dir` fails if the directory is not empty, so only empty directories are removed.
     for directory in [VOLUMES, "manifests", "tls"] {
         let _ = std::fs::remove_dir(data.join(directory));
     }
     unshare(&data)?;
+
     let _ = std::fs::remove_dir(&data);
     print!("{}", describe_kept(&data)?);
     Ok(())
@@ -260,6 +265,7 @@ mod tests {
         for file in retained {
             assert!(data.join(file).exists(), "{file} is deleted");
         }
+
         let report = describe_kept(data).expect("listed");
         for text in ["pvc-1_default_db\n", "--delete-volumes", "manifests\n"] {
             assert!(report.contains(text), "{report}");

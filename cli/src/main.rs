@@ -224,6 +224,7 @@ fn run(command: Command) -> Result<()> {
         command,
         Command::Server(_) | Command::Node(_) | Command::Balance(_)
     ));
+
     // The usual soft limit is only 1,024 files. Shims and containers inherit the raised one.
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
         setrlimit(
@@ -235,6 +236,7 @@ fn run(command: Command) -> Result<()> {
     if let Err(error) = raised {
         tracing::warn!(%error, "failed to raise the limit of open files");
     }
+
     if matches!(command, Command::Up(_)) {
         // The servers and nodes that `trireme up` starts inherit its environment, so validate their path variables
         // before starting them.
@@ -243,16 +245,19 @@ fn run(command: Command) -> Result<()> {
             .get_subcommands()
             .try_for_each(local_path::check_environment)?;
     }
+
     let (mmap_threshold, trim_threshold) = match command {
         Command::Server(_) => (SERVER_MMAP_THRESHOLD_BYTES, SERVER_TRIM_THRESHOLD_BYTES),
         _ => (MMAP_THRESHOLD_BYTES, TRIM_THRESHOLD_BYTES),
     };
+
     // SAFETY: called before any other thread exists.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, ALLOCATOR_ARENAS);
         libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_threshold);
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_threshold);
     }
+
     // With a single worker, use Tokio's current-thread runtime. It needs no shared queue and runs tasks in the order in
     // which they were woken. A task that writes to a connection therefore runs after all tasks that were woken before
     // it, and can send their output in one batch.

@@ -163,12 +163,14 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     host::root()?;
     host::cgroups()?;
     host::nftables()?;
+
     let registries = options.registries()?;
     options.reserved(Reserved::default())?;
     let (address, secondary) = addresses(&options.address)?;
     if let Some(secondary) = secondary {
         check_address(secondary)?;
     }
+
     let directory = Directory::open(&options.data)?;
     let Ok(_lock) = lock(&options.data) else {
         bail!(
@@ -182,6 +184,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
             serde_json::from_str(&text).context("failed to parse node.json in the data directory")
         })
         .transpose()?;
+
     let joined = match saved {
         Some(mut joined) => {
             if options
@@ -241,6 +244,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
             join(&directory, &name, address, servers, &token, &shutdown).await?
         }
     };
+
     let shares_machine = local_server::address(joined.address).is_some()
         || joined
             .servers
@@ -261,6 +265,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     let _saving = keep_servers_saved(&directory, &joined, known_servers.subscribe());
     let renewal = Renewal::open(&directory, &configured, known_servers.subscribe())?;
     renewal.renew_if_expired(&shutdown).await?;
+
     let identity = renewal.identity();
     let trust = renewal.trust();
     tokio::spawn(renewal.run(shutdown.clone()));
@@ -272,6 +277,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
     if let Some(manifests) = options.manifests {
         config.manifests = manifests;
     }
+
     config.registries = registries;
     config.reserved = reserved;
     config.max_pods = options.max_pods;
@@ -292,12 +298,14 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         sysctl::validate_pattern(pattern)
             .map_err(|why| anyhow::anyhow!("--allowed-unsafe-sysctls: {why}"))?;
     }
+
     config.allowed_unsafe_sysctls = options.allowed_unsafe_sysctls;
     config.pod_max_pids = options.pod_max_pids;
     for threshold in &options.eviction_hard {
         let set = config.eviction.set(threshold);
         set.map_err(|why| anyhow::anyhow!("--eviction-hard: {why}"))?;
     }
+
     if let Some(root) = options.cgroup_root {
         if !root.starts_with('/') {
             bail!(
@@ -306,6 +314,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         }
         config.cgroup_root = root;
     }
+
     config.builtin_images = vec![hello::image()?];
     let executable =
         std::env::current_exe().context("failed to get the path of the current executable")?;
@@ -315,6 +324,7 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         // Start the node agent anyway, because only the service mesh needs the built-in proxy image.
         Err(error) => tracing::error!(%error, "failed to create the proxy image"),
     }
+
     config.ready = notify::ready();
     trireme_agent::run(config, shutdown)
         .await
@@ -429,6 +439,7 @@ async fn join(
         backoff = (backoff * 2).min(MAX_BACKOFF);
     };
     host::outside_cidrs(address, None, [&reply.cluster_cidr, &reply.service_cidr])?;
+
     let members = reply.servers.into_iter().map(|server| server.api_address);
     let mut saved = KnownServers::configured(servers);
     saved.add_members(&members.collect::<Vec<_>>());
@@ -445,6 +456,7 @@ async fn join(
             key_pem,
         },
     )?;
+
     let joined = Joined {
         name: name.to_owned(),
         address,

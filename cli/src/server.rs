@@ -175,6 +175,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if options.address.is_none() && !has_joined {
         bail!("--address is required: the IP address at which other machines reach this server");
     }
+
     let election_ms = options
         .election_ms
         .unwrap_or(Timing::default().election_min_ms);
@@ -184,6 +185,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             options.heartbeat_ms
         );
     }
+
     if options.pod_mtu.is_some_and(|it| (1..1280).contains(&it)) {
         bail!("--pod-mtu must be at least 1280");
     }
@@ -201,6 +203,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             host::outside_cidrs(address, None, cidrs)?;
         }
     }
+
     let endpoint = StableEndpoint {
         virtual_ip: options.virtual_ip,
         tls_sans: options.tls_san,
@@ -267,11 +270,13 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         etcd: options.etcd.into_options(),
         version: crate::version::semver(),
     };
+
     let result = trireme_daemon::run(options, notify::ready(), shutdown.clone()).await;
     stop.cancel();
     if let Some(task) = announcing {
         task.await?;
     }
+
     let Err(error) = result else {
         return Ok(());
     };

@@ -156,6 +156,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
         })
         .collect();
     measure(&mut servers, state).await;
+
     let mut status = Status {
         majority: has_quorum(&servers),
         led: servers.iter().any(|server| server.role == "leader"),
@@ -171,6 +172,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
         // Without quorum, no objects can be read.
         return Ok(status);
     }
+
     let objects = async {
         let mut forbidden = Vec::new();
         let nodes = nodes(client, state, &mut forbidden).await?;
@@ -226,6 +228,7 @@ async fn nodes(
             *pods_on.entry(node.to_owned()).or_default() += 1;
         }
     }
+
     let nodes = list(client, kinds::NODE, forbidden).await?;
     let nodes = nodes.iter().map(|node| {
         let name = meta::name(node).to_owned();
@@ -375,6 +378,7 @@ pub fn text(status: &Status) -> String {
             ]
         })
         .collect();
+
     let nodes: Vec<Vec<String>> = status
         .nodes
         .iter()
@@ -389,6 +393,7 @@ pub fn text(status: &Status) -> String {
             ]
         })
         .collect();
+
     let workloads: Vec<Vec<String>> = status
         .workloads
         .iter()
@@ -413,6 +418,7 @@ pub fn text(status: &Status) -> String {
     if status.list_error.is_some() {
         return table(&headings, &servers);
     }
+
     let omitted = match status.forbidden.join(", ") {
         resources if resources.is_empty() => resources,
         resources => {

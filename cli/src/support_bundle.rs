@@ -109,6 +109,7 @@ pub async fn run(options: Options) -> Result<()> {
         !options.file.exists(),
         "{name} already exists; choose a new file name"
     );
+
     let connection = options.cluster.connect()?;
     let client = connection.client()?;
     let status = collect_status(&client, None).await?;
@@ -126,6 +127,7 @@ pub async fn run(options: Options) -> Result<()> {
             objects(&client, kind, fields).await,
         )?;
     }
+
     let machines = Machine::all(&status);
     let parts = [
         ("process.json", "/maintenance/status"),
@@ -151,6 +153,7 @@ pub async fn run(options: Options) -> Result<()> {
             response.map(|text| serde_json::from_str(&text).unwrap_or(text)),
         )?;
     }
+
     bundle.archive.into_inner()?.finish()?;
     file.persist_noclobber(&options.file)?;
     println!(

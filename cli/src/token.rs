@@ -66,6 +66,7 @@ pub async fn run(options: Options) -> Result<()> {
         }
         return print(cluster.data.unwrap_or_else(|| SERVER_DIRECTORY.into()));
     };
+
     let connection = cluster.connect_preferring_server()?;
     let client = connection.client()?;
     match command {

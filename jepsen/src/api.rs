@@ -139,6 +139,7 @@ impl Client {
                 .map_err(|error| not_sent(&error))?,
             None => Arc::default(),
         };
+
         let mut connection = match self.connection.take() {
             Some(connection) if !connection.is_closed() => connection,
             _ => tokio::time::timeout(REQUEST_TIMEOUT, self.connect())
@@ -154,6 +155,7 @@ impl Client {
             .body(Full::new(Bytes::from(bytes)))
             .map_err(|error| not_sent(&error))?;
         request.headers_mut().extend(HeaderMap::clone(&headers));
+
         let ready = tokio::time::timeout(REQUEST_TIMEOUT, connection.ready()).await;
         ready
             .map_err(|_| not_sent(&"timed out waiting for the connection to become ready"))?

@@ -62,6 +62,7 @@ impl Machines {
                 &crate::workload::etcd::PORT.to_string(),
             ),
         ];
+
         let mut cluster = Cluster::unstarted(scratch).with_environment(&environment);
         let servers = servers.to_string();
         let nodes = nodes.to_string();

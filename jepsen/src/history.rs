@@ -190,6 +190,7 @@ pub fn operations(events: &[Event]) -> BTreeMap<String, Vec<Operation>> {
             });
             continue;
         }
+
         let Some((key, index)) = open.remove(&process) else {
             continue;
         };

@@ -229,6 +229,7 @@ fn all(options: &All) -> Result<ExitCode> {
         }
         ensure_trireme_binary()?;
     }
+
     let seed = options
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
@@ -238,6 +239,7 @@ fn all(options: &All) -> Result<ExitCode> {
     );
     std::fs::create_dir_all(&options.output)
         .with_context(|| format!("failed to create {}", options.output.display()))?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -252,6 +254,7 @@ fn all(options: &All) -> Result<ExitCode> {
             }
         }
     });
+
     let mut report = Report {
         output: &options.output,
         rounds: Vec::new(),
@@ -281,6 +284,7 @@ fn all(options: &All) -> Result<ExitCode> {
             &mut report,
         )?,
     }
+
     let count = |is: fn(&Verdict) -> bool| report.verdicts.iter().filter(|one| is(one)).count();
     println!(
         "{} rounds: {} valid, {} unknown, {} invalid; {}",
@@ -326,6 +330,7 @@ fn run_on_local_cluster(
                 }
             }
         }
+
         // Drop the `upgrade` fault after the first pass through the faults, because the cluster already runs the
         // current release.
         faults.retain(|fault| fault.name != "upgrade");

@@ -64,6 +64,7 @@ fn chart(events: &[Event]) -> String {
         let y = HEIGHT - (decades.min(1.0) * HEIGHT as f64) as u64;
         marks[kind].insert((x(operation.began_ns) / 2 * 2, y / 2 * 2));
     }
+
     let mut svg = format!("<svg viewBox=\"0 0 {WIDTH} {}\">", HEIGHT + 16);
     let fault = |f: &str| {
         events
@@ -78,6 +79,7 @@ fn chart(events: &[Event]) -> String {
             until - from
         ));
     }
+
     for (decade, label) in (0..).zip(["10 s", "1 s", "100 ms", "10 ms", "1 ms"]) {
         let y = decade * HEIGHT / DECADES;
         svg.push_str(&format!(
@@ -85,12 +87,14 @@ fn chart(events: &[Event]) -> String {
             y + 11
         ));
     }
+
     for (points, colour) in marks.iter().zip(["#2b7a4b", "#e08a00", "#c1121f"]) {
         let path: String = points.iter().map(|(x, y)| format!("M{x} {y}h2")).collect();
         svg.push_str(&format!(
             "<path d=\"{path}\" stroke={colour} stroke-width=2 />"
         ));
     }
+
     svg.push_str(&format!(
         "<text x=0 y={0}>0 s</text><text x={WIDTH} y={0} text-anchor=end>{1:.1} s</text></svg>",
         HEIGHT + 13,
@@ -140,6 +144,7 @@ pub fn write_round(output: &Path, number: usize, round: &Round) -> Result<String
         )?;
         write(&format!("{name}.edn"), &history::to_edn(&result.events))?;
     }
+
     let legend = "<p>Each point is an operation, plotted by start time and latency. Green: succeeded. Orange: failed. Red: \
          unknown outcome. The shaded area is the fault window.</p>";
     let sections: String = round.tried.iter().map(section).collect();
@@ -220,6 +225,7 @@ mod tests {
         process.ok("write", "x", json!(1));
         process.invoke("write", "x", json!(2));
         process.info("write", "x", json!(2), "no answer".into());
+
         let result = WorkloadResult {
             workload: "register",
             verdict: Verdict::Invalid("1 < 2 & so on".into()),
@@ -234,6 +240,7 @@ mod tests {
         let name = write_round(folder.path(), 7, &round).unwrap();
         assert_eq!(name, "007-kill-leader");
         write_index(folder.path(), &[(name.clone(), rows(&name, &round))]).unwrap();
+
         let read = |file: &str| std::fs::read_to_string(folder.path().join(file)).unwrap();
         let page = read("007-kill-leader/index.html");
         assert!(page.contains("1 &lt; 2 &amp; so on"));

@@ -208,6 +208,7 @@ pub fn with_fault(
         );
         workloads.retain(|it| !needs_etcd(it));
     }
+
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut was_injected = true;
     let mut checks = Vec::new();
@@ -249,6 +250,7 @@ pub fn with_fault(
     if !was_injected {
         return Ok(None);
     }
+
     if skips_etcd && fault.name == "upgrade" {
         // Otherwise the next rounds would skip the etcd workloads too.
         let finalized = eventually("the upgrade is finalized", FINALIZE_TIMEOUT, || {
@@ -265,11 +267,13 @@ pub fn with_fault(
             ));
         }
     }
+
     let register_result = tried.iter().find(|tried| tried.workload == "register");
     if let Some(register_result) = register_result.filter(|_| fault.is_survived) {
         let verdict = check_availability(&register_result.events);
         tried.push(without_history("available", verdict));
     }
+
     tried.extend(checks);
     Ok(Some(Round {
         fault: fault.name,
@@ -328,6 +332,7 @@ fn check_availability(events: &[Event]) -> Verdict {
     let (Some(begin), Some(heal)) = (fault("begin"), fault("heal")) else {
         return Verdict::Unknown("the history has no fault events".into());
     };
+
     let successful_writes = events.iter().filter(|event| {
         let during = (begin..heal).contains(&event.time_ns);
         during && event.kind == Type::Ok && event.f == "write"
@@ -338,6 +343,7 @@ fn check_availability(events: &[Event]) -> Verdict {
         longest = longest.max(time - last);
         last = time;
     }
+
     let longest = Duration::from_nanos(longest);
     let text = format!(
         "longest gap between successful writes: {:.2} s",

@@ -34,12 +34,14 @@ fn main() -> Outcome<()> {
         println!("cargo:rerun-if-changed={file}");
         types += &std::fs::read_to_string(file)?;
     }
+
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let mut sources = Sources::default();
     sources.read(
         &package_dir(&out)?.join("src").join(KUBERNETES_VERSION),
         "crate",
     )?;
+
     let roots = types.lines().filter(|line| !line.starts_with(' '));
     let mut pending: Vec<&str> = roots.filter_map(|line| line.split(' ').next()).collect();
     pending.push(PATCH);
@@ -52,6 +54,7 @@ fn main() -> Outcome<()> {
             found.insert(name, schema.map_err(|error| format!("{name}: {error}"))?);
         }
     }
+
     let members: Vec<String> = found
         .iter()
         .map(|(name, schema)| format!("\"{name}\":{schema}"))
@@ -242,6 +245,7 @@ impl<'a> Schema<'a, '_> {
             .ok_or_else(|| format!("no schema was found for type {kind}"))?;
         self.pending.push(name);
         self.rest = rest;
+
         let mut description = String::new();
         if block {
             let (_, rest) = rest
@@ -253,6 +257,7 @@ impl<'a> Schema<'a, '_> {
         } else if bracketed {
             self.expect_token(")")?;
         }
+
         Ok(format!(
             "{{\"$ref\":\"#/definitions/{name}\"{description}}}"
         ))

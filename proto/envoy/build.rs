@@ -71,6 +71,7 @@ impl<'a> Table<'a> {
                 (None, None) => return Err(format!("invalid line: {line}").into()),
             }
         }
+
         let names_of_kind = |kind| {
             let of_kind = definitions
                 .iter()
@@ -108,6 +109,7 @@ impl<'a> Table<'a> {
                 (_, Some(parent)) => parent.nested_type.push(self.message(definition)?),
             }
         }
+
         let names: Vec<String> = files
             .keys()
             .map(|package| format!("{package}.proto"))
@@ -143,12 +145,14 @@ impl<'a> Table<'a> {
                 field.type_name = Some(format!("{parent}.{}", entry.name()));
                 message.nested_type.push(entry);
             }
+
             if modifiers.contains(&"deprecated") {
                 field.options = Some(FieldOptions {
                     deprecated: Some(true),
                     ..Default::default()
                 });
             }
+
             if let ["of", oneof, ..] = modifiers {
                 field.oneof_index = Some(oneof_index(&mut message, oneof)?);
             } else if field.label() == Label::Optional && self.is_opaque(definition.package, kind) {

@@ -102,6 +102,7 @@ pub async fn run(client: Client) -> Exit {
             let name = format!("c{epoch}-{number}");
             (format!("{CONFIG_MAP_PREFIX}{name}"), name)
         };
+
         let known = observed.get(&key).copied();
         let action = match known {
             Some(known) if random.random_bool(0.7) => {
@@ -114,6 +115,7 @@ pub async fn run(client: Client) -> Exit {
             }
             _ => Action::Read,
         };
+
         let revision = known.flatten().map_or(0, |(_, revision)| revision);
         client.record.invoke(client.id, &key, action);
         let response = if raw {
@@ -127,6 +129,7 @@ pub async fn run(client: Client) -> Exit {
         if response.disk_full {
             client.record.lock().disk_full += 1;
         }
+
         match response.observed {
             Some(found) => observed.insert(key, found),
             None => observed.remove(&key),
@@ -239,6 +242,7 @@ async fn config_map_operation(
         }
         _ => request("GET", &path, None),
     };
+
     let (code, body) = match connection.send(server, request, REQUEST_TIMEOUT).await {
         Ok(response) => response,
         Err(failure) => return OperationResponse::failed(failure),

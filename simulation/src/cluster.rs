@@ -95,6 +95,7 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         .iter()
         .filter(|it| job.bug.as_deref() == Some(it.1))
         .for_each(|it| planted::plant(it.0));
+
     // Dropping the hosts would only cost time.
     let sim = Box::leak(Box::new(Sim::new(NetworkConfig {
         seed,
@@ -130,6 +131,7 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
             server::run(world.clone(), number)
         });
     }
+
     for name in world.nodes() {
         let world = world.clone();
         let name = name.to_owned();
@@ -137,12 +139,14 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
             node::run(world.clone(), name.clone())
         });
     }
+
     let (sender, mut finished) = tokio::sync::oneshot::channel();
     let driven = world.clone();
     sim.client(DRIVER_HOST, async move {
         let _ = sender.send(driven.drive(workload, &faults).await);
         Ok(())
     });
+
     let mut applied = BTreeMap::new();
     let mut clients = None;
     let mut samples = mesh_invariants::Samples::default();
@@ -165,6 +169,7 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
             }
         }
     }
+
     let mut timeline = std::mem::take(&mut world.recorder.borrow_mut().timeline);
     world.outages.take();
     world.apply_outages(sim, &mut applied);
@@ -175,6 +180,7 @@ pub fn run(job: Job, seed: u64, faults: Vec<PlannedFault>) -> Result<Timeline> {
         }
         None => verdict::check_consensus(&world.record),
     }
+
     let (recorded, mut hash) = (world.record.lock(), twox_hash::XxHash64::default());
     hash.write(recorded.trace.as_bytes());
     (timeline.violations, timeline.trace_hash) = (
@@ -252,6 +258,7 @@ impl World {
             created: RefCell::default(),
         };
         let client = &driver.client;
+
         // The mesh CA is the last thing that a new leader creates.
         while client
             .get(
@@ -264,16 +271,19 @@ impl World {
         {
             sleep(POLL_INTERVAL).await;
         }
+
         if let Some((workload, mirror)) = workload.as_ref().zip(self.mirror.as_ref()) {
             return workload::run(self, mirror, workload, &driver, faults)
                 .await
                 .context(workload.name);
         }
+
         let mut mesh_config = client
             .get(kinds::CONFIG_MAP, "istio-system", mesh_config::CONFIG_MAP)
             .await?;
         sidecar::disable_access_logs(&mut mesh_config)?;
         client.update(kinds::CONFIG_MAP, &mesh_config).await?;
+
         let _pods = driver.watch_pods(None);
         let taints = json!([{"key": driver::LOAD_LABEL, "effect": "NoSchedule"}]);
         let load_node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": LOAD_NODE}, "spec": {"taints": taints}});
@@ -288,6 +298,7 @@ impl World {
                 // Let the nodes become ready, and the namespaces get their ServiceAccounts.
                 sleep(Duration::from_secs(1)).await;
             }
+
             if kind == *kinds::NAMESPACE {
                 meta::set_annotation(
                     &mut object,
@@ -295,6 +306,7 @@ impl World {
                     trireme_chaos::ENABLED,
                 );
             }
+
             sidecar::disable_access_logs(&mut object).with_context(|| source.location.clone())?;
             let written = match client
                 .create(&kind, meta::namespace(&object), &object)
@@ -316,6 +328,7 @@ impl World {
             };
             written.with_context(|| source.location.clone())?;
         }
+
         driver.start_load(Some(LOAD_NODE)).await?;
         // A pod without a probe is ready before its application is.
         sleep(driver.slowest_startup()).await;

@@ -598,6 +598,7 @@ impl Engine for SimulatedEngine {
                 "cannot install a checkpoint of another storage engine",
             )));
         };
+
         let disk = self.disk.clone();
         disk.inner().installing += 1;
         tokio::spawn(async move {

@@ -208,6 +208,7 @@ impl Faults {
             let action = entry.remove();
             self.run_scheduled(now_ms, action, sim);
         }
+
         for (machine, id) in self.machines.take_wipes() {
             let host = name(machine);
             self.record.note(
@@ -221,6 +222,7 @@ impl Faults {
             self.machines.install(machine, id, disk);
             sim.bounce(host.as_str());
         }
+
         for (machine, release) in self.machines.take_release_changes() {
             let before = self.machines.release(machine);
             self.record.note(
@@ -234,6 +236,7 @@ impl Faults {
             self.machines.set_release(machine, release);
             self.crash(now_ms, "exchange", machine, UPGRADE_DOWNTIME_MS, sim);
         }
+
         for server in self.machines.exited() {
             sim.crash(name(server));
             self.machines.stopped(server);

@@ -82,6 +82,7 @@ impl Lister<'_> {
             self.name,
             format_args!("lists with limit {}", listing.limit),
         );
+
         let mut token: Option<String> = None;
         let mut expired = false;
         let mut failures = 0;
@@ -135,6 +136,7 @@ impl Lister<'_> {
                 }
             }
         };
+
         let of_one_revision = complete && listing.pages.iter().all(|page| !page.after_expiry);
         let found = of_one_revision.then(|| {
             let items = listing.pages.iter().flat_map(|page| page.items.clone());

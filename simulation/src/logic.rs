@@ -246,6 +246,7 @@ fn run_checks(seed: u64, random: &mut ChaCha8Rng, results: &mut Results) {
     for _ in 0..STORES {
         store(random, results);
     }
+
     let rollout = Rollout::choose(random);
     results.log(&format!("{rollout:?}"));
     let baseline_writes = rollout.run(None, results);
@@ -261,6 +262,7 @@ fn run_checks(seed: u64, random: &mut ChaCha8Rng, results: &mut Results) {
     for _ in 0..4 {
         scheduling(random, results);
     }
+
     ingress::check_ingress_status(random, results);
     let first = seed as usize % SEED_CYCLE * WORKLOADS_PER_SEED;
     let selected = WORKLOADS
@@ -351,6 +353,7 @@ fn store(random: &mut ChaCha8Rng, results: &mut Results) {
         batched.write(mutations);
         results.commands += batch;
     }
+
     let compared = naive
         .compare(&view, b"a", b"z")
         .map_err(|error| error.to_string());
@@ -409,11 +412,13 @@ impl Rollout {
         for node in ["n1", "n2", "n3"] {
             world.add_node(node, "64", "64Gi");
         }
+
         for (app, bounds) in &self.apps {
             let strategy = json!({"type": "RollingUpdate", "rollingUpdate":
                 {"maxSurge": bounds.surge, "maxUnavailable": bounds.unavailable}});
             world.add_deployment(app, bounds.replicas as i32, strategy);
         }
+
         world.settle();
         world.crash_after = crash_after;
         let before = world.writes;
@@ -441,12 +446,14 @@ impl Rollout {
                 check(&world, &mut invariants);
             }
         }
+
         world.settle_with(|world| check(world, &mut invariants));
         let writes = world.writes - before;
         let at = crash_after.map_or("no crash".to_owned(), |at| {
             format!("a crash after write {at}")
         });
         results.check(&format!("a rollout with {at}"), invariants);
+
         let expected: i64 = self.apps.iter().map(|(_, bounds)| bounds.replicas).sum();
         let last = format!("web:v{}", self.versions);
         let new = world
@@ -479,6 +486,7 @@ fn scheduling(random: &mut ChaCha8Rng, results: &mut Results) {
         let cores: u32 = random.random_range(1..=3);
         world.add_node(&format!("n{number}"), &cores.to_string(), "4Gi");
     }
+
     let mut invariants = Ok(());
     let check = |world: &World, invariants: &mut Result<(), String>| {
         if invariants.is_ok() {
@@ -508,6 +516,7 @@ fn scheduling(random: &mut ChaCha8Rng, results: &mut Results) {
             world.crash();
         }
     }
+
     world.settle_with(|world| check(world, &mut invariants));
     results.check("scheduling", invariants);
     world.assert_fixpoint();

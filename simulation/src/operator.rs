@@ -180,6 +180,7 @@ impl OperatorState {
             }
             return false;
         }
+
         // Remove any member whose ID belongs to no installed server. An earlier membership change with an unknown
         // outcome can leave such a member behind.
         let known = |id: &u64| installed.values().any(|installed| installed == id);
@@ -188,6 +189,7 @@ impl OperatorState {
             self.change(&format!("remove/{orphan}")).await;
             return false;
         }
+
         for (machine, id) in &installed {
             if members.learners.contains(id) {
                 self.change(&format!("promote/{id}")).await;
@@ -198,6 +200,7 @@ impl OperatorState {
                 return false;
             }
         }
+
         let now_ms = determinism::elapsed_ns() / 1_000_000;
         if stopped || now_ms < self.next_ms {
             return true;
@@ -207,6 +210,7 @@ impl OperatorState {
         if first {
             return true;
         }
+
         let machine = self.random.random_range(1..=self.operator.machines.count());
         let transfer = self.random.random_bool(0.4);
         if transfer {

@@ -174,6 +174,7 @@ impl Plan {
                 ..Timing::simulated()
             },
         };
+
         let limit = |value: &mut u64, limit: Option<u64>| {
             *value = limit.map_or(*value, |limit| limit.min(*value))
         };

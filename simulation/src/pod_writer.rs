@@ -53,6 +53,7 @@ pub async fn run(writer: PodWriter) -> Exit {
                 apply
             }
         };
+
         let response = connection.send(server, request, REQUEST_TIMEOUT).await;
         if !response.is_ok_and(|(code, _)| code < 500) {
             server = 1 + server % writer.servers;

@@ -313,6 +313,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
         addresses.push(address);
         upstreams.push(upstream);
     }
+
     let proxies: Vec<_> = (1..=plan.proxies())
         .map(|proxy| sim.lookup(proxy::name_of(proxy)))
         .collect();
@@ -326,6 +327,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
         &Accounts::default(),
         record,
     )?;
+
     let running = Running::default();
     let numbers = Arc::new(AtomicU64::new(1));
     let phase = watch::Sender::new(Phase::Wait);
@@ -342,6 +344,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
             .map(|server| format!("{}:{API_PORT}", name(server)))
             .collect();
         servers.shuffle(random);
+
         let proxy = Proxy {
             id,
             seed: random.random(),
@@ -365,6 +368,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
             phase: phase.subscribe(),
         }));
     }
+
     let observers: Vec<Observer> = [Protocol::Delta, Protocol::StateOfTheWorld]
         .map(|protocol| Observer {
             protocol,
@@ -374,6 +378,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
         })
         .into();
     sim.client(CLIENTS, run_clients(clients, observers.clone()));
+
     let faults = Faults::new(
         ChaCha8Rng::seed_from_u64(random.random()),
         upstreams,
@@ -426,6 +431,7 @@ fn control_plane(
             server::run(server.clone(), accounts.clone())
         });
     }
+
     let writer = Writer {
         seed: random.random(),
         writes: writes.clone(),
@@ -443,16 +449,19 @@ fn verdict(world: World<'_>, plan: &Plan, outage: ControlPlaneOutage) -> Outcome
     for leak in world.sampler.leaked_counts() {
         record.violation(leak);
     }
+
     let traffic = std::mem::take(&mut record.lock().traffic);
     let versions = std::mem::take(&mut record.lock().versions);
     for violation in traffic::check(&traffic, &plan.bounds()) {
         record.violation(violation);
     }
+
     if let Some(violation) =
         configuration::check_route_versions(&versions, &traffic.requests, &traffic.arrivals)
     {
         record.violation(violation);
     }
+
     for violation in configuration::check_outage(outage, plan.proxies(), &traffic.requests) {
         record.violation(violation);
     }
@@ -463,6 +472,7 @@ fn verdict(world: World<'_>, plan: &Plan, outage: ControlPlaneOutage) -> Outcome
         .sum();
     drop(instances);
     verdict::check_consensus(&record.servers());
+
     let recorded = std::mem::take(&mut *record.lock());
     let servers = std::mem::take(&mut *recorded.servers.lock());
     Outcome {

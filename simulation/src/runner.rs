@@ -265,6 +265,7 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
     if options.trace {
         std::io::stdout().lock().write_all(trace.as_bytes())?;
     }
+
     let mut report = Report::default();
     let hash = Sha256::digest(trace.as_bytes());
     report.trace_hash = hash
@@ -282,6 +283,7 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
             .violations
             .push(format!("the simulation crashed: {error}")),
     }
+
     if let Some(second) = second {
         let (other, _) = second
             .join()
@@ -341,6 +343,7 @@ fn seeds_in<'scope>(
             running.push_back((number, scope.spawn(run)));
             end += 1;
         }
+
         let Some((number, run)) = running.pop_front() else {
             break;
         };
@@ -362,6 +365,7 @@ fn seeds_in<'scope>(
         if !report.violations.is_empty() {
             failed.push(number);
         }
+
         total.simulated_ms += report.simulated_ms;
         for (name, count) in report.counts {
             match total.counts.iter_mut().find(|(known, _)| *known == name) {
@@ -370,6 +374,7 @@ fn seeds_in<'scope>(
             }
         }
     }
+
     let wall_s = started.elapsed().as_secs_f64();
     let speed = options
         .kind

@@ -52,11 +52,13 @@ impl Shrinker {
                 reduction: reduction.clone(),
             },
         };
+
         let report = runner::seed(self.seed, &options)?;
         let violated: BTreeSet<String> = report.violations.iter().map(|it| property(it)).collect();
         if self.properties.is_empty() {
             self.properties.clone_from(&violated);
         }
+
         let fails = !violated.is_disjoint(&self.properties);
         println!("{description}: {}", if fails { "fails" } else { "passes" });
         if fails {
@@ -124,6 +126,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
     if !shrinker.attempt(&format!("seed {seed}"), reduction)? || shrinker.properties.is_empty() {
         bail!("seed {seed} passes, so there is nothing to shrink");
     }
+
     for step in 1..TIME_STEPS {
         let fault_ms = plan.fault_ms * step / TIME_STEPS;
         let shorter = shrinker.with(|it| it.fault_ms = Some(fault_ms));
@@ -131,6 +134,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
             break;
         }
     }
+
     if plan.change_ms > 0 {
         let steady = shrinker.with(|it| it.steady = true);
         shrinker.attempt("no membership changes", steady)?;
@@ -139,6 +143,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
         let one_release = shrinker.with(|it| it.one_release = true);
         shrinker.attempt("one release", one_release)?;
     }
+
     shrinker.fewer_faults()?;
     for clients in 1..plan.clients {
         let fewer = shrinker.with(|it| it.clients = Some(clients));
@@ -146,6 +151,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
             break;
         }
     }
+
     let no_watchers = shrinker.with(|it| it.watchers = Some(0));
     shrinker.attempt("no watchers", no_watchers)?;
     // With fewer clients, fewer faults may be enough to reproduce the failure, so try to remove faults again.
@@ -154,6 +160,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
     for line in &shrinker.fault_lines {
         println!("{line}");
     }
+
     let planted = planted.map(|planted| format!(" --planted {}", planted.name()));
     let planted = planted.unwrap_or_default();
     let arguments = shrinker.best.arguments().join(" ");

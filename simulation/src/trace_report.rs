@@ -29,6 +29,7 @@ pub fn convert(command: &str, seed: u64, result: runner::Report) -> Report {
             text.into(),
         );
     }
+
     Report {
         title: format!("simulation {command}"),
         passed: timeline.violations.is_empty(),

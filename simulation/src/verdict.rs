@@ -76,6 +76,7 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
                 value,
             });
         }
+
         after = after.max(page.through);
         if page.through >= page.newest {
             return Ok((writes, after));
@@ -129,6 +130,7 @@ pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
             state.insert(key, value);
         }
     }
+
     Ok(Stored {
         state,
         writes,

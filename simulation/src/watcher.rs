@@ -71,6 +71,7 @@ pub async fn run(client: WatchClient) -> Exit {
         record: &client.record,
         last_revision: &client.last_revision,
     };
+
     let mut view: Option<View> = None;
     // The result of the most recent list request. The next watch stream continues from this state.
     let mut listed = None;
@@ -80,6 +81,7 @@ pub async fn run(client: WatchClient) -> Exit {
         {
             break;
         }
+
         let mut connection = Connection::default();
         let reached = match &mut view {
             None => {
@@ -109,12 +111,14 @@ pub async fn run(client: WatchClient) -> Exit {
         if !reached || random.random_bool(0.3) {
             server = 1 + server % client.servers;
         }
+
         tokio::time::sleep(RETRY_INTERVAL).await;
         if random.random_bool(0.2) {
             let downtime = client.history.mul_f64(random.random_range(0.0..2.5));
             client.stay_disconnected(downtime).await;
         }
     }
+
     client.record.note(&watcher_name, "ends");
     watcher.view = view;
     client.record.lock().watchers.push(watcher);
@@ -158,6 +162,7 @@ async fn session(
         &watcher_name,
         format_args!("watches server-{server} after {after}"),
     );
+
     let Collection {
         path, watch_query, ..
     } = client.collection;
@@ -174,6 +179,7 @@ async fn session(
         }
         Err(_) => return session,
     };
+
     let mut body = response.into_body();
     let mut text = Vec::new();
     let mut newest = after;

@@ -93,6 +93,7 @@ impl World<'_> {
         for (_, disk) in machines.disks() {
             disk.fill(u64::MAX, free_bytes);
         }
+
         self.run_until(FULL_SETTLE_MS, false, || false);
         let counts = |record: &Record| {
             let recorded = record.lock();
@@ -101,6 +102,7 @@ impl World<'_> {
         let record = self.record.clone();
         let (writes, reads, rejections) = counts(&record);
         self.run_until(FULL_OBSERVE_MS, false, || false);
+
         let (writes_after, reads_after, rejections_after) = counts(&record);
         if writes_after > writes {
             record.violation(format_args!(
@@ -108,12 +110,14 @@ impl World<'_> {
                 writes_after - writes
             ));
         }
+
         if reads_after == reads {
             record.violation("no read succeeded while the disks were full");
         }
         if rejections_after == rejections {
             record.violation("no write was rejected with a disk-full error");
         }
+
         self.record.note("fault", "free space on all disks");
         for (_, disk) in machines.disks() {
             disk.heal();
@@ -151,6 +155,7 @@ impl World<'_> {
                 "the cluster had no leader with caught-up followers within {HEAL_MS} ms"
             ));
         }
+
         let Some(leader) = machines.leader() else {
             return 0;
         };
@@ -160,6 +165,7 @@ impl World<'_> {
         let killed_ms = self.now_ms();
         let World { sim, faults, .. } = self;
         faults.crash(killed_ms, "kill the leader", leader, limit_ms, sim);
+
         let record = self.record.clone();
         let elected = || machines.leader().is_some_and(|now| now != leader);
         let is_elected = self.run_until(limit_ms, false, elected);
@@ -173,6 +179,7 @@ impl World<'_> {
                 "no write was acknowledged within {limit_ms} ms of the leader's crash"
             ));
         }
+
         let took_ms = self.now_ms() - killed_ms;
         let World { sim, faults, .. } = self;
         faults.heal(sim);
@@ -237,6 +244,7 @@ fn converged(machines: &Machines) -> bool {
     {
         return false;
     }
+
     let digests: Vec<_> = replicas
         .iter()
         .map(|(_, replica)| replica.digest())

@@ -37,6 +37,7 @@ pub fn run(
         is_plain && user != "ca" && !user.ends_with("-key"),
         "invalid user {user:?}: use letters, digits and -_.@:, but neither \"ca\" nor the suffix \"-key\""
     );
+
     let first = State::load(data)?.and_then(|it| it.machines.into_iter().next());
     let tls = first.as_ref().map_or(data, |it| &it.data).join("tls");
     let read = |name| {
@@ -54,6 +55,7 @@ pub fn run(
         "{} holds a CA; choose another --directory",
         directory.display()
     );
+
     let issued = ca.issue(&Subject {
         common_name: format!("{ETCD_USER_PREFIX}{user}"),
         ..Subject::default()

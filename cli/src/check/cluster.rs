@@ -30,6 +30,7 @@ pub(super) async fn check(
             )),
         );
     }
+
     let mut clocks = stream::iter(Machine::all(&status))
         .map(async |it| (clock(connection, &it).await, it))
         .buffered(CONCURRENCY);
@@ -39,6 +40,7 @@ pub(super) async fn check(
     if !status.led {
         return Ok(());
     }
+
     for node in client.list(kinds::NODE, &Default::default()).await?.items {
         for condition in node["status"]["conditions"]
             .as_array()
@@ -60,6 +62,7 @@ pub(super) async fn check(
             }
         }
     }
+
     let nodes = status
         .nodes
         .into_iter()

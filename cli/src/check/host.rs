@@ -72,6 +72,7 @@ pub(super) async fn check(flags: &HostFlags, data: Option<&Path>, report: &mut R
             crate::node::check_address(*address).map(|()| address.to_string()),
         );
     }
+
     for server in &flags.join {
         let connected =
             tokio::time::timeout(NETWORK_TIMEOUT, tokio::net::TcpStream::connect(server))
@@ -251,6 +252,7 @@ fn disk(data: &Path) -> Result<String> {
         file.write_all(&[1; 4096]).and_then(|()| file.sync_data())?;
         samples.push(before.elapsed());
     }
+
     samples.sort();
     let latency = samples[(samples.len() - 1) * 99 / 100];
     let found = format!(

@@ -34,6 +34,7 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
             snapshot.view.update(kind, Change::Upsert(object))?;
         }
     }
+
     if snapshot
         .unreadable
         .iter()

@@ -49,6 +49,7 @@ fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
                 continue;
             }
         };
+
         // Expand lists, as written by `kubectl get -o yaml`.
         let items = object["items"].as_array().cloned();
         let found = match items {
@@ -69,6 +70,7 @@ fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
             }
         }
     }
+
     if !errors.is_empty() {
         bail!("{}", errors.join("\n"));
     }
@@ -90,6 +92,7 @@ impl Manifests {
         if version.is_empty() || kind.is_empty() {
             return Err(vec!["apiVersion and kind are required".to_owned()]);
         }
+
         let kinds = Kinds::built_in();
         let found = kinds.find_kind(version, kind);
         let known = found
@@ -103,6 +106,7 @@ impl Manifests {
         if kind.is_namespaced() && meta::namespace(&object).is_empty() {
             meta::set_namespace(&mut object, namespace);
         }
+
         if meta::name(&object).is_empty() && !meta::generate_name(&object).is_empty() {
             let name = format!("{}what-if", meta::generate_name(&object));
             meta::set_name(&mut object, &name);
@@ -110,6 +114,7 @@ impl Manifests {
         let mut stored = object.clone();
         defaults::apply(kind, &mut stored);
         strategy::prepare_create(kind, &mut stored, "what-if", now());
+
         let errors = validate::create(kind, &stored);
         if !errors.is_empty() {
             return Err(errors.iter().map(ToString::to_string).collect());

@@ -46,6 +46,7 @@ pub async fn run(connection: &Connection, options: Route) -> Result<()> {
             value: value.trim().to_owned(),
         });
     }
+
     let request = ExplainRouteRequest {
         from_kind: kind.to_owned(),
         from_namespace: connection.namespace(options.namespace.as_deref()),

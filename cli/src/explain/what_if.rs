@@ -27,6 +27,7 @@ pub async fn run(
         kinds::JOB,
         kinds::CONTROLLER_REVISION,
     ]);
+
     let mut snapshot = cluster::read(client, &required_kinds, namespace).await?;
     let mut classes = manifests.priority_classes;
     match client
@@ -40,6 +41,7 @@ pub async fn run(
         }
         list => classes.extend(list?.items),
     }
+
     for (kind, object) in &manifests.objects {
         let class = priority_class_name(object);
         let is_known = classes.iter().any(|it| meta::name(it) == class);
@@ -49,6 +51,7 @@ pub async fn run(
             bail!("{kind} {name}: priorityClassName: PriorityClass {class} not found");
         }
     }
+
     let view = snapshot.view.clone();
     let admit = |pod: &mut Value| prioritize(pod, &classes);
     let outcomes = scheduler::simulate(view, manifests.objects, &admit)?;
@@ -118,6 +121,7 @@ fn text(outcome: &Outcome) -> String {
     if placements.is_empty() {
         placements.push("no pods".to_owned());
     }
+
     let mut text = format!(
         "{} {}: {}\n",
         outcome.kind,
@@ -132,6 +136,7 @@ fn text(outcome: &Outcome) -> String {
             pod.pod
         ));
     }
+
     if let Some(obstacle) = &outcome.obstacle {
         let message = obstacle
             .message

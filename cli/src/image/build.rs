@@ -113,6 +113,7 @@ pub async fn run(
         allow_host_network: options.allow.contains(&Entitlement::HostNetwork),
         allow_privileged: options.allow.contains(&Entitlement::Privileged),
     };
+
     let sandbox = BuildSandbox::new(
         &stores.directory,
         build_options.arguments.get("BUILDKIT_SANDBOX_HOSTNAME"),
@@ -130,6 +131,7 @@ pub async fn run(
         },
     };
     drop(building);
+
     let closed = sandbox.close().await;
     if shutdown.is_cancelled() && built.is_err() {
         closed?;
@@ -137,6 +139,7 @@ pub async fn run(
             "the build was interrupted and its processes were stopped; the next build resumes from the cache"
         );
     }
+
     let image = built?;
     closed?;
     stores.share(&image).await?;
@@ -148,6 +151,7 @@ pub async fn run(
             stores.availability()
         );
     }
+
     let is_latest = |name: &&String| name.ends_with(":latest");
     if !stores.nodes.is_empty()
         && let Some(name) = image.references.iter().find(is_latest)

@@ -95,6 +95,7 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     network.forwarding_was_on = Some(topology::share_uplink(&network.table(), cidr(gateway)?)?);
     network.write(directory)?;
     firewall::admit_as(&network.comment(), cidr(gateway)?.subnet(), gateway)?;
+
     let host_resolv_conf = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
     let (resolv_conf, resolver) = match without_loopback_nameservers(&host_resolv_conf) {
         Some(text) => (text, None),

@@ -177,6 +177,7 @@ impl BuildSandbox {
             };
             anyhow::anyhow!("{error}{advice}")
         })?;
+
         let mut tail = Tail::default();
         let mut polls = tokio::time::interval(LOG_POLL_INTERVAL);
         let exit = loop {
@@ -193,6 +194,7 @@ impl BuildSandbox {
         if let Some(error) = exit.error {
             bail!("{error}");
         }
+
         let mount_points = spec.mounts.iter().map(|mount| &mount.destination);
         let mount_points = mount_points.filter_map(|path| path.strip_prefix("/").ok());
         Ok(RunResult {
@@ -257,6 +259,7 @@ impl SandboxResources {
             file("resolv.conf"),
             mount("/dev/shm", self.sandbox.shm.clone()),
         ];
+
         let mounts = standard.into_iter().chain(request.mounts);
         let network = match request.network {
             RunNetwork::Default => Some(&*self.network.namespace),
@@ -266,6 +269,7 @@ impl SandboxResources {
         let mut env = request.env;
         env.retain(|(name, _)| !edits.environment.contains_key(name));
         env.extend(edits.environment);
+
         let mut set = |name: &str, value: &str| {
             if !env.iter().any(|(known, _)| known == name) {
                 env.push((name.to_owned(), value.to_owned()));

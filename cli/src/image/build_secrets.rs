@@ -29,6 +29,7 @@ pub fn secret(flag: &str) -> Result<(String, Vec<u8>)> {
             _ => bail!(SECRET_USAGE),
         }
     }
+
     let id = id.filter(|id| !id.is_empty()).context(SECRET_USAGE)?;
     let name = source.unwrap_or(id);
     let variable = std::env::var_os(name);
@@ -45,6 +46,7 @@ pub fn secret(flag: &str) -> Result<(String, Vec<u8>)> {
             })
             .with_context(|| format!("secret {id}: failed to read the file {name}"))?;
     }
+
     ensure!(
         value.len() <= MAX_SECRET_BYTES,
         "secret {id} exceeds the limit of {} KiB",

@@ -46,6 +46,7 @@ pub fn run(options: &Options, stores: &LocalStores) -> Result<()> {
     for node in &stores.nodes {
         add(&node.store, Some(&node.name))?;
     }
+
     let mut rows: Vec<Row> = rows.into_values().collect();
     rows.sort_by(|a, b| a.image.references.cmp(&b.image.references));
     if options.output == Format::Json {
@@ -53,6 +54,7 @@ pub fn run(options: &Options, stores: &LocalStores) -> Result<()> {
         println!("{:#}", json!(list));
         return Ok(());
     }
+
     let mut cells = Vec::new();
     for row in &rows {
         let mut names: Vec<&str> = row
@@ -77,6 +79,7 @@ pub fn run(options: &Options, stores: &LocalStores) -> Result<()> {
             ]);
         }
     }
+
     print!(
         "{}",
         table(&["NAME", "ID", "LAYERS", "SIZE", "NODES"], &cells)

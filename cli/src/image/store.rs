@@ -82,11 +82,13 @@ impl LocalStores {
                 None,
             )
         };
+
         let mut registries = match flags.registries.clone().or(registries) {
             Some(file) => Registries::load(&file)?,
             None => Registries::default(),
         };
         registries.disable_default_endpoint = flags.disable_default_registry_endpoint;
+
         let mut opened = Vec::new();
         for (name, data) in nodes {
             opened.push(Node {
@@ -95,6 +97,7 @@ impl LocalStores {
                 data,
             });
         }
+
         Ok(LocalStores {
             store: ImageStore::open_with_blobs(&directory, registries).await?,
             directory,

@@ -158,6 +158,7 @@ pub async fn cluster(api: &mut Api, results: &mut Results) -> Result<Vec<Value>>
                 .extend(items(&group["versions"]).map(|it| (text(&it["groupVersion"]), None))),
         }
     }
+
     let mut objects = Vec::new();
     let mut listed = BTreeSet::new();
     for (version, only) in versions {

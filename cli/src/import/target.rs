@@ -78,6 +78,7 @@ pub async fn import(
                 notes,
             });
     }
+
     let mut importer = Importer {
         api,
         is_dry_run,
@@ -153,6 +154,7 @@ impl Importer<'_> {
             }
             return Ok(None);
         };
+
         let path = format!(
             "{}/{}",
             resource.path(meta::namespace(&item.object)),
@@ -178,6 +180,7 @@ impl Importer<'_> {
                 .complete(&resource, &path, &item.object, stored, result == IMPORTED)
                 .await?;
         }
+
         if let Err((_, error)) = reply {
             let Some(note) = trireme_import::release_allocations(&mut item.object, &error) else {
                 self.results.add(REJECTED, &name, &error);
@@ -186,6 +189,7 @@ impl Importer<'_> {
             item.notes.push(note.into());
             return Ok(Some(item));
         }
+
         let spec = &item.object["spec"];
         match Stage::of(&item.object) {
             Stage::Definitions => self.custom_kinds.extend(
@@ -199,6 +203,7 @@ impl Importer<'_> {
                 .extend([meta::name(&item.object).into()]),
             _ => {}
         }
+
         self.results.add(
             result,
             &name,
@@ -263,6 +268,7 @@ impl Importer<'_> {
                 )
                 .await;
         }
+
         let mut patch = json!({});
         if is_built_in && matches!(meta::kind(object), "Namespace" | "ServiceAccount") {
             for field in ["labels", "annotations"] {
@@ -276,6 +282,7 @@ impl Importer<'_> {
                 .filter(|it| stored[it].is_null() && !object[it].is_null())
                 .for_each(|it| patch[it] = object[it].clone());
         }
+
         if patch == json!({}) {
             Ok(Ok(patch))
         } else {

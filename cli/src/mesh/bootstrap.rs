@@ -167,6 +167,7 @@ async fn node_identity(
             )
         }
     };
+
     let mut metadata = json!({
         "NAME": name,
         "NAMESPACE": namespace,
@@ -181,6 +182,7 @@ async fn node_identity(
     if options.grpc {
         metadata["GENERATOR"] = json!("grpc");
     }
+
     Ok(NodeIdentity {
         id: format!("{node_type}~{address}~{name}.{namespace}~{namespace}.svc.cluster.local"),
         workload: format!("{workload}.{namespace}"),

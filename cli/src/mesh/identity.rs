@@ -48,6 +48,7 @@ pub async fn run(options: Options) -> Result<()> {
         !name.contains('/'),
         "invalid argument {name:?}: expected pod/NAME"
     );
+
     let connection = options.cluster.connect()?;
     let client = connection.client()?;
     let namespace = &connection.namespace(options.namespace.as_deref());
@@ -64,6 +65,7 @@ pub async fn run(options: Options) -> Result<()> {
         "pod {namespace}/{name} has no proxy and therefore no mesh identity: label the namespace \
          istio-injection=enabled and restart the pod, or label the namespace istio.io/dataplane-mode=ambient"
     );
+
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
     let server = client.preferred_server();
     let query = async {
@@ -85,6 +87,7 @@ pub async fn run(options: Options) -> Result<()> {
             .cloned()
             .collect()
     };
+
     let chain = certificates("default", "cert_chain");
     let roots = certificates("ROOTCA", "ca_cert");
     let identity = chain
@@ -103,6 +106,7 @@ pub async fn run(options: Options) -> Result<()> {
         );
         return Ok(());
     }
+
     println!("identity     {identity}");
     for (label, all) in [
         ("certificate", &chain[..1]),

@@ -42,6 +42,7 @@ pub async fn run(options: Options) -> Result<()> {
         path.is_empty() || (path.starts_with('/') && !path.contains('?')),
         "invalid --path {path:?}: it must start with a slash and contain no query string"
     );
+
     let mut observer = options.scope.observer(options.target.as_ref()).await?;
     let id = rand::random::<u64>().to_string();
     let mut parameters = vec![
@@ -60,6 +61,7 @@ pub async fn run(options: Options) -> Result<()> {
             name.as_str(),
         ));
     }
+
     let mut remaining = options.count.map_or(u64::MAX, NonZeroU64::get);
     let mut proxies = None;
     loop {
@@ -74,6 +76,7 @@ pub async fn run(options: Options) -> Result<()> {
                 more => eprintln!("trireme: tapping {more} proxies"),
             }
         }
+
         for call in &tapped.calls {
             let line = match options.output {
                 Format::Text => line(&observer, call),
@@ -84,6 +87,7 @@ pub async fn run(options: Options) -> Result<()> {
                 return Ok(());
             }
         }
+
         if tapped.skipped > 0 {
             eprintln!(
                 "trireme: skipped up to {} more requests; filter with --path or --failed",
@@ -112,6 +116,7 @@ fn line(observer: &Observer, call: &Call) -> String {
             false => observer.name(party),
         }
     });
+
     let mut line = format!(
         "{} {} {from} -> {to}  {method} {authority}{path}  {outcome}  {}",
         start_time.strftime("%T%.3f"),

@@ -42,6 +42,7 @@ pub async fn run(options: Options) -> Result<()> {
         target.is_none_or(|it| it.kind != kinds::POD),
         "metrics are aggregated by workload, such as deploy/web; use `trireme mesh tap` for a single pod's requests"
     );
+
     let mut observer = options.scope.observer(target).await?;
     let is_live =
         !options.once && options.output == Format::Text && std::io::stdout().is_terminal();

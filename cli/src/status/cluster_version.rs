@@ -111,6 +111,7 @@ mod tests {
             text(vec![old(), new()]),
             "Cluster version 1; finalizing the upgrade is blocked by a"
         );
+
         let unreachable = ServerStatus {
             pid: 0,
             ..server("c", 0, 0)
@@ -119,6 +120,7 @@ mod tests {
             text(vec![new(), unreachable]),
             "Cluster version 1; finalizing the upgrade is blocked by c"
         );
+
         let leader = ServerStatus {
             role: "leader".to_owned(),
             next_level: 2,

@@ -26,11 +26,13 @@ pub async fn wait(
     {
         return Ok(None);
     }
+
     match client.get(kinds::DEPLOYMENT, NAMESPACE, NAME).await {
         Err(error) if error.is_not_found() => return Ok(None),
         _ => {}
     }
     ready::deployment(client, state, (NAMESPACE, NAME), report).await?;
+
     let mut address = None;
     poll_until(state, async || {
         let Ok(service) = client.get(kinds::SERVICE, NAMESPACE, NAME).await else {

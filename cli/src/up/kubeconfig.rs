@@ -43,6 +43,7 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     let Ok(before) = read(file) else {
         return Ok(());
     };
+
     let mut document = before.clone();
     let source = read(source)?;
     let cluster = &source["clusters"][0];
@@ -50,16 +51,19 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     let Some(fields) = entry_fields(&mut document, "cluster", &cluster["name"]) else {
         return Ok(());
     };
+
     // If the server URL differs, the entry describes another cluster, so leave it unchanged. This happens when the user
     // imports the kubeconfig of another Trireme cluster, because kubectl replaces entries that have the same name.
     if fields["server"] != url(api_port) {
         return Ok(());
     }
+
     update(fields, &cluster["cluster"], "certificate-authority-data");
     if let Some(fields) = entry_fields(&mut document, "user", &user["name"]) {
         update(fields, &user["user"], "client-certificate-data");
         update(fields, &user["user"], "client-key-data");
     }
+
     match document == before {
         true => Ok(()),
         false => write(file, &document),

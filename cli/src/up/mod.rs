@@ -85,6 +85,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             bail!("--{option} {}: no such file", path.display());
         }
     }
+
     std::fs::create_dir_all(&options.data)
         .with_context(|| format!("failed to create {}", options.data.display()))?;
     let data = options.data.canonicalize()?;
@@ -96,6 +97,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         down::remove(&data)?;
         std::fs::create_dir_all(&data)?;
     }
+
     let _lock = state::lock(&data)?;
     let existing = State::load(&data)?;
     // If `up` is interrupted, it removes the cluster only if this run created all of the cluster's state.
@@ -132,12 +134,14 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             *saved = Some(path.canonicalize()?);
         }
     }
+
     if let Some(components) = &options.disable {
         state.disabled = components.iter().map(Component::to_string).collect();
     }
     if let Some(audit) = options.audit.absolute()? {
         state.audit = Some(audit);
     }
+
     let result = tokio::select! {
         result = start(&options, &data, &mut state) => result,
         () = shutdown.cancelled() => Err(anyhow::anyhow!("interrupted")),
@@ -349,6 +353,7 @@ fn arguments(
             arguments.extend([(*option).to_owned(), path.display().to_string()]);
         }
     }
+
     if machine.name == first.name {
         arguments.push("--bootstrap".to_owned());
         return arguments;
@@ -381,6 +386,7 @@ fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     } else {
         println!("  kubectl create deployment web --image=trireme.local/hello --replicas=2");
     }
+
     // Suggest killing the leader only if there are at least three servers: a cluster of two servers loses quorum when
     // one server is killed.
     if state.servers().count() > 2 {
@@ -391,6 +397,7 @@ fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     } else {
         println!("  {program} status --data {}", data.display());
     }
+
     println!(
         "\n`{program} down --data {}` stops and removes the cluster.",
         data.display()

@@ -50,6 +50,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
             host.into(),
         )
     };
+
     let (first, second) = pod_cidrs.split_once(',').unwrap_or((pod_cidrs, ""));
     let ipv6 = first.contains(':').then(|| Ipv6 {
         gateway: ipv6_address(1),
@@ -71,6 +72,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
         authentication_config: None,
         id,
     };
+
     let rows = [
         (Role::Server, "server", SERVER_HOST, servers),
         (Role::Node, "node", NODE_HOST, nodes),
@@ -101,6 +103,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
             });
         }
     }
+
     // Save the state before creating anything, so that `down` can clean up after a killed `up`.
     state.save(data)?;
     create_bridge(&state).context("failed to create the cluster's bridge")?;

@@ -102,6 +102,7 @@ fn pod_problems(pod: &Value) -> Vec<String> {
         let message = text(&scheduled["message"]);
         return vec![line(&object, reason, message, scheduling_advice(message))];
     }
+
     let status = &pod["status"];
     if status["phase"] == "Failed" {
         let reason = text(&status["reason"]);
@@ -109,6 +110,7 @@ fn pod_problems(pod: &Value) -> Vec<String> {
         let reason = if reason.is_empty() { "Failed" } else { reason };
         return vec![line(&object, reason, message, &describe)];
     }
+
     let containers = list(&status["initContainerStatuses"])
         .iter()
         .chain(list(&status["containerStatuses"]));
@@ -320,6 +322,7 @@ mod tests {
              contains /data"
         );
         assert!(all[1].starts_with("pod default/hello-1: Unschedulable: full; "));
+
         let silent =
             node(json!([{"type": "Ready", "status": "Unknown", "message": "stopped posting"}]));
         let mut cordoned = node(json!([{"type": "Ready", "status": "True"}]));
@@ -331,6 +334,7 @@ mod tests {
                 "node node-1: cordoned; run `kubectl uncordon node-1` to make the node schedulable",
             ]
         );
+
         let many = vec![waiting; MAX_REASONS + 2];
         assert_eq!(
             reasons(&many, &[], DATA).last().map(String::as_str),

@@ -111,6 +111,7 @@ pub fn start(
         std::fs::create_dir_all(parent)
             .with_context(|| format!("failed to create {}", parent.display()))?;
     }
+
     let output = File::options()
         .create(true)
         .append(true)
@@ -127,6 +128,7 @@ pub fn start(
         .stdout(output)
         .stderr(errors)
         .current_dir("/");
+
     let hostname = machine.map(|(name, _)| name.to_owned());
     // SAFETY: the closure only makes system calls and does not allocate, so it can run between fork and exec.
     unsafe {
@@ -139,6 +141,7 @@ pub fn start(
             Ok(())
         });
     }
+
     let child = match machine {
         Some((_, path)) => trireme_network::spawn_in_netns(&mut command, path)?,
         None => command
@@ -198,6 +201,7 @@ mod tests {
                 unsafe { libc::pause() };
             }
         }
+
         // SAFETY: the child only calls `pthread_create` and raw system calls, which take no lock that another thread
         // may hold.
         let pid = unsafe {
@@ -215,11 +219,13 @@ mod tests {
             }
             pid
         };
+
         let deadline = Instant::now() + Duration::from_secs(10);
         while !stat_text(pid).is_some_and(|stat| stat.starts_with('Z')) {
             assert!(Instant::now() < deadline, "the main thread did not exit");
             std::thread::yield_now();
         }
+
         let process = ProcessId::of(pid).expect("the PID should still exist");
         assert!(process.is_alive(), "one thread is still running");
         process.terminate(Duration::ZERO);

@@ -204,6 +204,7 @@ async fn unready_reasons(client: &Client, state: &State, deployment: &Value) -> 
         label_selector: selector.join(","),
         ..ListOptions::default()
     };
+
     let node_options = ListOptions::default();
     let (Ok(pods), Ok(nodes)) = (
         client.list(kinds::POD, &pod_options).await,
@@ -217,6 +218,7 @@ async fn unready_reasons(client: &Client, state: &State, deployment: &Value) -> 
         .map(|node| node.data.display().to_string())
         .unwrap_or_default();
     let mut all = pending::reasons(&pods.items, &nodes.items, &data);
+
     // If admission rejected the pods, there are no pods to inspect. The Deployment's `ReplicaFailure` condition has the
     // reason in that case.
     if let Some(failure) = deployment["status"]["conditions"]

@@ -119,6 +119,7 @@ mod tests {
         write_in(&records, &state(2)).expect("written");
         write_in(&records, &state(1)).expect("written");
         std::fs::write(records.join("t3.json"), "{").expect("written");
+
         let found: Vec<(PathBuf, String)> = all_in(&records)
             .into_iter()
             .map(|record| (record.data, record.state.id))

@@ -45,6 +45,7 @@ pub async fn apply(client: &Client, state: &State) -> Result<()> {
             },
         },
     });
+
     let service = json!({
         "apiVersion": "v1",
         "kind": "Service",

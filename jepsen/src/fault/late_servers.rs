@@ -29,6 +29,7 @@ pub fn fail_over(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Activ
         println!("late-servers: skipped: the cluster has no nodes");
         return Ok(None);
     }
+
     let cluster = &machines.cluster;
     let targets = machines.targets()?;
     let first = &machines.servers[0];
@@ -39,6 +40,7 @@ pub fn fail_over(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Activ
         restart_with_one_server(machines, node, &targets[0].address.to_string())?;
         wait_for_renewal(&targets[0], node, STEP_TIMEOUT)?;
     }
+
     for (name, args) in later.iter().zip(args) {
         let pid = cluster.start_machine(name, &machines.program, &args)?;
         machines.members.wait_until_serving(pid)?;
@@ -46,6 +48,7 @@ pub fn fail_over(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Activ
     eventually("the new servers are voters", STEP_TIMEOUT, || {
         crate::intact::check_members(&machines.servers, &machines.members.status()?)
     })?;
+
     // A node learns of new members asynchronously. Allow it the time of one more Lease renewal.
     for node in &machines.nodes {
         wait_for_renewal(&targets[0], node, STEP_TIMEOUT)?;

@@ -222,6 +222,7 @@ fn degrade(
         reset(&namespace)?;
         namespaces.push(namespace);
     }
+
     let description = machines.servers.join(", ");
     Ok(Some(ActiveFault::new(description, move |_| {
         for namespace in &namespaces {

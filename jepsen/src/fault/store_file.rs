@@ -124,6 +124,7 @@ impl DamagedFile {
         let name = path.strip_prefix(store)?.display();
         let length = content.len();
         ensure!(length > 0, "{name} is empty");
+
         let description = if truncate {
             let kept = random.random_range(0..length);
             file.set_len(kept as u64)?;

@@ -68,6 +68,7 @@ impl Lease {
             if Instant::now() < renewal && is_running {
                 continue;
             }
+
             renewal = Instant::now() + RENEW_INTERVAL;
             if !is_running || worker.random.random_ratio(1, RELEASES_ONE_IN) {
                 // Record that this client stopped being the leader before sending the release. Another client can
@@ -76,6 +77,7 @@ impl Lease {
                 set_holder(worker, &lease, "", token).await;
                 break;
             }
+
             let sent_at = Instant::now();
             let Ok(renewed) =
                 tokio::time::timeout_at(until, set_holder(worker, &lease, &identity, token)).await
@@ -102,6 +104,7 @@ impl Lease {
                 }
             }
         }
+
         // Compute when this client stopped being the leader. That is no later than the lease's expiry, even if a
         // request was still pending then. Round the time down to a whole millisecond, because the next leader may start
         // within the same millisecond.
@@ -184,6 +187,7 @@ impl Workload for Lease {
             if !read.is_ok() {
                 continue;
             }
+
             let lease = read.body;
             let previous = observed.as_ref();
             let since = match previous.filter(|previous| previous.lease == lease) {
@@ -200,6 +204,7 @@ impl Workload for Lease {
             if !is_free {
                 continue;
             }
+
             let identity = format!("client-{}", worker.number);
             let sent_at = Instant::now();
             worker.process.invoke("hold", NAME, token.into());

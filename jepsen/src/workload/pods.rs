@@ -56,6 +56,7 @@ fn running_containers(namespace: &str) -> BTreeMap<(i32, u64), String> {
                 .strip_prefix(namespace)?
                 .strip_prefix('/')
         });
+
         let Some(pod) = pod_id else {
             continue;
         };
@@ -100,6 +101,7 @@ pub(super) async fn scan_processes(worker: &mut Worker) {
             break;
         }
     }
+
     for lifetime in lifetimes.into_values() {
         let key = lifetime.pod.clone();
         worker.process.invoke("life", &key, Value::Null);

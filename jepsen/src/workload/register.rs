@@ -82,6 +82,7 @@ impl Workload for Register {
                 }
                 continue;
             }
+
             let new = NEXT.fetch_add(1, Ordering::Relaxed);
             let path = object::path(&worker.namespace, &key);
             let (f, value, response) = if self.swaps {
@@ -140,6 +141,7 @@ impl Workload for Register {
                     })
                 })
                 .collect();
+
             let Some(operations) = operations else {
                 return Verdict::Unknown(format!("{key}: the history contains non-numeric values"));
             };

@@ -179,6 +179,7 @@ impl Workload for StatefulSet {
                 _ => {}
             }
         }
+
         if found.is_empty() {
             return Verdict::Unknown("none of the workload's pods ran on this host".into());
         }
@@ -187,6 +188,7 @@ impl Workload for StatefulSet {
         if let Err(violation) = pod_lifetime::check(&found, &[]) {
             return Verdict::Invalid(violation.to_string());
         }
+
         if !recovered {
             let failure = events
                 .iter()
@@ -195,6 +197,7 @@ impl Workload for StatefulSet {
             let limit = RECOVERY_TIMEOUT.as_secs();
             return Verdict::Invalid(format!("not all pods recovered within {limit} s: {status}"));
         }
+
         Verdict::Valid(format!(
             "{} containers observed, all pods recovered; {}",
             found.len(),

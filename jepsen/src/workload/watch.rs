@@ -185,6 +185,7 @@ async fn session(
         session.listed = Some(BTreeMap::clone(&state));
         *view = Some(View { revision, state });
     }
+
     let Some(current_view) = view else {
         return session;
     };
@@ -204,6 +205,7 @@ async fn session(
         *view = None;
         return session;
     }
+
     if !response.status().is_success() {
         return session;
     }
@@ -287,6 +289,7 @@ impl Workload for Watch {
                 }
                 continue;
             }
+
             let mut watcher = Watcher {
                 name: key,
                 prefix: PREFIX.to_owned(),
@@ -314,12 +317,14 @@ impl Workload for Watch {
                     _ => {}
                 }
             }
+
             // Ignore watch attempts that never connected to a server.
             watcher
                 .sessions
                 .retain(|session| session.after > 0 || session.listed.is_some());
             watchers.push(watcher);
         }
+
         let mut expired = 0;
         let mut received = 0;
         for watcher in &watchers {
@@ -333,6 +338,7 @@ impl Workload for Watch {
                 expired += usize::from(session.expired);
             }
         }
+
         let sessions: usize = watchers.iter().map(|watcher| watcher.sessions.len()).sum();
         Verdict::Valid(format!(
             "{}; {sessions} sessions received {received} events, {expired} expired",

@@ -162,6 +162,7 @@ impl Checker {
             }
             (None, Node::Comprehension(fold)) => self.check_comprehension(fold),
         };
+
         // Type inference has a step limit, and resolving a type uses steps in proportion to the size of the type.
         // Resolve the type here, so that an oversized type exceeds the limit and is rejected before it is compared or
         // printed.
@@ -321,6 +322,7 @@ impl Checker {
             call.overloads = functions::overloads_of("_?._").iter().collect();
             return self.field(offset, &operand_type, name, true);
         }
+
         let mut arg_types: Vec<Type> = Vec::new();
         for argument in &mut call.arguments {
             arg_types.push(match &mut argument.node {
@@ -336,6 +338,7 @@ impl Checker {
                 _ => self.check(argument),
             });
         }
+
         if let Some(target) = &mut call.target {
             // `ip.isCanonical(x)` is a namespaced function, not a method call on `ip`.
             let name = target
@@ -349,6 +352,7 @@ impl Checker {
                 None => arg_types.insert(0, self.check(target)),
             }
         }
+
         let overloads = functions::overloads_of(&call.name);
         if overloads.is_empty() {
             return self.report_undeclared(offset, &call.name);
@@ -360,6 +364,7 @@ impl Checker {
             call.overloads = overloads.iter().collect();
             return Type::Bool;
         }
+
         let found = self.resolve_overloads(offset, call, overloads, &arg_types);
         self.validate_constant_arguments(call);
         found
@@ -400,6 +405,7 @@ impl Checker {
                 Some(_) => Type::Dyn,
             });
         }
+
         if let Some(result) = result {
             return result;
         }
@@ -485,6 +491,7 @@ impl Checker {
         let range = self.substitutions.resolve(&range, false);
         let depth = self.names.len();
         self.names.push((fold.accu_var.clone(), first.clone()));
+
         let (item, value) = match &range {
             Type::List(of) if fold.iter_var2.is_some() => (Type::Int, (**of).clone()),
             Type::List(of) => ((**of).clone(), Type::Dyn),
@@ -504,11 +511,13 @@ impl Checker {
         if let Some(name) = &fold.iter_var2 {
             self.names.push((name.clone(), value));
         }
+
         let condition = self.check(&mut fold.condition);
         self.expect(fold.condition.offset, &Type::Bool, &condition);
         let step = self.check(&mut fold.step);
         self.expect(fold.step.offset, &first, &step);
         self.names.truncate(depth + 1);
+
         let result = self.check(&mut fold.result);
         self.names.truncate(depth);
         self.substitutions.resolve(&result, false)

@@ -245,11 +245,13 @@ impl CostEstimator<'_> {
                 _ => {}
             }
         }
+
         // Kubernetes finds a value's schema by its path, and skips the first element, which it assumes to be `self`. A
         // computed list has no path, so its items get the size of `self`. Istio's CRDs depend on this.
         if entry.is_none() && !has_path(&fold.range) {
             (keys, values) = (Some(self.root.clone()), Some(self.root.clone()));
         }
+
         let key = Local {
             name: fold.iter_var.clone(),
             shape: keys,

@@ -75,6 +75,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
                 value => Ok(value),
             };
         }
+
         match (call.name.as_str(), arguments.as_slice()) {
             ("_&&_", [one, other]) => return self.logic(call, one, other, false),
             ("_||_", [one, other]) => return self.logic(call, one, other, true),
@@ -102,6 +103,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
             }
             _ => {}
         }
+
         let mut values = Vec::with_capacity(arguments.len() + 1);
         if let Some(target) = &call.target {
             values.push(self.run(target)?);
@@ -115,6 +117,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
                 _ => self.run(argument)?,
             });
         }
+
         self.meter
             .charge(runtime_cost::cost_before_call(call, &values))?;
         let Some(overload) = call.overloads.first() else {
@@ -240,6 +243,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
                 )));
             }
         };
+
         let accumulator = self.names.len() - 1;
         for at in 0..count {
             let (item, value) = match &range {
@@ -266,6 +270,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
             if matches!(self.run(&fold.condition)?, Value::Bool(false)) {
                 break;
             }
+
             let step = self.run(&fold.step);
             if matches!(step, Err(EvalError::CostLimitExceeded)) {
                 return step;

@@ -352,6 +352,7 @@ impl Parser {
             self.expect(")")?;
             return Ok(inner);
         }
+
         if self.take("[").is_some() {
             let mut items = Vec::new();
             while self.take("]").is_none() {
@@ -364,6 +365,7 @@ impl Parser {
             }
             return self.builder.build(at, Node::List(items));
         }
+
         if self.take("{").is_some() {
             let mut entries = Vec::new();
             while self.take("}").is_none() {
@@ -378,6 +380,7 @@ impl Parser {
             }
             return self.builder.build(at, Node::Map(entries));
         }
+
         // Skip a leading dot, as in `.name`. In CEL it forces name resolution in the root namespace, and this
         // implementation has no other namespaces.
         self.take(".");
@@ -532,6 +535,7 @@ mod tests {
             parse_error("99999999999999999999"),
             (0, "invalid int literal".to_owned())
         );
+
         let deep = "(".repeat(MAX_DEPTH + 1) + "a";
         assert_eq!(parse_error(&deep).1, TOO_DEEP);
         assert_eq!(parse_error(&["a"; MAX_DEPTH + 1].join(" + ")).1, TOO_DEEP);

@@ -111,6 +111,7 @@ impl Lexer {
         if let Some(text) = self.quoted()? {
             return Ok(text);
         }
+
         let digit_follows = self.peek(1).is_some_and(|next| next.is_ascii_digit());
         if first.is_ascii_digit() || first == '.' && digit_follows {
             return Ok(self.number());
@@ -119,6 +120,7 @@ impl Lexer {
             let name = self.take_while(|ch| ch == '_' || ch.is_ascii_alphanumeric());
             return Ok(TokenKind::Ident(name));
         }
+
         if first == '`' {
             let start = self.position;
             self.position += 1;
@@ -134,6 +136,7 @@ impl Lexer {
             self.position += 1;
             return Ok(TokenKind::Quoted(name));
         }
+
         match SYMBOLS.into_iter().find(|symbol| self.starts_with(symbol)) {
             Some(symbol) => {
                 self.position += symbol.len();
@@ -153,6 +156,7 @@ impl Lexer {
             let digits = self.take_while(|ch| ch.is_ascii_hexdigit());
             return self.integer_token(format!("0x{digits}"));
         }
+
         let mut text = self.take_while(digit);
         let mut double = false;
         if self.peek(0) == Some('.') && self.peek(1).is_some_and(digit) {
@@ -161,6 +165,7 @@ impl Lexer {
             text.push('.');
             text += &self.take_while(digit);
         }
+
         if matches!(self.peek(0), Some('e' | 'E')) {
             let signed = usize::from(matches!(self.peek(1), Some('+' | '-')));
             if self.peek(1 + signed).is_some_and(digit) {
@@ -172,6 +177,7 @@ impl Lexer {
                 text += &self.take_while(digit);
             }
         }
+
         if double {
             TokenKind::Double(text)
         } else {
@@ -201,6 +207,7 @@ impl Lexer {
             "br" => (true, true),
             _ => return Ok(None),
         };
+
         let Some(quote @ ('"' | '\'')) = self.peek(prefix.len()) else {
             return Ok(None);
         };
@@ -212,6 +219,7 @@ impl Lexer {
             quote.to_string()
         };
         self.position += end.len();
+
         let mut content = Vec::new();
         while !self.starts_with(&end) {
             let ch = self.peek(0).filter(|ch| {
@@ -231,6 +239,7 @@ impl Lexer {
                 content.extend_from_slice(ch.encode_utf8(&mut buffer).as_bytes());
             }
         }
+
         self.position += end.len();
         if bytes {
             return Ok(Some(TokenKind::Bytes(content)));

@@ -120,6 +120,7 @@ impl<'a> Value<'a> {
                 ))
             };
         }
+
         let text = |text: &'a str| Value::String(CelString::Borrowed(text));
         Ok(match (&shape.kind, json) {
             (ShapeKind::Any, json) => Value::wrap_untyped_json(json),
@@ -202,6 +203,7 @@ impl<'a> Value<'a> {
             Value::Bytes(bytes) => meter.allocate(bytes.len())?,
             _ => {}
         }
+
         // 2^53: above this value, a double cannot represent every integer.
         const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
         Ok(match self {

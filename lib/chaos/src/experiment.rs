@@ -33,6 +33,7 @@ impl Experiment {
         if spec.value.to_string().len() > MAX_SPEC_BYTES {
             return Err(trireme_model::status::FieldError::too_long("spec", MAX_SPEC_BYTES).into());
         }
+
         spec.get("remoteCluster").unsupported()?;
         let namespace = meta::namespace(object);
         let mut scope = None;
@@ -45,6 +46,7 @@ impl Experiment {
             "HTTPChaos" => Action::Http(HttpFault::parse(&spec)?.into()),
             _ => pod_action(&spec)?,
         };
+
         let duration = spec.get("duration").duration(DEFAULT_DURATION)?;
         Ok(Experiment {
             selector: Selector::parse(&spec, namespace)?,

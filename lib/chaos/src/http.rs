@@ -107,6 +107,7 @@ impl HttpFault {
             path.text().len() <= MAX_PATTERN_BYTES,
             &format!("must have at most {MAX_PATTERN_BYTES} bytes"),
         )?;
+
         let on_response = spec.get("target").text() == "Response";
         let other_target = match on_response {
             true => vec![
@@ -124,11 +125,13 @@ impl HttpFault {
         for field in other_target {
             field.ensure(!field.is_set(), "does not apply to this target")?;
         }
+
         let new_path = replace.get("path");
         let body = patch.get("body").get("value");
         let is_path =
             new_path.text().starts_with('/') && new_path.text().parse::<http::Uri>().is_ok();
         new_path.ensure(is_path || !new_path.is_set(), "must be an absolute path")?;
+
         let patch_body = body
             .is_set()
             .then(|| serde_json::from_str(body.text()))

@@ -87,6 +87,7 @@ fn netem(spec: &Field) -> Parsed<String> {
             percent(&delay.get("correlation"))?
         ));
     }
+
     for (parent, name) in [
         (&delay, "reorder"),
         (spec, "loss"),
@@ -108,6 +109,7 @@ fn netem(spec: &Field) -> Parsed<String> {
             ));
         }
     }
+
     if spec.get("rate").is_set() {
         options.push(rate(&spec.get("rate").get("rate"))?);
     }

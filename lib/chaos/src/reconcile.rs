@@ -133,6 +133,7 @@ fn actions(
             .map(|it| (it.uid.clone(), spec.action.clone()))
             .collect();
     };
+
     let members = SELECTOR_KEYS.map(|key| {
         let side = records.iter().filter(|it| it.selector_key == key);
         side.filter_map(|it| pods.get(it.uid.as_str()).copied())
@@ -155,6 +156,7 @@ fn actions(
             merged.ingress.extend_from_slice(&side.ingress);
         }
     }
+
     faults
         .into_iter()
         .map(|(uid, it)| (uid, Action::Network(it)))
@@ -231,6 +233,7 @@ impl Progress {
         if let Some(problem) = &self.problem {
             injected["reason"] = json!(problem);
         }
+
         let mut status = json!({
             "conditions": [condition("Selected", !self.records.is_empty()), injected, recovered, condition("Paused", self.is_paused)],
             "experiment": {"desiredPhase": if self.is_running { "Run" } else { "Stop" }},
@@ -238,6 +241,7 @@ impl Progress {
         if !self.records.is_empty() {
             status["experiment"]["containerRecords"] = json!(self.records);
         }
+
         let old = &experiment["status"];
         if *old == status {
             return;
@@ -247,6 +251,7 @@ impl Progress {
             "status",
             json!({"status": status}),
         ));
+
         let count = self.records.len();
         for (condition, reason, message) in [
             (&injected, "Failed", self.problem.clone()),
@@ -284,6 +289,7 @@ pub fn reconcile(inputs: &Inputs) -> Plan {
         plan.writes.push(write);
         return plan;
     }
+
     let parsed = Experiment::parse(object);
     let spec = parsed.as_ref().ok();
     let created = meta::creation_timestamp(object)
@@ -305,6 +311,7 @@ pub fn reconcile(inputs: &Inputs) -> Plan {
                 .then(|| "chaos experiments are not enabled in this namespace".into()),
         },
     };
+
     let is_one_shot = spec.is_some_and(|it| it.action.is_one_shot());
     if let Some(spec) = running.filter(|_| progress.records.is_empty()) {
         match inputs.pods.map(|pods| choose(spec, inputs, pods)) {
@@ -354,6 +361,7 @@ pub fn reconcile(inputs: &Inputs) -> Plan {
         }
         plan.is_finished = !is_due || is_one_shot && running.is_some() && actions.is_empty();
     }
+
     match is_deleted {
         true => plan.writes.extend(set_finalizer(object, false)),
         false => progress.publish(object, &mut plan.writes),

@@ -52,6 +52,7 @@ impl Selector {
                 .all(|it| it == namespace),
             OWN_NAMESPACE,
         )?;
+
         let mut names: BTreeMap<String, Vec<String>> = pods.read()?;
         pods.ensure(names.keys().all(|it| it == namespace), OWN_NAMESPACE)?;
         let labels = json!({

@@ -56,6 +56,7 @@ impl Cluster {
             if plan.writes.is_empty() {
                 return plan;
             }
+
             for write in plan.writes {
                 match write {
                     Write::PatchPod { name, patch } => {

@@ -187,12 +187,14 @@ impl Servers {
                 }),
                 () = abandoned(&connection) => Err("the server has lost quorum".to_owned()),
             };
+
             let code = match &outcome {
                 Ok(Ok(_)) => Some(200),
                 Ok(Err(status)) => status_of(status).map(|it| it.code),
                 Err(_) => None,
             };
             crate::metrics::record(&connection.address, repeat, code, sent_at.elapsed());
+
             let decision = match outcome {
                 Ok(Ok(response)) => return Ok((response.into_inner(), connection)),
                 Ok(Err(status)) => self.classify_error(operation, repeat, &connection, &status),
@@ -249,6 +251,7 @@ impl Servers {
                 }
             }
         }
+
         Err(match last {
             // All attempts failed. If the last error is a status from a server, report that status, because it is more
             // informative than a generic timeout.
@@ -286,6 +289,7 @@ impl Servers {
                 _ => RetryDecision::Return(Error::Status(api_status)),
             };
         }
+
         let server = connection.address.clone();
         let lost = Error::Lost {
             operation: operation.to_string(),
@@ -300,11 +304,13 @@ impl Servers {
                 status.code(),
                 Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown
             );
+
         // The request's `grpc-timeout` header can expire before the client's own timer for the attempt. Treat that as a
         // timeout too, and report the server to the pool as slow.
         if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
             self.pool.suspect(connection);
         }
+
         if not_sent || (transport && repeat == Repeat::Safe) {
             RetryDecision::Retry {
                 failover: true,

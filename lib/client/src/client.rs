@@ -391,6 +391,7 @@ impl Client {
             field_manager: self.field_manager.to_string(),
             validation: v1::Validation::Strict.into(),
         };
+
         let object = self
             .servers
             .call(&operation, Repeat::Unsafe, |channel, timeout| {

@@ -205,6 +205,7 @@ impl Reflector {
                     }
                 }
             }
+
             let mut delivered = false;
             match self.watch(&mut delivered).await {
                 StopReason::Closed => return,
@@ -216,6 +217,7 @@ impl Reflector {
                     tracing::debug!(kind = self.kind.kind(), %error, "watch failed, resuming");
                 }
             }
+
             if delivered {
                 backoff = INITIAL_BACKOFF;
             }
@@ -241,17 +243,20 @@ impl Reflector {
                     StopReason::Broken(error)
                 }
             })?;
+
         let mut previous = std::mem::take(&mut self.known);
         let mut items = list.items;
         // Deliver the listed objects in resource version order. A consumer that waits to see its own write relies on
         // this order. Once it receives an object with a greater resource version, it assumes that the write has been
         // delivered.
         items.sort_by_key(|object| meta::resource_version(object).parse::<u64>().unwrap_or(0));
+
         let listed: BTreeSet<_> = items.iter().map(key).collect();
         let was_deleted = |(key, _): &(&(String, String), &ObjectVersion)| !listed.contains(*key);
         for (key, before) in previous.iter().filter(was_deleted) {
             self.changes.send(self.tombstone(key, before)).await?;
         }
+
         for mut object in items {
             meta::metadata_mut(&mut object).remove("managedFields");
             let key = key(&object);

@@ -242,6 +242,7 @@ async fn use_server(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
         server,
         "connected to a server that is in contact with the Raft quorum"
     );
+
     let mut confirmed = pool.confirmed.subscribe();
     loop {
         let changed = pool.known.send_if_modified(|known| match &members {
@@ -252,6 +253,7 @@ async fn use_server(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
             let members = pool.known.borrow().members.join(",");
             tracing::debug!(members, "the server list changed");
         }
+
         let deselected = async { drop(confirmed.wait_for(Option::is_none).await) };
         let report = tokio::select! {
             report = probe.next() => report,

@@ -116,6 +116,7 @@ impl Watch {
                 self.stream = None;
                 return None;
             };
+
             let event = match message {
                 Ok(Some(event)) => event,
                 Ok(None) => return None,
@@ -130,6 +131,7 @@ impl Watch {
                     }));
                 }
             };
+
             let kind = event.r#type();
             let object = match decode_with(read, event.object, &self.operation) {
                 Ok(object) => object,

@@ -68,6 +68,7 @@ impl std::str::FromStr for Duration {
         if rest.is_empty() {
             return Err(malformed());
         }
+
         let mut nanos: u128 = 0;
         while !rest.is_empty() {
             let digits = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
@@ -80,6 +81,7 @@ impl std::str::FromStr for Duration {
             if integer.is_empty() && fraction.is_empty() {
                 return Err(malformed());
             }
+
             let unit_length = after
                 .find(|ch: char| ch == '.' || ch.is_ascii_digit())
                 .unwrap_or(after.len());
@@ -99,6 +101,7 @@ impl std::str::FromStr for Duration {
                     });
                 }
             };
+
             let too_long = || DurationError::TooLong(text.to_owned());
             /// Maximum number of digits in the integer part and in the fractional part of a number. A longer integer
             /// part is rejected as too long, and excess fractional digits are ignored.
@@ -107,6 +110,7 @@ impl std::str::FromStr for Duration {
             if integer.len() > MAX_DIGITS {
                 return Err(too_long());
             }
+
             let number = |digits: &str| digits.parse::<u128>().unwrap_or(0);
             nanos += number(integer) * scale;
             let fraction = &fraction[..fraction.len().min(MAX_DIGITS)];
@@ -116,6 +120,7 @@ impl std::str::FromStr for Duration {
             }
             rest = after;
         }
+
         if negative && nanos > 0 {
             return Err(DurationError::Negative(text.to_owned()));
         }

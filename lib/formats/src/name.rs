@@ -160,6 +160,7 @@ pub fn qualified(text: &str) -> Vec<String> {
     } else if name.len() > LABEL_MAX_BYTES {
         errors.push(format!("name part {}", too_long(LABEL_MAX_BYTES)));
     }
+
     if !matches_format!(QUALIFIED_FORMAT, name) {
         errors.push(explain(
             &format!("name part {message}"),

@@ -98,18 +98,21 @@ fn decimal_nanos(digits: &[u8], exponent: i64) -> Option<i128> {
         // nonzero value thus becomes one nano-unit instead of zero.
         (retained, 0, dropped.iter().any(|d| *d != b'0'))
     };
+
     let mut value: i128 = 0;
     for digit in retained {
         value = value
             .checked_mul(10)?
             .checked_add(i128::from(digit - b'0'))?;
     }
+
     for _ in 0..padding {
         value = value.checked_mul(10)?;
         if value > MAX_NANOS {
             return None;
         }
     }
+
     if inexact {
         value = value.checked_add(1)?;
     }
@@ -140,6 +143,7 @@ impl Quantity {
             let length = after.bytes().take_while(u8::is_ascii_digit).count();
             (fraction, rest) = after.split_at(length);
         }
+
         if !well_formed_suffix(rest) || (integer.is_empty() && fraction.is_empty()) {
             return Err(QuantityError::Format);
         }
@@ -149,6 +153,7 @@ impl Quantity {
         if digits.len() > MAX_DIGITS {
             return Err(QuantityError::Numeric);
         }
+
         let fraction_exponent = -(fraction.len() as i64);
         let (magnitude, format) = match scale {
             Scale::Decimal(exponent, format) => (
@@ -168,6 +173,7 @@ impl Quantity {
                 (nanos, format)
             }
         };
+
         let magnitude = magnitude.min(MAX_NANOS);
         Ok(Quantity {
             nanos: if negative { -magnitude } else { magnitude },
@@ -287,6 +293,7 @@ fn binary_nanos(digits: &[u8], fraction: usize, bits: u32) -> Option<i128> {
             return None;
         }
     }
+
     value = value.checked_mul(1i128 << bits)?;
     if value > i128::from(i64::MAX) {
         return None;
@@ -338,18 +345,21 @@ impl fmt::Display for Quantity {
             let suffix = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][steps];
             return write!(f, "{number}{suffix}");
         }
+
         let mut number = self.nanos;
         let mut exponent = -9;
         while number % 1000 == 0 && exponent < 18 {
             number /= 1000;
             exponent += 3;
         }
+
         if self.format == Format::DecimalExponent {
             return match exponent {
                 0 => write!(f, "{number}"),
                 _ => write!(f, "{number}e{exponent}"),
             };
         }
+
         let suffix = match exponent {
             -9 => "n",
             -6 => "u",

@@ -34,6 +34,7 @@ pub fn parse_request_uri(text: &str) -> Result<Uri, UriError> {
     if text.bytes().any(|byte| byte < 0x20 || byte == 0x7f) {
         return invalid("net/url: invalid control character in URL");
     }
+
     let (scheme, rest) = match text.split_once(':') {
         Some(("", _)) => return invalid("missing protocol scheme"),
         Some((scheme, rest)) if is_scheme(scheme) => (scheme.to_ascii_lowercase(), rest),
@@ -42,6 +43,7 @@ pub fn parse_request_uri(text: &str) -> Result<Uri, UriError> {
     if scheme.is_empty() && !rest.starts_with('/') {
         return invalid("invalid URI for request");
     }
+
     let rest = rest.split_once('#').map_or(rest, |(rest, _)| rest);
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let authority = rest
@@ -57,6 +59,7 @@ pub fn parse_request_uri(text: &str) -> Result<Uri, UriError> {
     if host.contains(' ') {
         return invalid("invalid character \" \" in host name");
     }
+
     let port = host
         .rsplit_once(':')
         .filter(|(_, port)| !port.contains(']'));
@@ -66,6 +69,7 @@ pub fn parse_request_uri(text: &str) -> Result<Uri, UriError> {
         let port = format!(":{port}");
         return invalid(&format!("invalid port {port:?} after host"));
     }
+
     if let Some(escape) = bad_escape(path) {
         return invalid(&format!("invalid URL escape {escape:?}"));
     }

@@ -163,6 +163,7 @@ impl CertificateAuthority {
             };
             parameters.extended_key_usages.push(extended);
         }
+
         let lifetime = lifetime.map_or(self.lifetime, |requested| requested.min(self.lifetime));
         set_validity(&mut parameters, lifetime);
         parameters.not_before = parameters.not_after - lifetime - BACKDATE;

@@ -172,6 +172,7 @@ mod tests {
                 None,
                 "decrypted with another key"
             );
+
             let at = usize::try_from(random).unwrap_or(usize::MAX) % ciphertext.len();
             let mut changed = ciphertext.clone();
             changed[at] ^= 1;

@@ -192,10 +192,12 @@ mod tests {
             assert_eq!(server, client);
             server
         };
+
         let old = TrustStore::of(first.certificate_pem()).unwrap();
         for ca in [&first, &second, &third] {
             assert!(trusts(&old, ca));
         }
+
         // After two rotations, the newest CA's bundle still trusts certificates from the earlier CAs, until
         // `without_predecessors` removes them.
         let new = TrustStore::of(third.certificate_pem()).unwrap();

@@ -64,6 +64,7 @@ impl<R: Read + Seek> Database<R> {
                 _ => "; create one with `etcdctl snapshot save`",
             }));
         }
+
         database.page_bytes = number(&first, 24, 4)?.max(meta_bytes);
         let second = database.read(database.page_bytes, meta_bytes)?;
         let valid = [first, second]
@@ -129,6 +130,7 @@ impl<R: Read + Seek> Database<R> {
                 }
                 _ => return Err(Error::Damaged("a page has an unexpected type")),
             }
+
             let Some(id) = pending.pop() else {
                 return Ok(());
             };

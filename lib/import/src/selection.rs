@@ -48,6 +48,7 @@ fn is_add_on(object: &Value) -> bool {
     } else {
         group(object)
     };
+
     let is_named = |add_on: &&str| {
         let rest = name
             .trim_start_matches("system:")
@@ -55,6 +56,7 @@ fn is_add_on(object: &Value) -> bool {
             .strip_prefix(add_on);
         rest.is_some_and(|it| it.is_empty() || it.starts_with(['-', ':', '.']))
     };
+
     // Names are only a hint, so they never exclude data.
     let holds_data = matches!(
         kind,

@@ -65,6 +65,7 @@ fn convert_crd(crd: &mut Value) {
             column.extend(path.map(|it| ("jsonPath".into(), it)));
         }
     }
+
     if let Some(conversion) = spec
         .get_mut("conversion")
         .filter(|it| it["strategy"] == "Webhook")

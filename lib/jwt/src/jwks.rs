@@ -69,6 +69,7 @@ impl Key {
         if !envoy && member("use").is_some_and(|purpose| purpose != "sig") {
             return None;
         }
+
         let bytes = |name: &str| dialect.decode(member(name)?);
         // Some issuers encode integers with leading zeros, which `ring` rejects.
         let integer = |name: &str| -> Option<Vec<u8>> {
@@ -86,6 +87,7 @@ impl Key {
                 Some([vec![0; width.checked_sub(digits.len())?], digits].concat())
             }
         };
+
         let point = |width: usize| {
             Some(
                 [

@@ -125,6 +125,7 @@ pub fn check_service(
     if !matches!(text(&service["spec"], "type"), "" | "ClusterIP") {
         return None;
     }
+
     let port = reference["port"].as_i64().unwrap_or(443);
     let mut ports = list(&service["spec"], "ports").iter();
     let Some(found) = ports.find(|it| it["port"].as_i64() == Some(port)) else {
@@ -138,6 +139,7 @@ pub fn check_service(
             message,
         ));
     }
+
     let port_name = text(found, "name");
     let has_ready_endpoint = |slice: &Value| {
         let mut endpoints = list(slice, "endpoints").iter();

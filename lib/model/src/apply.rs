@@ -415,6 +415,7 @@ fn conflict(conflicts: &[(&Manager, FieldSet)]) -> Status {
             }));
         }
     }
+
     if count > causes.len() {
         lines.push(format!("and {} more", count - causes.len()));
     }

@@ -317,6 +317,7 @@ mod tests {
             );
             assert!(!is_logged(&rule, of("apps", resource, subresource)));
         }
+
         let named_rule = "resources: [{group: '', resources: [pods], resourceNames: [b]}]";
         assert!(!is_logged(named_rule, of("", "pods", "")));
         for (path, expected) in [

@@ -87,6 +87,7 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
         if kind.is_empty() {
             errors.push(FieldError::required(format!("{path}.type"), ""));
         }
+
         let allowed: &[&str] = match PERMANENT_CONDITIONS.contains(&kind) {
             true => &["True"],
             false => &["False", "True", "Unknown"],
@@ -97,6 +98,7 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
             let path = format!("{path}.status");
             errors.push(FieldError::not_supported(path, status, allowed));
         }
+
         let mut others = APPROVAL_CONDITIONS
             .into_iter()
             .filter(|other| *other != kind);
@@ -107,10 +109,12 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
                 "Approved and Denied conditions are mutually exclusive",
             ));
         }
+
         if !seen.insert(kind) {
             errors.push(FieldError::duplicate(format!("{path}.type"), kind));
         }
     }
+
     for condition in PERMANENT_CONDITIONS {
         if has_condition(old, condition) && !has_condition(new, condition) {
             errors.push(FieldError::forbidden(
@@ -257,6 +261,7 @@ mod tests {
             rejection_reason(KUBELET_CLIENT_SIGNER, &node, &client),
             None
         );
+
         let served = RequestedNames {
             dns_names: 1,
             ..node.clone()
@@ -277,6 +282,7 @@ mod tests {
                 "{signer} {requested:?}"
             );
         }
+
         let rejection = rejection_reason(KUBELET_CLIENT_SIGNER, &node, &server);
         let expected = "usages did not match [client auth digital signature key encipherment]";
         assert_eq!(rejection.as_deref(), Some(expected));

@@ -82,12 +82,14 @@ impl Schedule {
             let truncated = SignedDuration::from_secs(period.as_secs().max(1));
             return Ok(Schedule::Every(truncated));
         }
+
         if text.starts_with('@') {
             let descriptor = DESCRIPTORS.iter().find(|(name, _)| *name == text);
             let (_, fields) =
                 descriptor.ok_or_else(|| ScheduleError::UnknownDescriptor(text.to_owned()))?;
             return Schedule::parse(fields);
         }
+
         let fields: Vec<&str> = text.split_whitespace().collect();
         let &[minutes, hours, days, months, weekdays] = fields.as_slice() else {
             let fields = fields.into_iter().map(str::to_owned).collect();
@@ -186,6 +188,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
         [first, last] => (value(first, bounds)?, value(last, bounds)?),
         _ => return Err(format!("too many hyphens: {text}")),
     };
+
     let step = match parts.as_slice() {
         [_] => 1,
         [_, step] => {
@@ -196,6 +199,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
         }
         _ => return Err(format!("too many slashes: {text}")),
     };
+
     // A `*` with a step, such as `*/2`, restricts the values, so it does not count as a wildcard.
     is_wildcard &= step == 1;
     let min = bounds.min;

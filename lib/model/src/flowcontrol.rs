@@ -101,6 +101,7 @@ fn schemas() -> Vec<Value> {
             "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}],
         })
     };
+
     let probes = json!({
         "subjects": all_users(),
         "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/healthz", "/readyz", "/livez"]}],
@@ -113,6 +114,7 @@ fn schemas() -> Vec<Value> {
         ],
         "resourceRules": [resources(&["get", "create", "update"], "coordination.k8s.io", &["leases"])],
     });
+
     let mut nodes = resources(&["*"], "", &["nodes", "nodes/status"]);
     nodes["clusterScope"] = true.into();
     let nodes = json!({

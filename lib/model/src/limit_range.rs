@@ -39,6 +39,7 @@ pub fn apply_defaults(pod: &mut Value, range: &Range) {
         .unwrap_or_default()
         .iter()
         .filter(|item| item.type_ == "Container");
+
     // A LimitRange has at most one item of each type.
     let Some(item) = defaults.next() else { return };
     let mut message = Vec::new();
@@ -61,6 +62,7 @@ pub fn apply_defaults(pod: &mut Value, range: &Range) {
             }
         }
     }
+
     if !message.is_empty() {
         let message = format!("LimitRanger plugin set: {}", message.join("; "));
         pod["metadata"]["annotations"][ANNOTATION] = message.into();
@@ -151,6 +153,7 @@ fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<Str
             exceeding(requests).map(|request| format!("{message}, but request is {request}"))
         });
     }
+
     for (name, ratio) in read(item.max_limit_request_ratio.as_ref()) {
         let message = format!(
             "{name} max limit to request ratio per {} is {ratio}",

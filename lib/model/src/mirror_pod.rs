@@ -45,6 +45,7 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
                 || sources.any(|it| !it[all].is_null())
         })
     };
+
     let rules = [
         (
             "serviceaccounts",

@@ -286,6 +286,7 @@ fn build_v3(
             add_entries(&mut schemas, &Value::Object(entry));
         }
     }
+
     let mut common = Map::new();
     while let Some(name) = pending.pop() {
         if emitted.contains(&name) || common.contains_key(&name) {
@@ -296,6 +297,7 @@ fn build_v3(
             common.insert(name, schema);
         }
     }
+
     add_entries(&mut schemas, &Value::Object(common));
     text.extend_from_slice(b"},\"components\":{\"schemas\":{");
     text.append(&mut schemas);
@@ -388,6 +390,7 @@ mod tests {
             index["paths"]["api/v1"],
             v3_index(&Kinds::built_in())["paths"]["api/v1"]
         );
+
         let document = parsed(&document);
         let mut found = Vec::new();
         references(&document, "#/components/schemas/", &mut found);
@@ -395,6 +398,7 @@ mod tests {
             let schema = document["components"]["schemas"].get(&name);
             assert!(schema.is_some(), "{name}");
         }
+
         let patch = &document["paths"]["/apis/example.com/v1/namespaces/{namespace}/tabs/{name}"]["patch"]
             ["requestBody"]["content"];
         assert_eq!(patch.as_object().unwrap().len(), 3);
@@ -402,6 +406,7 @@ mod tests {
         let field = &whole["definitions"]["com.example.v1.Tab"]["properties"]["size"];
         assert_eq!(field["type"], "integer");
         assert!(whole["paths"].get("/apis/example.com/v1/tabs").is_some());
+
         let with = v2_protobuf(&kinds);
         let without = v2_protobuf(&Kinds::built_in());
         assert!(with.len() > without.len());

@@ -35,6 +35,7 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
             "The allowed maximum operations in a JSON patch is {JSON_PATCH_MAX_OPERATIONS}, got {count}"
         )));
     }
+
     let json_patch::Patch(operations) = serde_json::from_value(patch.clone())
         .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
     let mut usage = Usage::default();
@@ -56,6 +57,7 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
         json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
             .map_err(|error| rejected(&error.to_string()))?;
     }
+
     if !patched.is_object() {
         return Err(rejected("the patched document is not an object"));
     }
@@ -95,11 +97,13 @@ impl Usage {
                 }
             }
         };
+
         // Limit the nesting depth. Repeated operations could otherwise nest values so deeply that cloning or dropping
         // the document overflows the stack.
         if inserted.is_some_and(|value| levels(path) + complexity::depth(value) > MAX_DEPTH) {
             return Err(complexity::too_deep(MAX_DEPTH));
         }
+
         match operation {
             Replace(_) => Ok(()),
             _ => self.shift(document, path),

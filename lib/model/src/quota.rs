@@ -386,6 +386,7 @@ pub fn missing_requirements<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>)
         if !matches!(resource, "cpu" | "memory") {
             continue;
         }
+
         let all = spec
             .containers
             .iter()

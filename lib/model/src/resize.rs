@@ -39,6 +39,7 @@ pub fn prepare(new: &mut Value, old: &Value) {
     if !version.is_empty() {
         meta::set_resource_version(new, version);
     }
+
     let names = |pod: &Value, list: &str| -> Vec<String> {
         let names = items(&pod["spec"][list]).iter();
         names.map(|it| text(it, "name").to_owned()).collect()
@@ -50,6 +51,7 @@ pub fn prepare(new: &mut Value, old: &Value) {
         new["spec"] = desired["spec"].clone();
         return;
     }
+
     for list in CONTAINER_LISTS {
         for (index, container) in items(&desired["spec"][list]).iter().enumerate() {
             let target = map_mut(&mut new["spec"][list][index]);
@@ -57,6 +59,7 @@ pub fn prepare(new: &mut Value, old: &Value) {
             set_or_remove(target, "resizePolicy", container.get("resizePolicy"));
         }
     }
+
     let pod_level = desired["spec"].get("resources");
     set_or_remove(map_mut(&mut new["spec"]), "resources", pod_level);
     defaults::apply(kinds::POD, new);
@@ -80,6 +83,7 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     if old["spec"]["os"]["name"] == "windows" {
         return vec![FieldError::forbidden("", "windows pods cannot be resized")];
     }
+
     let mut errors = Vec::new();
     metadata::update(kinds::POD, new, old, &mut errors);
     crate::validate::ratcheted_errors(kinds::POD, new, old, &mut errors);
@@ -95,11 +99,13 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
             return errors;
         }
     }
+
     let class = quality_of_service(new);
     if class != quality_of_service(old) {
         let detail = "Pod QOS Class may not change as a result of resizing";
         errors.push(FieldError::invalid("spec", class, detail));
     }
+
     if !node_supports_resize(old) {
         let detail = "Pod running on node without support for resize";
         errors.push(FieldError::forbidden("spec", detail));
@@ -110,6 +116,7 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
         "spec.resources",
         &mut errors,
     );
+
     let mut other_fields_changed =
         non_resizable(&after["resources"]) != non_resizable(&before["resources"]);
     for list in CONTAINER_LISTS {
@@ -130,6 +137,7 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
                 || non_resizable(&new["resources"]) != non_resizable(&old["resources"]);
         }
     }
+
     if other_fields_changed {
         let detail = "only cpu and memory resources are mutable";
         errors.push(FieldError::forbidden("spec", detail));

@@ -260,11 +260,13 @@ impl Schedulers {
                 diagnostics.errors.push(error);
             }
         }
+
         if !items(&file["extenders"]).is_empty() {
             let field = format!("{path}.extenders");
             let error = FieldError::forbidden(field, "scheduler extenders are not supported");
             diagnostics.errors.push(error);
         }
+
         let ignored = IGNORED.into_iter().filter(|field| !file[*field].is_null());
         let ignored: Vec<&str> = ignored.collect();
         if !ignored.is_empty() {
@@ -273,6 +275,7 @@ impl Schedulers {
                 ignored.join(", ")
             ));
         }
+
         let profiles = items(&file["profiles"]);
         let mut found = Schedulers::default();
         let mut seen: Vec<&str> = Vec::new();

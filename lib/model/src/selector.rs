@@ -112,6 +112,7 @@ impl LabelSelector {
                 );
             }
         }
+
         let expressions = selector.get("matchExpressions").and_then(Value::as_array);
         for expression in expressions.into_iter().flatten() {
             let key = expression["key"].as_str().unwrap_or_default();
@@ -136,6 +137,7 @@ impl LabelSelector {
             requirements
                 .push(requirement(key.to_string(), operator, values).map_err(SelectorError)?);
         }
+
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(LabelSelector {
             requirements,
@@ -287,6 +289,7 @@ fn requirement(
         }
         _ => {}
     }
+
     for (index, value) in values.iter().enumerate() {
         let problems = label_value_problems(value);
         if !problems.is_empty() {
@@ -296,6 +299,7 @@ fn requirement(
             ));
         }
     }
+
     Ok(Requirement {
         key,
         operator,
@@ -376,6 +380,7 @@ fn qualified_name_problems(key: &str) -> Vec<String> {
             "name part must be no more than {LABEL_MAX_BYTES} bytes"
         ));
     }
+
     if !is_valid_name(name) {
         problems.push(format!("name part {INVALID_NAME_MESSAGE}"));
     }

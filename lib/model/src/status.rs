@@ -147,6 +147,7 @@ impl Status {
                 messages.push(message);
             }
         }
+
         if omitted > 0 {
             messages.push(format!("and {omitted} more errors"));
         }
@@ -159,6 +160,7 @@ impl Status {
         } else {
             format!("{kind}.{group}")
         };
+
         let mut details = details(group, kind, name);
         details.insert(
             "causes".to_owned(),
@@ -352,6 +354,7 @@ mod tests {
             "Operation cannot be fulfilled on pods \"x\": the object has been modified; \
              please apply your changes to the latest version and try again"
         );
+
         let errors = vec![FieldError::required("spec.containers[0].image", "")];
         let invalid = Status::invalid(pod, "x", errors);
         assert_eq!(
@@ -363,6 +366,7 @@ mod tests {
             Some(json!({"name": "x", "kind": "Pod", "causes": [{
                 "reason": "FieldValueRequired", "message": "Required value", "field": "spec.containers[0].image"}]}))
         );
+
         let errors = vec![
             FieldError::not_supported("spec.type", "X", &["A", "B"]),
             FieldError::duplicate("spec.ports[1].name", "http"),

@@ -50,6 +50,7 @@ pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Tim
     for field in SERVER_METADATA {
         metadata.remove(field);
     }
+
     metadata.remove("resourceVersion");
     dedup_owner_references(metadata);
     if !kind.is_namespaced() {
@@ -58,12 +59,14 @@ pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Tim
     if kind.is_virtual() {
         return;
     }
+
     meta::set_uid(object, uid);
     meta::set_creation_timestamp(object, now);
     let rules = kind.rules();
     if rules.tracks_generation() {
         meta::set_generation(object, 1);
     }
+
     if has_status(kind) {
         let first = rules.initial_status(object);
         let map = map_mut(object);
@@ -241,6 +244,7 @@ pub fn quality_of_service(pod: &Value) -> &'static str {
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }
     }
+
     match (any, guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",
@@ -273,6 +277,7 @@ pub fn scale_of(kind: &Kind, object: &Value) -> Value {
             metadata.insert(field.to_owned(), value.clone());
         }
     }
+
     let number = |path: &str| {
         path.split('.')
             .try_fold(object, |value, field| value.get(field))?
@@ -284,6 +289,7 @@ pub fn scale_of(kind: &Kind, object: &Value) -> Value {
     if let Some(selector) = kind.rules().scale_selector(object) {
         status["selector"] = selector.into();
     }
+
     json!({
         "apiVersion": "autoscaling/v1",
         "kind": "Scale",

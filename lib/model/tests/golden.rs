@@ -33,6 +33,7 @@ fn admit(
     })?;
     let mut warnings =
         schema::check_parsed(kind, &mut object, duplicates, FieldValidation::Strict)?;
+
     // If several API versions of a kind share the same storage, convert the object to the one version in which
     // defaulting and validation run (the working version).
     let kind = &kind.working_version();
@@ -40,12 +41,14 @@ fn admit(
     if kind.is_namespaced() && meta::namespace(&object).is_empty() {
         meta::set_namespace(&mut object, "default");
     }
+
     defaults::apply(kind, &mut object);
     let uid = "00000000-0000-0000-0000-000000000001";
     match old {
         None => strategy::prepare_create(kind, &mut object, uid, now),
         Some(old) => strategy::prepare_update(kind, &mut object, old),
     }
+
     warnings.extend(validate::warnings(kind, &object));
     let (errors, validation_warnings) = validate::with_warnings(kind, &object, old);
     warnings.extend(validation_warnings);

@@ -65,11 +65,13 @@ fn write(kind: &kinds::Kind, object: &Value, old: &Value) {
         strategy::prepare_finalize(&mut updated, old);
         let _ = validate::ephemeral_containers_update(new, old);
     }
+
     let _ = validate::scale(object);
     let _ = validate::binding(object);
     let _ = validate::token_request(object);
     let mut scaled = object.clone();
     strategy::merge_scale(kind, &mut scaled, &strategy::scale_of(kind, object));
+
     let _ = protobuf::encode(object);
     let mut view = object.clone();
     kinds::EVENTS_EVENT.to_served(&mut view);
@@ -96,6 +98,7 @@ fn unexpected_values_do_not_panic() {
         json!({}),
         json!({"": {"x": null}, "type": 3}),
     ];
+
     let manifests = manifests();
     assert!(
         manifests.len() > 15,

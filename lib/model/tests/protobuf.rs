@@ -221,6 +221,7 @@ fn decodes_other_kinds() {
         protobuf::decode(&envelope("apps/v1", "Deployment", &deployment)).unwrap()["spec"],
         json!({"replicas": 0, "strategy": {"rollingUpdate": {"maxSurge": -1}}})
     );
+
     let secret = core::Secret {
         data: BTreeMap::from([("a".to_owned(), b"\x00\xff".to_vec())]),
         immutable: Some(false),
@@ -231,6 +232,7 @@ fn decodes_other_kinds() {
         (&decoded["data"], &decoded["immutable"]),
         (&json!({"a": "AP8="}), &json!(false))
     );
+
     let slice = discovery::EndpointSlice {
         ports: vec![discovery::EndpointPort {
             port: Some(80),
@@ -245,12 +247,14 @@ fn decodes_other_kinds() {
         }],
         ..Default::default()
     };
+
     let decoded =
         protobuf::decode(&envelope("discovery.k8s.io/v1", "EndpointSlice", &slice)).unwrap();
     assert_eq!(
         decoded["endpoints"],
         json!([{"conditions": {"ready": false}}])
     );
+
     let review = authorization::SubjectAccessReview {
         spec: Some(authorization::SubjectAccessReviewSpec {
             user: text("jane"),
@@ -264,6 +268,7 @@ fn decodes_other_kinds() {
         }),
         ..Default::default()
     };
+
     let decoded = protobuf::decode(&envelope(
         "authorization.k8s.io/v1",
         "SubjectAccessReview",
@@ -323,6 +328,7 @@ fn decodes_options_and_subresource_types() {
                 "propagationPolicy": "Background", "dryRun": ["All"], "preconditions": {"uid": "u"}})
         );
     }
+
     let request = authentication::TokenRequest {
         spec: Some(authentication::TokenRequestSpec {
             audiences: vec!["api".to_owned()],

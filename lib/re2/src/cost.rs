@@ -143,6 +143,7 @@ impl Cost {
                 None => group.push(states),
             }
         }
+
         let unclosed: u64 = outer.iter().map(|it| it.states).sum();
         Cost {
             states: (group.states + unclosed + class.unwrap_or(0)).min(MAX_STATES),

@@ -191,6 +191,7 @@ impl Plugins {
                 DriverName::Dra(_) => watcher.dra.claims.deregister_driver(&path),
             }
         }
+
         let now = Instant::now();
         let mut due = Vec::new();
         for (path, socket_id) in found {
@@ -221,6 +222,7 @@ impl Plugins {
             return false;
         };
         plugin.in_flight = false;
+
         let registered = match result {
             Ok(registered) => registered,
             Err(error) => {
@@ -237,6 +239,7 @@ impl Plugins {
                 return false;
             }
         };
+
         let (name, period) = match registered {
             RegisteredDriver::Csi(name, info) => {
                 let period = info.period;
@@ -253,6 +256,7 @@ impl Plugins {
         };
         plugin.next_query = period.map(|period| Instant::now() + period);
         plugin.backoff = INITIAL_BACKOFF;
+
         let is_new = plugin.name.is_none();
         if is_new {
             tracing::info!(driver = %name, "driver registered");
@@ -283,6 +287,7 @@ pub(crate) async fn run(watcher: Arc<PluginWatcher>, shutdown: CancellationToken
                 (path, socket_id, result)
             });
         }
+
         plugins
             .storage
             .publish(&watcher.volumes, queries.is_empty())

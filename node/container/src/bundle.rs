@@ -69,6 +69,7 @@ pub(crate) fn config(
     let standard = standard_mounts(spec.privileged).into_iter();
     let (cover, mut mounts): (Vec<Value>, Vec<Value>) = standard.partition(is_cover);
     mounts.extend(cgroup_v1_mounts(spec));
+
     // A device needs an explicit bind mount in two cases:
     //
     // 1. The container has a user namespace, and the device's path in the container differs from its host path. `mknod`
@@ -91,6 +92,7 @@ pub(crate) fn config(
         mounts.retain(|m| m["destination"] != json!(mount.destination));
         mounts.push(mount_entry(mount, bind.as_deref()));
     }
+
     // Mount the devices after the volumes, because a volume that is mounted later would hide the devices below it.
     let is_free = |device: &&&Device| {
         let mut volume_mounts = spec.mounts.iter();
@@ -109,6 +111,7 @@ pub(crate) fn config(
             }
         }
     }
+
     let device_rules: Vec<Value> = if spec.privileged {
         vec![json!({"allow": true, "type": "a", "access": "rwm"})]
     } else {
@@ -119,6 +122,7 @@ pub(crate) fn config(
         }));
         rules
     };
+
     let process = process(spec, &spec.args, &spec.env, &spec.user, spec.tty)?;
     let capabilities: Vec<String> = process["capabilities"]["bounding"]
         .as_array()
@@ -128,6 +132,7 @@ pub(crate) fn config(
         .collect();
     let masked = !spec.privileged && !spec.unmasked_proc;
     let paths = |list: &[&str]| -> Value { if masked { json!(list) } else { json!([]) } };
+
     // A volume with bidirectional mount propagation needs a root file system with shared propagation. Otherwise,
     // libcontainer disconnects the volume's mount from the host, and mounts that the container creates in it do not
     // appear on the host.
@@ -140,6 +145,7 @@ pub(crate) fn config(
     for hook in &spec.hooks {
         hooks.entry(&hook.hook_name).or_default().push(hook);
     }
+
     Ok(json!({
         "ociVersion": "1.2.0",
         "root": {"path": rootfs, "readonly": spec.read_only_rootfs},
@@ -174,6 +180,7 @@ pub(crate) fn process(
     let mut capabilities = capability_names(&spec.capabilities, spec.privileged)?;
     capabilities
         .retain(|name| capability_number(name).is_some_and(|number| bounding & (1 << number) != 0));
+
     let mut variables: Vec<String> = env.iter().map(|(k, v)| format!("{k}={v}")).collect();
     if !env.iter().any(|(name, _)| name == "PATH") {
         variables.insert(0, format!("PATH={DEFAULT_PATH}"));
@@ -181,6 +188,7 @@ pub(crate) fn process(
     if tty && !env.iter().any(|(name, _)| name == "TERM") {
         variables.push("TERM=xterm".to_string());
     }
+
     let mut process = json!({
         "terminal": tty,
         "user": {
@@ -199,12 +207,14 @@ pub(crate) fn process(
         },
         "oomScoreAdj": spec.oom_score_adj,
     });
+
     // Omit `noNewPrivileges` unless it is true. If the field is present, even as false, libcontainer drops capabilities
     // before it loads the seccomp filter. Without `no_new_privs`, loading the filter needs one of those dropped
     // capabilities, so it would fail.
     if spec.no_new_privileges {
         process["noNewPrivileges"] = true.into();
     }
+
     if let Some(profile) = &spec.app_armor {
         process["apparmorProfile"] = profile.as_str().into();
     }

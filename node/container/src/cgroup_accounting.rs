@@ -80,6 +80,7 @@ fn parse(unified: bool, read: impl Fn(&str) -> String) -> Accounting {
             ..common
         };
     }
+
     Accounting {
         cpu_quota_us: number("cpu.cfs_quota_us", 0),
         cpu_period_us: number("cpu.cfs_period_us", 0),
@@ -159,6 +160,7 @@ mod tests {
                 "8:0 Read 1\n8:0 Write 2\nTotal 3\n",
             ),
         ]);
+
         let v2 = BTreeMap::from([
             (
                 "cpu.stat",
@@ -176,6 +178,7 @@ mod tests {
             read_bytes: 1,
             written_bytes: 2,
         };
+
         let expected = Accounting {
             cpu_quota_us: Some(20_000),
             cpu_period_us: Some(100_000),

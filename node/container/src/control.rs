@@ -67,6 +67,7 @@ pub(crate) fn send(socket: RawFd, packet: &[u8], descriptors: &[RawFd]) -> io::R
         iov_len: packet.len(),
     };
     let mut buffer = ControlBuffer([0; 128]);
+
     // SAFETY: every pointer in the header refers to a local that outlives the
     // call, and the control buffer is large enough for three descriptors.
     unsafe {
@@ -103,6 +104,7 @@ pub(crate) fn receive(socket: RawFd) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>
     };
     let mut buffer = ControlBuffer([0; 128]);
     let mut descriptors = Vec::new();
+
     // SAFETY: the header points only to locals that outlive the call. Each received descriptor is wrapped in an
     // `OwnedFd` immediately.
     let count = unsafe {

@@ -145,6 +145,7 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
         }
         code.extend(block);
     }
+
     code.push(instruction(MOVE_CONSTANT, 0, 0, 0, 0));
     code.push(instruction(EXIT, 0, 0, 0, 0));
     code
@@ -237,6 +238,7 @@ mod tests {
         }) else {
             return trireme_skip::skip("cgroup v2 is not mounted");
         };
+
         let cgroup = Path::new(root).join(format!("trireme-devices-{}", std::process::id()));
         std::fs::create_dir(&cgroup).expect("cgroup");
         let mut rules = default_rules();
@@ -247,6 +249,7 @@ mod tests {
             Some(11),
             "r",
         ));
+
         let restricted = restrict(&cgroup, &rules);
         let script = format!(
             "echo $$ > {}/cgroup.procs; \

@@ -58,6 +58,7 @@ fn parse_layout(mounts: &str, controllers_of: impl Fn(&Path) -> String) -> Layou
             _ => {}
         }
     }
+
     if let Some(root) = &unified {
         let available = controllers_of(root);
         let available: Vec<&str> = available.split_whitespace().collect();
@@ -65,6 +66,7 @@ fn parse_layout(mounts: &str, controllers_of: impl Fn(&Path) -> String) -> Layou
             return Layout::Unified(root.clone());
         }
     }
+
     Layout::Hybrid {
         controllers,
         mounts: list,

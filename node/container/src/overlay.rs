@@ -33,16 +33,19 @@ pub(crate) fn mount(
             ),
         });
     }
+
     for directory in [upper, work, target] {
         fs::create_dir_all(directory).map_err(|e| ContainerError::io("create", directory, e))?;
     }
     // The overlay's root directory takes its mode and owner from the upper layer.
     copy_root_attributes(layers, upper)?;
+
     let mut lower = Vec::with_capacity(layers.len());
     // Pass the layers in reverse order, because the kernel treats the first `lowerdir+` option as the topmost layer.
     for layer in layers.iter().rev() {
         lower.push(File::open(layer).map_err(|e| ContainerError::io("open layer", layer, e))?);
     }
+
     let upper_handle = File::open(upper).map_err(|e| ContainerError::io("open", upper, e))?;
     let work_handle = File::open(work).map_err(|e| ContainerError::io("open", work, e))?;
     match mount_with_fsopen(&lower, &upper_handle, &work_handle, target, label) {
@@ -76,11 +79,13 @@ fn mount_with_fsopen(
     for layer in lower {
         set_directory(&context, "lowerdir+", layer)?;
     }
+
     set_directory(&context, "upperdir", upper)?;
     set_directory(&context, "workdir", work)?;
     if let Some(label) = label {
         rustix::mount::fsconfig_set_string(context.as_fd(), "context", label)?;
     }
+
     // `volatile` disables syncing of the upper layer, which is unnecessary because the layer is discarded with the
     // container. Errors are ignored, because kernels before 5.10 do not support this option.
     let _ = rustix::mount::fsconfig_set_flag(context.as_fd(), "volatile");

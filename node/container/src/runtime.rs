@@ -255,11 +255,13 @@ impl Runtime {
         let log_path = directory.join(SHIM_LOG);
         let log =
             fs::File::create(&log_path).map_err(|e| ContainerError::io("create", &log_path, e))?;
+
         // The shim inherits this lock on its log file. A restarted agent can test the lock to detect a running shim,
         // even if the shim has not written `shim.json` yet.
         log.lock()
             .map_err(|e| ContainerError::io("lock", &log_path, e))?;
         let path = directory.display().to_string();
+
         // Register the exit watcher before spawning the shim. The shim writes its state file before it replies, so
         // another task may see the container and call `wait` or `kill` before this function returns.
         let sender = self.register_exit_watcher(&spec.id);

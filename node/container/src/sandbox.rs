@@ -213,6 +213,7 @@ impl Runtime {
         cgroup.create()?;
         cgroup.apply(&spec.limits)?;
         cpu_weight::update_qos_weight(&Cgroup::new(class), spec.qos)?;
+
         let ipc = (!spec.host_ipc).then(|| directory.join("ipc"));
         // As in Kubernetes, a `hostNetwork` pod shares the host's UTS namespace.
         let uts = (!spec.host_network).then(|| directory.join("uts"));
@@ -224,6 +225,7 @@ impl Runtime {
             Some(_) => self.create_userns_namespaces(spec, directory)?,
             None => pin_namespaces(ipc.as_deref(), uts.as_deref(), spec)?,
         }
+
         let shm = if spec.host_ipc {
             PathBuf::from("/dev/shm")
         } else {
@@ -239,6 +241,7 @@ impl Runtime {
             .map_err(|e| ContainerError::io("mount a tmpfs at", &shm, e))?;
             shm
         };
+
         let mut pid_init = None;
         let pid = if spec.host_pid {
             PidNamespace::Host
@@ -314,6 +317,7 @@ impl Runtime {
             // Killing PID 1 kills every process in the namespace.
             let _ = process::pidfd_send_signal(&pidfd, libc::SIGKILL);
         }
+
         for name in ["ipc", "uts", "pid", "net", "user", "shm"] {
             // Ignore errors, because the path may not exist or not be mounted.
             let _ = umount2(&directory.join(name), MntFlags::MNT_DETACH);
@@ -327,6 +331,7 @@ impl Runtime {
                 cpu_weight::update_qos_weight(&Cgroup::new(class), qos)?;
             }
         }
+
         match fs::remove_dir_all(&directory) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                 Err(ContainerError::io("remove", &directory, e))
@@ -383,6 +388,7 @@ fn pin_namespaces(
     if flags.is_empty() {
         return Ok(());
     }
+
     let work = || -> Result<(), ContainerError> {
         unshare(flags).map_err(|e| {
             ContainerError::create(format!("failed to create the pod's namespaces: {e}"))

@@ -139,6 +139,7 @@ fn runtime_default(capabilities: &[String]) -> Value {
         .collect();
     denied.sort_unstable();
     denied.dedup();
+
     let may_create_namespaces = has("CAP_SYS_ADMIN");
     // Whether these syscalls are allowed depends on their arguments. `clone3` is a special case, because it passes its
     // arguments in memory, where seccomp cannot inspect them.
@@ -146,6 +147,7 @@ fn runtime_default(capabilities: &[String]) -> Value {
     if !may_create_namespaces {
         conditional.extend(["clone", "clone3"]);
     }
+
     let (names, native) = architectures();
     let allowed: Vec<String> = known_syscalls(&native)
         .into_iter()
@@ -175,6 +177,7 @@ fn runtime_default(capabilities: &[String]) -> Value {
             0,
         )));
     }
+
     json!({
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": libc::ENOSYS,

@@ -342,6 +342,7 @@ pub fn capability_names(
     if privileged {
         return Ok(sorted_names(ALL_CAPABILITIES.iter().map(|c| c.to_string())));
     }
+
     let add = capabilities
         .add
         .iter()
@@ -396,12 +397,14 @@ impl ContainerSpec {
         if self.args.iter().any(|a| a.contains('\0')) {
             return invalid("command", "arguments must not contain a NUL byte");
         }
+
         let has_nul =
             |(name, value): &&(String, String)| name.contains('\0') || value.contains('\0');
         if let Some((name, _)) = self.env.iter().find(has_nul) {
             let message = format!("environment variable {name:?} must not contain a NUL byte");
             return invalid("env", &message);
         }
+
         if self.layers.is_empty() {
             return invalid("image", "the image has no layers");
         }
@@ -414,6 +417,7 @@ impl ContainerSpec {
         if !(-1000..=1000).contains(&self.oom_score_adj) {
             return invalid("oomScoreAdj", "must be between -1000 and 1000");
         }
+
         for mount in &self.mounts {
             if !mount.destination.is_absolute() {
                 return invalid("volumeMounts.mountPath", "must be an absolute path");
@@ -426,6 +430,7 @@ impl ContainerSpec {
                 return invalid("volumeMounts.mountPath", "must not contain '..'");
             }
         }
+
         let ids = [self.user.uid, self.user.gid].into_iter();
         let mut ids = ids.chain(self.user.supplemental_gids.iter().copied());
         if self.namespaces.users.is_some()
@@ -436,6 +441,7 @@ impl ContainerSpec {
             );
             return invalid("securityContext", &message);
         }
+
         if self.log.max_files == 0 || self.log.max_bytes == 0 {
             return invalid(
                 "log",

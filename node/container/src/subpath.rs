@@ -134,6 +134,7 @@ fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Resu
         Err(e) if e == rustix::io::Errno::NOENT => {}
         other => return Ok(other?),
     }
+
     let mut created = PathBuf::new();
     for component in path.components() {
         let Component::Normal(name) = component else {

@@ -235,6 +235,7 @@ impl<'a> ExtractedArchive<'a> {
             let archive_names = annotated_name(entry)
                 .map(|text| Reference::parse(text))
                 .transpose()?;
+
             // If an earlier entry of the archive's index already imported this image, only add this entry's name to
             // that image.
             if let Some(existing) = images.iter_mut().find(|it| it.id == manifest.config.digest) {
@@ -243,6 +244,7 @@ impl<'a> ExtractedArchive<'a> {
                     .extend(archive_names.filter(|_| name.is_none()));
                 continue;
             }
+
             let config_bytes = self.read(&self.blob(&manifest.config))?;
             digest::verify("configuration", &config_bytes, &manifest.config.digest)?;
             let config = parse_config(&config_bytes, &manifest, &self.display_name)?;
@@ -250,6 +252,7 @@ impl<'a> ExtractedArchive<'a> {
             for (file, diff_id) in files.iter().zip(&config.rootfs.diff_ids) {
                 self.unpack_layer(file, diff_id)?;
             }
+
             images.push(Imported {
                 manifest: self.store_blobs(&config_bytes, &files, Some(&manifest_bytes))?,
                 id: manifest.config.digest.clone(),

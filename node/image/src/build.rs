@@ -314,6 +314,7 @@ impl<'a> Builder<'a> {
                 }
             }
         }
+
         let target = match &self.options.target {
             None => self.stages.len() - 1,
             Some(stage_name) => {
@@ -334,6 +335,7 @@ impl<'a> Builder<'a> {
                     })?
             }
         };
+
         let target_name = self.stages[target].name.unwrap_or("default");
         self.globals
             .entry("TARGETSTAGE".to_owned())
@@ -348,12 +350,14 @@ impl<'a> Builder<'a> {
             let mut stage_builder = self.base(number).await.map_err(|it| at(from, it))?;
             self.executor
                 .on_progress(Progress::StepFinished { cached: false });
+
             let triggers = stage_builder.draft.begin_stage();
             let triggers = triggers
                 .iter()
                 .map(|text| dockerfile::parse_trigger(text, from.line, self.escape))
                 .collect::<Result<Vec<_>, _>>()
                 .map_err(|it| at(from, format!("invalid ONBUILD trigger: {it}")))?;
+
             // The triggers were unknown until now. If they read stages that were skipped, build those first.
             let mut missing = self.required_stages(self.source_stages(&triggers, number));
             if !missing.is_empty() {
@@ -362,6 +366,7 @@ impl<'a> Builder<'a> {
                 pending.insert(number);
                 continue;
             }
+
             steps += triggers.len();
             for instruction in triggers.iter().chain(rest) {
                 self.report_step(&mut step, steps, instruction);
@@ -372,6 +377,7 @@ impl<'a> Builder<'a> {
             }
             self.built.insert(number, stage_builder);
         }
+
         let built = self.built.remove(&target).map(|stage| stage.draft);
         built.ok_or_else(|| DockerfileError {
             line: 1,

@@ -135,6 +135,7 @@ impl Provider {
         if let Some((_, cached)) = keys.iter().find_map(|(_, key)| cache.get(*key)) {
             return Ok(cached.clone());
         }
+
         let response = self.run(&name).await?;
         let key = keys
             .iter()
@@ -147,6 +148,7 @@ impl Provider {
                 .add_docker_cfg(response["auth"].to_string().as_bytes())
                 .map_err(|_| io::Error::other("the field `auth` is malformed"))?;
         }
+
         let lifetime = duration(
             response["cacheDuration"]
                 .as_str()

@@ -79,6 +79,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Dockerfile, DockerfileError> {
             ),
         ));
     }
+
     Ok(Dockerfile {
         escape,
         warnings: checks::run(&text, &lines, &instructions, escape)?,

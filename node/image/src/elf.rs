@@ -92,6 +92,7 @@ fn headers(bytes: &[u8]) -> Option<Headers> {
             })
         })
         .collect::<Option<Vec<_>>>()?;
+
     let mut found = Headers {
         machine: u16_at(bytes, 0x12)?,
         ..Headers::default()
@@ -100,6 +101,7 @@ fn headers(bytes: &[u8]) -> Option<Headers> {
     if let Some(segment) = first(SEGMENT_INTERPRETER) {
         found.interpreter = Some(text_at(bytes, usize::try_from(segment.offset).ok()?)?);
     }
+
     let Some(dynamic) = first(SEGMENT_DYNAMIC) else {
         return Some(found);
     };
@@ -111,6 +113,7 @@ fn headers(bytes: &[u8]) -> Option<Headers> {
             tag => entries.push((tag, u64_at(bytes, at.checked_add(8)?)?)),
         }
     }
+
     let Some((_, strings)) = entries.iter().find(|(tag, _)| *tag == TAG_STRINGS) else {
         return Some(found);
     };
@@ -125,6 +128,7 @@ fn headers(bytes: &[u8]) -> Option<Headers> {
     for (_, offset) in of(TAG_NEEDED) {
         found.needed.push(text(*offset)?);
     }
+
     // `DT_RPATH` applies only if there is no `DT_RUNPATH`.
     let runpath = of(TAG_RUNPATH).next().or_else(|| of(TAG_RPATH).next());
     if let Some((_, offset)) = runpath {
@@ -196,6 +200,7 @@ pub(crate) fn dependency_closure(program: &Path) -> Result<(Vec<u8>, Vec<Depende
         names.insert(file_name(&path));
         needed.insert(path.clone(), read(&path)?);
     }
+
     let mut open = vec![(program.to_owned(), top)];
     while let Some((path, found)) = open.pop() {
         for name in &found.needed {
@@ -221,6 +226,7 @@ pub(crate) fn dependency_closure(program: &Path) -> Result<(Vec<u8>, Vec<Depende
             open.push((at, headers));
         }
     }
+
     let needed = needed
         .into_iter()
         .map(|(path, bytes)| Dependency { path, bytes });

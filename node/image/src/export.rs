@@ -40,6 +40,7 @@ impl ImageStore {
             let digest = self.find(&image.id)?.manifest.ok_or_else(incomplete)?;
             let bytes = blobs.read(&digest)?;
             let manifest = manifest::read(&bytes, reference)?;
+
             // An image that is referenced by ID is exported without a name.
             let name = match *reference == image.id {
                 true => None,
@@ -53,6 +54,7 @@ impl ImageStore {
                     (NAME_ANNOTATIONS[1].to_owned(), tag),
                 ]);
             }
+
             index.push(Descriptor {
                 media_type: MANIFEST_TYPE.to_owned(),
                 digest: digest.clone(),
@@ -60,12 +62,14 @@ impl ImageStore {
                 platform: None,
                 annotations,
             });
+
             let layers = manifest.layers.iter().map(|it| blob_path(&it.digest));
             docker.push(json!({
                 "Config": blob_path(&manifest.config.digest),
                 "RepoTags": name.iter().map(key).collect::<Vec<_>>(),
                 "Layers": layers.collect::<Vec<_>>(),
             }));
+
             let all = manifest.layers.iter().map(|it| &it.digest);
             for digest in all.chain([&manifest.config.digest, &digest]) {
                 if written.insert(digest.clone()) {
@@ -73,6 +77,7 @@ impl ImageStore {
                 }
             }
         }
+
         let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": index});
         for (name, document) in [
             ("index.json", index),

@@ -69,6 +69,7 @@ fn create(layers: &[PathBuf], target: &Path) -> io::Result<()> {
             implicit.insert(layer.join(path));
         }
     }
+
     let attributes = |it: &FileInfo| {
         (
             it.metadata.mode(),
@@ -86,6 +87,7 @@ fn create(layers: &[PathBuf], target: &Path) -> io::Result<()> {
             needed.extend(path.ancestors());
         }
     }
+
     for path in &needed {
         if let Some(source) = versions(layers, path, &implicit)?.last() {
             copy_directory_attributes(&source.host_path, &target.join(path))?;
@@ -94,6 +96,7 @@ fn create(layers: &[PathBuf], target: &Path) -> io::Result<()> {
             }
         }
     }
+
     if !needed.is_empty() {
         rustix::fs::syncfs(fs::File::open(target)?)?;
     }

@@ -77,6 +77,7 @@ pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageErro
             )));
         }
     }
+
     match raw {
         Raw {
             manifests: Some(list),
@@ -157,6 +158,7 @@ pub(crate) fn select_platform(
                 .is_some_and(|p| p.os == "linux" && p.architecture == host_architecture)
         })
         .collect();
+
     // Prefer the entry for the baseline CPU variant, because every CPU of the architecture can run it.
     matching.sort_by_key(|d| {
         d.platform
@@ -167,12 +169,14 @@ pub(crate) fn select_platform(
     if let Some(descriptor) = matching.first() {
         return Ok((*descriptor).clone());
     }
+
     // Accept the only entry of the image index if it specifies no platform. Image archives often have such an index.
     if let [only] = list
         && only.platform.is_none()
     {
         return Ok(only.clone());
     }
+
     let mut available: Vec<String> = list
         .iter()
         .filter_map(|d| d.platform.as_ref())

@@ -94,6 +94,7 @@ impl ProgramLayer {
             more.retain(|file| needed.iter().all(|it| it.path != file.path));
             needed.extend(more);
         }
+
         let mut directories = BTreeSet::new();
         for file in &needed {
             put(&file.path.to_string_lossy(), 0o755, &file.bytes)?;
@@ -101,6 +102,7 @@ impl ProgramLayer {
                 directories.insert(directory.to_owned());
             }
         }
+
         for directory in &directories {
             for name in NSS_LIBRARIES {
                 let path = directory.join(name);
@@ -112,6 +114,7 @@ impl ProgramLayer {
                 }
             }
         }
+
         let (name, number) = user;
         let passwd = format!("root:x:0:0:root:/:/\n{name}:x:{number}:{number}:{name}:/:/\n");
         put("etc/passwd", 0o644, passwd.as_bytes())?;
@@ -124,6 +127,7 @@ impl ProgramLayer {
         {
             put(CA_BUNDLE_TARGET, 0o644, &authorities)?;
         }
+
         for alias in aliases {
             let target = Path::new(target.trim_start_matches('/'));
             let link = target.with_file_name(alias);
@@ -135,12 +139,14 @@ impl ProgramLayer {
                 )
                 .map_err(failed)?;
         }
+
         for (link, to) in links {
             let mut header = header(EntryType::Symlink, 0o777);
             archive
                 .append_link(&mut header, link.trim_start_matches('/'), to)
                 .map_err(failed)?;
         }
+
         let mut temporary = header(EntryType::Directory, 0o1777);
         archive
             .append_data(&mut temporary, "tmp/", std::io::empty())
@@ -170,6 +176,7 @@ mod tests {
             layer,
             program_layer(program, "/usr/local/bin/true", &["yes"], ("row", 1337)).unwrap()
         );
+
         let names: Vec<String> = tar::Archive::new(layer.tar.as_slice())
             .entries()
             .unwrap()
@@ -180,11 +187,13 @@ mod tests {
         if !trireme_skip::require_root() {
             return;
         }
+
         // Run the binary in a chroot that contains only the layer.
         let root = tempfile::tempdir().unwrap();
         tar::Archive::new(layer.tar.as_slice())
             .unpack(root.path())
             .unwrap();
+
         let status = std::process::Command::new("chroot")
             .arg(root.path())
             .arg("/usr/local/bin/yes")

@@ -199,6 +199,7 @@ async fn read(
             expected_digest,
         )?;
     }
+
     let failed = |e: RegistryError| pull_error(reference, &[e]);
     let (manifest, manifest_bytes) = match manifest::parse(&bytes, &name)? {
         Document::Manifest(manifest) => (manifest, bytes),
@@ -314,6 +315,7 @@ pub(crate) async fn fetch_layers(
             missing = missing.saturating_add(layer.size);
         }
     }
+
     // Check the free disk space before downloading. Failing early is better than filling the disk that running pods
     // also use.
     let disk = rustix::fs::statvfs(&store.root)
@@ -329,6 +331,7 @@ pub(crate) async fn fetch_layers(
             ),
         });
     }
+
     progress.begin(total);
     let remote = Arc::new(remote);
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DOWNLOADS));
@@ -360,6 +363,7 @@ pub(crate) async fn fetch_layers(
             .await
         });
     }
+
     while let Some(result) = tasks.join_next().await {
         result.map_err(|e| ImageError::Pull {
             reference: reference.to_string(),
@@ -384,11 +388,13 @@ async fn fetch_layer(
         progress.advance(descriptor.size);
         return Ok(());
     }
+
     let blob = TemporaryFile(layers.temporary("blob"));
     remote
         .download(&store.registries, descriptor, &blob.0, progress)
         .await
         .map_err(|failures| pull_error(reference, &failures))?;
+
     let store = store.clone();
     let diff_id = diff_id.to_string();
     let digest = descriptor.digest.clone();

@@ -112,6 +112,7 @@ impl Session {
             StatusCode::NOT_FOUND => {}
             _ => return Err(self.response_error(head_response).await),
         }
+
         let start_url = self.url("blobs", "uploads/")?;
         let start_response = self
             .send_authenticated(|client| client.post(start_url.clone()).header(CONTENT_LENGTH, 0))
@@ -126,6 +127,7 @@ impl Session {
             self.other("the registry did not return an upload location".to_string())
         })?;
         location.query_pairs_mut().append_pair("digest", digest);
+
         let path = blobs.path(digest);
         let disk = |e: io::Error| self.other(format!("failed to read {}: {e}", path.display()));
         let upload = Upload::open(&path).map_err(disk)?;

@@ -37,6 +37,7 @@ impl Reference {
             }
             None => (text, None),
         };
+
         // A colon after the last slash starts the tag. A colon before the last slash starts the registry port.
         let (name, tag) = match rest.rfind(':') {
             Some(colon) if !rest[colon..].contains('/') => {
@@ -47,6 +48,7 @@ impl Reference {
         if tag.as_deref().is_some_and(|t| !is_tag(t)) {
             return Err(invalid("invalid reference format: bad tag"));
         }
+
         let (registry, path) = match name.split_once('/') {
             Some((first, path))
                 if first.contains('.') || first.contains(':') || first == "localhost" =>
@@ -70,6 +72,7 @@ impl Reference {
                 "repository name must not be more than 255 characters",
             ));
         }
+
         if !is_registry(&registry) {
             return Err(invalid("invalid reference format: bad registry"));
         }
@@ -78,6 +81,7 @@ impl Reference {
                 "invalid reference format: repository name must be lowercase",
             ));
         }
+
         if !is_repository(&repository) {
             return Err(invalid("invalid reference format"));
         }

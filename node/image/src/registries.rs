@@ -144,12 +144,14 @@ impl Registries {
                 }
                 endpoints.push(endpoint.trim_end_matches('/').to_string());
             }
+
             let mut rewrites = Vec::new();
             for (pattern, replacement) in mirror.rewrite {
                 let regex = Regex::new(&pattern)
                     .map_err(|e| invalid(format!("mirrors.{name}.rewrite: {e}")))?;
                 rewrites.push((regex, replacement));
             }
+
             registries.mirrors.insert(
                 name,
                 Mirror {
@@ -158,6 +160,7 @@ impl Registries {
                 },
             );
         }
+
         for (host, config) in file.configs.unwrap_or_default() {
             let config = config.unwrap_or_default();
             let parsed = host_config(&config)
@@ -206,6 +209,7 @@ impl Registries {
                 });
             }
         }
+
         let registry_host = match registry {
             "docker.io" => "registry-1.docker.io",
             other => other,
@@ -310,6 +314,7 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
             None
         };
     }
+
     if let Some(tls) = &config.tls {
         let read = |field: &str, path: &Path| {
             fs::read(path).map_err(|e| format!("tls.{field}: {}: {e}", path.display()))
@@ -398,6 +403,7 @@ configs:
 "#,
         )
         .expect("parse");
+
         let endpoints = registries.endpoints("docker.io", "library/nginx");
         let shown: Vec<(&str, &str)> = endpoints
             .iter()

@@ -200,6 +200,7 @@ impl Session {
             .filter_map(|v| v.to_str().ok())
             .map(str::to_string)
             .collect();
+
         // After a redirect, the challenge comes from another server, which must not get this registry's credential.
         let url = response.url();
         let is_own = self.is_own(url);
@@ -213,6 +214,7 @@ impl Session {
         if is_own {
             *self.authorization.lock().await = Some(header.clone());
         }
+
         let (client, request) = build_request(&self.client.downloads)
             .header(AUTHORIZATION, header)
             .build_split();
@@ -351,12 +353,14 @@ impl Session {
                 }
             }
         };
+
         let response = request.send().await.map_err(|e| self.network(&e))?;
         if !response.status().is_success() {
             let mut error = self.response_error(response).await;
             error.message = format!("{}: failed to get a token from {realm}", error.message);
             return Err(error);
         }
+
         let body = self.body(response, MAX_TOKEN_BYTES).await?;
         let parsed: TokenResponse = serde_json::from_slice(&body)
             .map_err(|e| self.other(format!("invalid token response from {realm}: {e}")))?;

@@ -89,6 +89,7 @@ impl Root {
             };
             last = last || !metadata.is_dir() || is_opaque(&host_path)?;
         }
+
         Ok(LayerLookup::Present {
             found: FileInfo {
                 host_path,
@@ -166,6 +167,7 @@ impl Root {
                 found = self.lookup(&current).map_err(io_error)?;
                 continue;
             }
+
             let next = current.join(&part);
             found = self.lookup(&next).map_err(io_error)?;
             match &found {
@@ -198,6 +200,7 @@ impl Root {
                 _ => current = next,
             }
         }
+
         Ok(ResolvedPath {
             path: current,
             found,
@@ -261,11 +264,13 @@ mod tests {
             0,
         )
         .expect("whiteout");
+
         let root = Root::image(vec![base.clone(), middle, top.clone()]);
         let list = |path: &str| root.list(Path::new(path)).expect("list");
         assert_eq!(list("etc"), ["b", "e"]);
         assert_eq!(list("old"), ["f"]);
         assert_eq!(list(""), ["etc", "lib", "lib2", "old", "up", "usr"]);
+
         let found = root
             .lookup(Path::new("etc/b"))
             .expect("look")
@@ -277,6 +282,7 @@ mod tests {
                 "{removed}"
             );
         }
+
         let resolved = |path: &str| root.resolve(Path::new(path)).expect("resolved").path;
         assert_eq!(resolved("/lib/d"), Path::new("usr/lib/d"));
         assert_eq!(resolved("up/new/file"), Path::new("etc/new/file"));

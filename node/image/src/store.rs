@@ -188,6 +188,7 @@ impl ImageStore {
             kept: false,
             manifest: None,
         };
+
         let by_digest = Reference {
             tag: None,
             digest: Some(found.digest.clone()),
@@ -200,6 +201,7 @@ impl ImageStore {
             blobs.put(&found.config_bytes, &temporary)?;
             record.manifest = Some(blobs.put(&found.manifest_bytes, &temporary)?);
         }
+
         pull::fetch_layers(&self.inner, found, parsed, progress).await?;
         self.record(
             &id,
@@ -488,6 +490,7 @@ impl ImageStore {
             .map(|(name, _)| name.clone())
             .collect();
         references.sort_by_key(|r| (r.contains('@'), r.clone()));
+
         let digest_reference = digest_reference
             .map(str::to_string)
             .or_else(|| {
@@ -557,6 +560,7 @@ impl ImageStore {
             }
             Ok(())
         })?;
+
         let index = self.index()?;
         self.image(&index, id, Some(digest_reference))
             .ok_or_else(|| ImageError::Absent {

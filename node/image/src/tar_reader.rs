@@ -175,6 +175,7 @@ impl<R: Read> TarReader<R> {
                 .map(|it| it.1.as_slice())
         };
         let number = |key, field| pax(key).map_or_else(|| numeric(field), decimal);
+
         // For chown(2), the largest ID means "unchanged".
         let id = |key, field| {
             u32::try_from(number(key, field)?)
@@ -190,6 +191,7 @@ impl<R: Read> TarReader<R> {
             [b'7' | b'S'] => EntryType::Regular,
             _ => header.entry_type(),
         };
+
         // Links, directories and devices have no data, whatever their size field says.
         let mut size = if kind.is_file() {
             number("size", &old.size)?
@@ -197,6 +199,7 @@ impl<R: Read> TarReader<R> {
             0
         };
         self.begin_data(size);
+
         let mut sparse_map = None;
         if let Some(gnu) = header.as_gnu().filter(|_| old.linkflag == [b'S']) {
             (size, sparse_map) = (numeric(&gnu.realsize)?, Some(self.gnu_sparse_map(gnu)?));
@@ -216,6 +219,7 @@ impl<R: Read> TarReader<R> {
                     .collect::<Result<_, _>>()?,
             });
         }
+
         let [major, minor] =
             [header.device_major(), header.device_minor()].map(|it| it.ok().flatten().unwrap_or(0));
         let seconds = numeric(&old.mtime).unwrap_or(0).try_into().unwrap_or(0);

@@ -55,6 +55,7 @@ pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<Unpacke
         times: BTreeMap::new(),
         bytes: 0,
     };
+
     let mut archive = TarReader::new(tar);
     let damaged = |e: io::Error| ImageError::Layer {
         layer: layer.to_string(),
@@ -73,6 +74,7 @@ pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<Unpacke
         }
         unpacker.entry(&mut archive, &entry)?;
     }
+
     unpacker.finish()?;
     Ok(Unpacked {
         bytes: unpacker.bytes,
@@ -204,6 +206,7 @@ impl Unpacker {
         if !kind.is_dir() {
             clear(parent, name)?;
         }
+
         match kind {
             EntryType::Directory => {
                 match rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
@@ -290,6 +293,7 @@ impl Unpacker {
             Some(rustix::fs::Gid::from_raw(entry.gid)),
             AtFlags::SYMLINK_NOFOLLOW,
         )?;
+
         let path = descriptor_path(parent).join(name);
         // OverlayFS interprets some `trusted.*` attributes, so a layer could use them to redirect a lookup.
         for (key, value) in entry
@@ -303,6 +307,7 @@ impl Unpacker {
                 other => other?,
             }
         }
+
         let status = rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         if FileType::from_raw_mode(status.st_mode) != FileType::Symlink {
             rustix::fs::chmodat(
@@ -312,6 +317,7 @@ impl Unpacker {
                 AtFlags::empty(),
             )?;
         }
+
         if with_time {
             set_time(parent, name, entry.modified)?;
         }

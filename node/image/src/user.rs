@@ -68,6 +68,7 @@ fn resolve(passwd: &str, group: &str, user: &str) -> Result<ResolvedUser, ImageE
             )
         })
     });
+
     let mut resolved = ResolvedUser::default();
     let mut name = None;
     match (account, number) {
@@ -86,6 +87,7 @@ fn resolve(passwd: &str, group: &str, user: &str) -> Result<ResolvedUser, ImageE
             });
         }
     }
+
     let groups = group.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();
         let gid = fields.get(2)?.parse::<u32>().ok()?;

@@ -102,6 +102,7 @@ async fn respond(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
             _ => return,
         }
     }
+
     let text = String::from_utf8_lossy(&request).into_owned();
     let target = text.split(' ').nth(1).unwrap_or("").to_string();
     let method = text.split(' ').next().unwrap_or("");
@@ -109,6 +110,7 @@ async fn respond(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
         .lock()
         .expect("lock")
         .push(format!("{method} {target}"));
+
     let header = |name: &str| {
         text.lines().find_map(|l| {
             l.to_ascii_lowercase()
@@ -155,6 +157,7 @@ async fn respond(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
     } else {
         ("404 Not Found", String::new(), Vec::new())
     };
+
     let head = format!(
         "HTTP/1.1 {status}\r\n{extra}Content-Length: {}\r\nConnection: close\r\n\r\n",
         body.len()
@@ -482,6 +485,7 @@ async fn a_credential_provider_is_called_once_per_cache_duration() {
             trireme_image::CredentialProviders::load(&config, Path::new("/bin")).unwrap();
         registries
     };
+
     let working = with_script(r#"cat >> "$0"; echo "$RESPONSE""#);
     pull(working.clone(), &address).await.unwrap();
     pull(working, &address).await.unwrap();
@@ -492,6 +496,7 @@ async fn a_credential_provider_is_called_once_per_cache_duration() {
             .count(),
         1
     );
+
     let error = pull(with_script("exit 1"), &address).await.unwrap_err();
     assert!(
         error.to_string().contains("provider /bin/sh failed"),

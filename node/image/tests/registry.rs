@@ -327,6 +327,7 @@ async fn builtin_images_need_no_registry() {
     layer
         .append_data(&mut header, "hello", &b"hello"[..])
         .expect("append");
+
     let layer = layer.into_inner().expect("layer");
     let config = trireme_image::ImageConfig {
         entrypoint: vec!["/hello".to_string()],
@@ -343,6 +344,7 @@ async fn builtin_images_need_no_registry() {
         .await
         .expect("import again");
     assert_eq!(first, again);
+
     let image = images
         .get("trireme.local/hello:latest")
         .expect("get")
@@ -353,6 +355,7 @@ async fn builtin_images_need_no_registry() {
         std::fs::read(image.layers[0].join("hello")).expect("file"),
         b"hello"
     );
+
     // Importing a newer image under the same name moves the name to that image. The old image is garbage-collected once
     // no container uses its layer.
     let mut newer = tar::Builder::new(Vec::new());
@@ -360,12 +363,14 @@ async fn builtin_images_need_no_registry() {
     newer
         .append_data(&mut header, "hello", &b"hello2"[..])
         .expect("append");
+
     let newer = newer.into_inner().expect("layer");
     let newer = images
         .import_builtin("trireme.local/hello", &config, &newer)
         .await
         .expect("import newer");
     assert_ne!(newer.id, image.id);
+
     let used = std::collections::BTreeSet::from([image.layers[0].clone()]);
     images
         .collect(&Default::default(), &used)

@@ -41,6 +41,7 @@ pub fn requests(pod: &Pod) -> Requests {
             memory_bytes: amount(table, "memory").map_or(0, |q| q.value()),
         }
     };
+
     let add = |a: Requests, b: Requests| Requests {
         cpu_milli: a.cpu_milli.saturating_add(b.cpu_milli),
         memory_bytes: a.memory_bytes.saturating_add(b.memory_bytes),
@@ -59,6 +60,7 @@ pub fn requests(pod: &Pod) -> Requests {
             peak = max(peak, add(sidecars, requests_of(container)));
         }
     }
+
     let total = spec.containers.iter().map(requests_of).fold(sidecars, add);
     let mut total = max(total, peak);
     // Pod-level requests replace the total computed from the containers.
@@ -69,6 +71,7 @@ pub fn requests(pod: &Pod) -> Requests {
     if let Some(memory) = amount(pod_level, "memory") {
         total.memory_bytes = memory.value();
     }
+
     // Add the RuntimeClass's pod overhead.
     let overhead = |name| amount(spec.overhead.as_ref(), name);
     let pod_overhead = Requests {
@@ -99,11 +102,13 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
                 .to_owned(),
         );
     }
+
     let os = pod.spec.as_ref().and_then(|spec| spec.os.as_ref());
     if os.is_some_and(|os| os.name != "linux") {
         let message = "Failed to admit pod as the OS field doesn't match node OS";
         return reject("PodOSNotSupported", message.to_owned());
     }
+
     if host_ports(pod).any(|requested| {
         let mut used_ports = others.iter().flat_map(|other| host_ports(other));
         used_ports.any(|used_port| ports_conflict(requested, used_port))
@@ -111,6 +116,7 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
         return reject("NodePorts", message.to_owned());
     }
+
     let allocatable = node.status.as_ref().and_then(|s| s.allocatable.as_ref());
     if let Some(pods) = amount(allocatable, "pods") {
         let used = i128::try_from(others.len()).unwrap_or(i128::MAX);
@@ -124,6 +130,7 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
             );
         }
     }
+
     let requested = requests(pod);
     let mut used = Requests::default();
     for other in others {
@@ -131,6 +138,7 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
         used.cpu_milli = used.cpu_milli.saturating_add(one.cpu_milli);
         used.memory_bytes = used.memory_bytes.saturating_add(one.memory_bytes);
     }
+
     let rows = [
         (
             "cpu",

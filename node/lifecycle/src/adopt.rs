@@ -36,6 +36,7 @@ impl PodRuntime {
         } else if self.volumes == VolumeState::Removing {
             self.volumes = VolumeState::Ready;
         }
+
         match &self.sandbox {
             SandboxState::Creating => {
                 self.sandbox =
@@ -47,12 +48,14 @@ impl PodRuntime {
             }
             _ => {}
         }
+
         if self.deletion == DeletionState::Asked && !self.gone {
             self.deletion = DeletionState::NotAsked;
         }
         if let Some(resizing) = &mut self.resizing {
             resizing.begun = false;
         }
+
         for (name, record) in &mut self.containers {
             if let ImageState::Pulling { .. } = record.image {
                 record.image = ImageState::Unknown;

@@ -40,6 +40,7 @@ pub(crate) fn conditions(
         ("Ready", ready),
         ("ContainersReady", containers_ready),
     ];
+
     // Add the `DisruptionTarget` condition after a node-pressure eviction. A Job's pod failure policy uses this
     // condition to recognize that the pod itself did not cause the failure.
     if let Some(outcome) = runtime
@@ -50,6 +51,7 @@ pub(crate) fn conditions(
         let state = ConditionState(true, "TerminationByKubelet", outcome.message.clone());
         computed.push(("DisruptionTarget", state));
     }
+
     if restart::has_rule(containers) {
         let state = match runtime
             .restarting
@@ -61,6 +63,7 @@ pub(crate) fn conditions(
         };
         computed.push(("AllContainersRestarting", state));
     }
+
     let before = |name: &str| -> Option<PodCondition> {
         let find = |list: &[PodCondition]| list.iter().find(|c| c.type_ == name).cloned();
         let reported = pod.status.as_ref().and_then(|s| s.conditions.as_ref());
@@ -85,6 +88,7 @@ pub(crate) fn conditions(
             }
         })
         .collect();
+
     let scheduled = pod
         .status
         .as_ref()
@@ -129,6 +133,7 @@ fn initialized(phase: &str, containers: &[SpecContainer], runtime: &PodRuntime) 
     if app_ran {
         return ConditionState::satisfied();
     }
+
     let incomplete: Vec<&str> = containers
         .iter()
         .filter(|found| {
@@ -144,6 +149,7 @@ fn initialized(phase: &str, containers: &[SpecContainer], runtime: &PodRuntime) 
     if incomplete.is_empty() {
         return ConditionState::satisfied();
     }
+
     let message = format!(
         "containers with incomplete status: [{}]",
         incomplete.join(" ")

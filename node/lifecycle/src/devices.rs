@@ -317,6 +317,7 @@ impl Ledger {
                 to: requested_count,
             });
         }
+
         let Some(entry) = self.resources.get(resource) else {
             return Err(AllocationError::Unregistered(resource.to_owned()));
         };
@@ -324,12 +325,14 @@ impl Ledger {
         if healthy.is_empty() {
             return Err(AllocationError::NoneHealthy(resource.to_owned()));
         }
+
         if let Some(allocated) = allocated {
             return match allocated.is_subset(&healthy) {
                 true => Ok(Offer::AlreadyAllocated(allocated.clone())),
                 false => Err(AllocationError::NoLongerHealthy(resource.to_owned())),
             };
         }
+
         let reusable: DeviceIds = request
             .reusable
             .iter()

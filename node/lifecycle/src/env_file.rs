@@ -23,6 +23,7 @@ pub fn value<'a>(file: &'a str, key: &str) -> Result<Option<&'a str>, InvalidEnt
             rest = first_line(entry).1;
             continue;
         }
+
         let invalid = || {
             let line = file[..file.len() - entry.len()].matches('\n').count() + 1;
             InvalidEntry { line }

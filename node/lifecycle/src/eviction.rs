@@ -249,6 +249,7 @@ pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(us
         let excess = i128::from(used) - i128::from(request);
         (excess <= 0, priority(pod), Reverse(excess), *index)
     })?;
+
     let display = |number: u64| match signal {
         Signal::Memory | Signal::Disk => bytes(number),
         Signal::Inodes | Signal::Processes => number.to_string(),
@@ -299,6 +300,7 @@ pub fn check_storage_limits(pod: &Pod, usage: &Usage) -> Option<Outcome> {
             return Some(evicted(message));
         }
     }
+
     let mut total_limit = Some(0u64);
     for container in &spec.containers {
         let limit = amount(container, true, STORAGE);
@@ -313,6 +315,7 @@ pub fn check_storage_limits(pod: &Pod, usage: &Usage) -> Option<Outcome> {
             return Some(evicted(message));
         }
     }
+
     let limit = total_limit.filter(|limit| usage.disk() > *limit)?;
     Some(evicted(format!(
         "Pod ephemeral local storage usage exceeds the total limit of containers {}. ",
@@ -398,6 +401,7 @@ mod tests {
         ] {
             assert_eq!(thresholds.set(text), Ok(()));
         }
+
         assert_eq!(shortages(&thresholds), [Signal::Disk]);
         for invalid in [
             "memory",
@@ -437,6 +441,7 @@ mod tests {
             Some(0)
         );
         assert_eq!(evicted_index(&[(&system, &much)]), None);
+
         let (_, outcome) = select_victim(&shortage, &[(&greedy, &much)]).expect("a pod to evict");
         assert_eq!(
             outcome.message,

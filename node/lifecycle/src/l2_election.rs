@@ -295,6 +295,7 @@ impl AddressState {
             State::Conflict { until_ms } if now_ms >= until_ms => self.state = probe,
             _ => {}
         }
+
         match &mut self.state {
             State::Probing { .. } => effects.push(Effect::Probe {
                 address,

@@ -63,6 +63,7 @@ pub fn read(
             kind: found.1.to_owned(),
         });
     }
+
     let warnings = schema::check_parsed(POD, &mut object, duplicates, FieldValidation::Warn)
         .map_err(|status| ManifestError::Invalid(status.message))?;
     if meta::name(&object).is_empty() {
@@ -71,16 +72,19 @@ pub fn read(
     if let Some(resource) = mirror_pod::referenced_resource(&object) {
         return Err(ManifestError::ForbiddenReference(resource.to_owned()));
     }
+
     let uid = uid_of(&object, path, node);
     let name = format!("{}-{node}", meta::name(&object));
     meta::set_name(&mut object, &name);
     if meta::namespace(&object).is_empty() {
         meta::set_namespace(&mut object, "default");
     }
+
     meta::set_annotation(&mut object, mirror_pod::SOURCE, FILE_SOURCE);
     meta::set_annotation(&mut object, mirror_pod::HASH, &uid);
     meta::set_annotation(&mut object, mirror_pod::SEEN, &meta::timestamp(now));
     object["spec"]["nodeName"] = node.into();
+
     // Tolerate all `NoExecute` taints, because the node may depend on its static pods to recover.
     let toleration = json!({"operator": "Exists", "effect": "NoExecute"});
     match object["spec"]["tolerations"].as_array_mut() {
@@ -88,6 +92,7 @@ pub fn read(
         Some(_) => {}
         None => object["spec"]["tolerations"] = json!([toleration]),
     }
+
     defaults::apply(POD, &mut object);
     strategy::prepare_create(POD, &mut object, &uid, now);
     let errors = validate::create(POD, &object).into_iter();

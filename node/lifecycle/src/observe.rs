@@ -498,6 +498,7 @@ impl PodRuntime {
         if record.instance != (Instance::Starting { attempt }) {
             return;
         }
+
         record.attempts = record.attempts.max(attempt.saturating_add(1));
         record.start_failure = None;
         record.instance = Instance::Running {
@@ -509,6 +510,7 @@ impl PodRuntime {
             probes: Probes::default(),
             stopping: None,
         };
+
         let name = Some(container);
         events.push(EventRecord::normal(
             "Created",
@@ -535,6 +537,7 @@ impl PodRuntime {
         if record.instance != (Instance::Starting { attempt }) {
             return;
         }
+
         let before = record.start_failure.as_ref().map_or(0, |f| f.failures);
         record.instance = Instance::None;
         let (reason, message) = match cause {
@@ -586,6 +589,7 @@ impl PodRuntime {
         if *running != attempt {
             return;
         }
+
         match kind {
             HookKind::PostStart => {
                 *post_start = Some(true);

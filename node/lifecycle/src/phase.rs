@@ -64,6 +64,7 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
             "Failed"
         };
     }
+
     if !runtime.any_alive() && init_failed(pod, containers, runtime) {
         return "Failed";
     }
@@ -97,10 +98,12 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
             },
         }
     }
+
     let all_succeeded = waiting == 0 && running == 0 && stopped > 0 && stopped == succeeded;
     if has_terminated {
         return if all_succeeded { "Succeeded" } else { "Failed" };
     }
+
     // Once an app container has run, a sidecar restart does not return the pod to `Pending`.
     let has_run = running + stopped > 0;
     if initializing && !has_run || waiting > 0 {

@@ -105,6 +105,7 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
         }
         return;
     }
+
     match &runtime.volumes {
         VolumeState::Absent => builder.push(Action::PrepareVolumes),
         VolumeState::Failed(failure) => {
@@ -115,6 +116,7 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
         }
         VolumeState::Preparing | VolumeState::Ready | VolumeState::Removing => {}
     }
+
     let blocked = matches!(runtime.volumes, VolumeState::Failed(_));
     match &runtime.sandbox {
         SandboxState::Absent if !blocked => builder.push(Action::CreateSandbox),
@@ -126,17 +128,20 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
         }
         _ => {}
     }
+
     resize::plan(containers, runtime, builder);
     for found in containers {
         let record = runtime.container(&found.container.name);
         sync_container(pod, found, &record, runtime, builder);
     }
+
     // During an in-place resize, do not start containers until the pod cgroup's limits have been raised to fit their
     // new resources.
     let awaits_pod_resize = runtime.resizing.as_ref().is_some_and(|it| !it.widened);
     if blocked || awaits_pod_resize {
         return;
     }
+
     // Init containers run one at a time, in spec order. A sidecar starts at its position in that order and keeps
     // running.
     for found in containers {
@@ -175,6 +180,7 @@ fn start_if_due(
     if record.alive() {
         return;
     }
+
     // If the container's image in the pod spec has changed, ignore the restart backoff that built up with the old
     // image.
     let spec_image = container.image.as_deref().unwrap_or_default();
@@ -211,6 +217,7 @@ fn start_if_due(
             return;
         }
     }
+
     if let Some(failure) = &record.start_failure
         && failure.reason != RUN_ERROR
     {
@@ -219,6 +226,7 @@ fn start_if_due(
             return;
         }
     }
+
     let ready = runtime.volumes == VolumeState::Ready
         && matches!(runtime.sandbox, SandboxState::Ready { .. });
     match &record.image {
@@ -297,12 +305,14 @@ fn sync_container(
     else {
         return;
     };
+
     let container = &found.container;
     if let Some(stopping) = stopping {
         advance_stop(found, *attempt, stopping, builder);
         probe(found, record, &[ProbeKind::Readiness], builder);
         return;
     }
+
     if *sandbox != runtime.sandbox_attempt || runtime.sandbox == SandboxState::Absent {
         builder.push(Action::Stop {
             container: container.name.clone(),
@@ -312,6 +322,7 @@ fn sync_container(
         });
         return;
     }
+
     let changed = |started: &String| container.image.as_ref() != Some(started);
     if record.started_image.as_ref().is_some_and(changed) {
         let message = format!(
@@ -331,6 +342,7 @@ fn sync_container(
         });
         return;
     }
+
     if resize::needs_restart(container, record, runtime) {
         let message = format!("Container {} resize requires restart", container.name);
         builder.event(EventRecord::normal(
@@ -346,6 +358,7 @@ fn sync_container(
         });
         return;
     }
+
     let hook = container
         .lifecycle
         .as_ref()
@@ -359,6 +372,7 @@ fn sync_container(
             timeout_s: None,
         });
     }
+
     if stop_if_failed(pod, found, record, *attempt, builder) {
         return;
     }
@@ -439,6 +453,7 @@ pub(crate) fn probe(
     else {
         return;
     };
+
     let container = &found.container;
     let started = probes::started(container, *post_start, probes);
     for kind in kinds {
@@ -478,6 +493,7 @@ pub(crate) fn advance_stop(
         stopping.since,
         i64::try_from(stopping.grace_s).unwrap_or(i64::MAX / 1000),
     );
+
     // Round the remaining grace period up to whole seconds. Rounding down could end the grace period up to a second
     // early.
     let left_ms = deadline.duration_since(builder.now).as_millis();

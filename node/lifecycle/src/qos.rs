@@ -34,6 +34,7 @@ pub fn class(pod: &Pod) -> &'static str {
             .map(|container| container.resources.as_ref().unwrap_or(&empty))
             .collect(),
     };
+
     let mut any = false;
     let mut guaranteed = true;
     for resources in all {
@@ -45,6 +46,7 @@ pub fn class(pod: &Pod) -> &'static str {
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }
     }
+
     match (any, guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",

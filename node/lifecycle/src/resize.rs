@@ -173,6 +173,7 @@ pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Resiz
             return reject(INFEASIBLE, message);
         }
     }
+
     match admit::admit(node, others, pod) {
         Ok(()) => Ok(()),
         Err(outcome) => {
@@ -255,12 +256,14 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: 
     if resizing.begun || sandbox_is_changing {
         return;
     }
+
     if let Some(failure) = &resizing.failure {
         let again = backoff::after_ms(failure.at, backoff::retry_delay_ms(failure.failures));
         if !builder.due(again) {
             return;
         }
     }
+
     let mut now = Vec::new();
     let mut later = false;
     for found in containers {
@@ -279,6 +282,7 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: 
             _ => later = true,
         }
     }
+
     if !now.is_empty() || !later || !resizing.widened {
         builder.push(Action::Resize {
             containers: now,
@@ -342,6 +346,7 @@ fn summary(
             }
         }
     }
+
     reported.insert("generation".to_owned(), json!(generation));
     if let Some(error) = error {
         reported.insert("error".to_owned(), error.into());
@@ -377,6 +382,7 @@ impl PodRuntime {
             });
             return event;
         }
+
         self.pending = None;
         let resize_summary = summary(pod, &requested, generation, None);
         let old = self
@@ -392,6 +398,7 @@ impl PodRuntime {
                 record.still = previous.cloned();
             }
         }
+
         let before = self.resizing.take();
         self.resizing = Some(Resizing {
             generation,
@@ -429,6 +436,7 @@ impl PodRuntime {
                     .cloned();
             }
         }
+
         let resizing = self.resizing.as_mut()?;
         resizing.begun = false;
         if result.allocation != granted {
@@ -436,6 +444,7 @@ impl PodRuntime {
             // applied, so do not report completion.
             return None;
         }
+
         resizing.widened |= result.widened;
         let generation = resizing.generation;
         let reported = |error: Option<&str>| summary(pod, &granted, generation, error);
@@ -454,6 +463,7 @@ impl PodRuntime {
             });
             return event;
         }
+
         resizing.failure = None;
         let is_complete = result.last && !self.containers.values().any(|it| it.has_old_resources());
         is_complete.then(|| {

@@ -34,6 +34,7 @@ impl PodRuntime {
             exited.and_then(|it| spec::matching_rule_action(&it.container, exit_code));
         let record = self.container(name);
         let is_current = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == exited_attempt);
+
         // The exit is expected if the container is being replaced, or if the pod is restarting, terminating or
         // finished. In those cases the node stopped the container itself, so its restart rules do not apply.
         let is_expected = record.replace
@@ -43,6 +44,7 @@ impl PodRuntime {
         if rule_action != Some(ACTION) || !is_current || is_expected {
             return;
         }
+
         self.restarting = Some(format!("container {name} exited with code {exit_code}"));
         // Only the container whose exit triggered the restart waits for its restart backoff. The other containers
         // restart immediately.

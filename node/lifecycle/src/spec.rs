@@ -41,12 +41,14 @@ pub fn containers(pod: &Pod) -> Vec<SpecContainer> {
             container: container.clone(),
         });
     }
+
     for container in &spec.containers {
         found.push(SpecContainer {
             class: ContainerClass::App,
             container: container.clone(),
         });
     }
+
     for container in spec.ephemeral_containers.iter().flatten() {
         // Convert through JSON: `EphemeralContainer` and `Container` differ only in `targetContainerName`, which is not
         // needed here.

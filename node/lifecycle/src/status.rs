@@ -96,6 +96,7 @@ fn blocked_state(
         );
         return Some(waiting("CrashLoopBackOff", Some(message)));
     }
+
     let image = container.image.as_deref().unwrap_or_default();
     match &record.image {
         ImageState::Failed(failure) if failure.reason == "ErrImagePull" => {
@@ -119,6 +120,7 @@ fn blocked_state(
         }
         _ => {}
     }
+
     record
         .start_failure
         .as_ref()
@@ -172,11 +174,13 @@ fn container_status(
             .filter(|_| !is_terminating)
             .unwrap_or_else(|| waiting(default_reason, None)),
     };
+
     let image = found.container.image.clone().unwrap_or_default();
     let (image, image_id) = record
         .running_image
         .clone()
         .unwrap_or((image, String::new()));
+
     // Report no resources for a container that has never started.
     let allocated = (record.attempts > 0).then(|| resize::allocated_resources(found, runtime));
     let actual = record.still.clone().filter(|_| record.alive());
@@ -249,6 +253,7 @@ pub(crate) fn status(
     } else {
         "ContainerCreating"
     };
+
     let is_terminating = runtime.termination.is_some();
     let statuses = |classes: &[ContainerClass]| -> Option<Vec<ContainerStatus>> {
         let list: Vec<_> = containers
@@ -260,6 +265,7 @@ pub(crate) fn status(
     };
     let mut phase = phase::phase(pod, containers, runtime);
     let has_ended = matches!(phase, "Succeeded" | "Failed");
+
     // Reporting a terminal phase (`Succeeded` or `Failed`) makes the pod's ResourceClaims available to other pods. Do
     // not report a terminal phase until the DRA drivers have unprepared the claims.
     if has_ended && spec::has_claims(pod) && runtime.volumes != VolumeState::Absent {
@@ -269,6 +275,7 @@ pub(crate) fn status(
             _ => "Pending",
         };
     }
+
     // Clients conclude that a resize is applied if `observedGeneration` is current and there is no resize condition.
     // Omit `observedGeneration` until the node has evaluated the resize.
     let is_observed = has_ended || !resize::awaits_admission(pod, runtime);
@@ -283,6 +290,7 @@ pub(crate) fn status(
             statuses(&[ContainerClass::Ephemeral]),
         )
     };
+
     let host_ip = (!runtime.host_ip.is_empty()).then(|| runtime.host_ip.clone());
     let text = |value: &String| (!value.is_empty()).then(|| value.clone());
     let ip = runtime.ip.as_ref().and_then(text);
@@ -310,6 +318,7 @@ pub(crate) fn status(
         let before = runtime.resizing.as_ref().and_then(|it| it.whole.clone());
         status.resources = Some(before.unwrap_or(allocated));
     }
+
     status.conditions = Some(conditions::conditions(
         pod, containers, runtime, &status, now,
     ));

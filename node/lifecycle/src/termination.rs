@@ -36,6 +36,7 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
         begin(runtime, grace, None, builder);
         return true;
     }
+
     if pod.metadata.deletion_timestamp.is_some() {
         begin(runtime, deletion_grace_s(pod), None, builder);
         return true;
@@ -43,6 +44,7 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
     if runtime.termination.is_some() {
         return true;
     }
+
     if let Some(outcome) = &runtime.outcome {
         let grace = match eviction::is_eviction(outcome) {
             true => FORCED_GRACE_S,
@@ -51,6 +53,7 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
         begin(runtime, grace, Some(outcome.clone()), builder);
         return true;
     }
+
     // Terminate the pod if its status in the API server already has a terminal phase. Another component, such as
     // eviction or the pod garbage collector, can set that phase.
     let status = pod.status.as_ref();
@@ -69,6 +72,7 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
         }
         return false;
     }
+
     let deadline = pod
         .spec
         .as_ref()
@@ -139,6 +143,7 @@ pub(crate) fn plan(
     if !release(runtime, builder) {
         return;
     }
+
     if runtime.gone {
         builder.push(Action::CleanUp);
         return;
@@ -146,6 +151,7 @@ pub(crate) fn plan(
     if pod.metadata.deletion_timestamp.is_none() {
         return;
     }
+
     match &runtime.deletion {
         DeletionState::NotAsked => builder.push(Action::DeleteObject),
         DeletionState::Asked => {}
@@ -194,6 +200,7 @@ fn stop_all(
         };
         let waits =
             found.class == ContainerClass::Sidecar && (others || Some(index) != last_sidecar);
+
         // Compute how many seconds of the pod's grace period remain. Sidecars normally wait for the other containers to
         // exit, but stop without waiting once the grace period has expired.
         let mut left_s = termination.map_or(grace_s, |t| {
@@ -204,6 +211,7 @@ fn stop_all(
         if found.class == ContainerClass::Sidecar && !forced {
             left_s = left_s.max(MIN_SIDECAR_GRACE_S);
         }
+
         if waits && let Some(t) = termination {
             let deadline =
                 backoff::after_s(t.since, i64::try_from(t.grace_s).unwrap_or(i64::MAX / 1000));
@@ -213,6 +221,7 @@ fn stop_all(
         } else if waits {
             continue;
         }
+
         match stopping {
             None => {
                 let message = format!("Stopping container {}", found.container.name);

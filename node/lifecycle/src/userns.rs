@@ -65,6 +65,7 @@ impl IdRanges {
             },
             _ => return Err(RangeError::Incomplete),
         };
+
         let needed = u64::from(max_pods) * u64::from(PER_POD);
         if first < PER_POD || first % PER_POD != 0 {
             return Err(RangeError::Unaligned { first });
@@ -76,6 +77,7 @@ impl IdRanges {
                 needed,
             });
         }
+
         Ok(IdRanges {
             first,
             count: length / PER_POD,

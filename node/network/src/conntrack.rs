@@ -63,6 +63,7 @@ pub fn delete_stale_udp<A: Address>(
             }
         })
         .map_err(NetworkError::netlink("list conntrack entries"))?;
+
     let mut deleted = 0;
     for original in &found {
         let mut request = Messages::default();
@@ -129,6 +130,7 @@ fn read_tuple<A: Address>(bytes: &[u8]) -> Option<Tuple<A>> {
     if number(CTA_PROTO_NUM)?.first() != Some(&UDP) {
         return None;
     }
+
     let port = |attribute_kind: u16| {
         number(attribute_kind)?
             .try_into()

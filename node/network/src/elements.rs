@@ -76,6 +76,7 @@ pub(crate) fn change<A: Address>(
         messages.message(kind, 0, 0, NFNL_SUBSYS_NFTABLES, |_| {})
     };
     batch(NFNL_MSG_BATCH_BEGIN, &mut messages);
+
     let removals = parts(removed).map(|part| (NFT_MSG_DELSETELEM, part));
     let additions = parts(added).map(|part| (NFT_MSG_NEWSETELEM, part));
     let mut parts = removals.chain(additions).peekable();
@@ -101,6 +102,7 @@ pub(crate) fn change<A: Address>(
             },
         );
     }
+
     let last = messages.sequence;
     batch(NFNL_MSG_BATCH_END, &mut messages);
     Netfilter::open()

@@ -76,6 +76,7 @@ fn insert_accept_rules<A: Address>(
             {
                 continue;
             }
+
             let chain_path = format!("{family} {table} {name}");
             let rule = |selector: String| {
                 let selector = A::translate_rules(selector);

@@ -211,6 +211,7 @@ impl Interception {
                 set(&self.excluded_inbound_ports)
             ));
         }
+
         match &self.inbound_ports {
             None => rule(format!("meta l4proto tcp redirect to :{INBOUND_PORT}")),
             Some(ports) if ports.is_empty() => {}
@@ -219,6 +220,7 @@ impl Interception {
                 set(ports)
             )),
         }
+
         script.push_str(
             "\t}\n\tchain outbound {\n\t\ttype nat hook output priority -100; policy accept;\n",
         );
@@ -234,6 +236,7 @@ impl Interception {
                 "oifname \"lo\" ip daddr != 127.0.0.1 {proxy} meta l4proto tcp redirect to :{INBOUND_PORT}"
             ));
         }
+
         rule("oifname \"lo\" return".to_owned());
         for proxy in self.proxy_matches() {
             rule(format!("{proxy} return"));
@@ -246,6 +249,7 @@ impl Interception {
                 set(&self.excluded_outbound_ports)
             ));
         }
+
         // Use one rule per CIDR, because the CIDRs may overlap and an nftables set rejects overlapping ranges.
         for range in select_family(&self.excluded_outbound_ranges) {
             rule(format!("ip daddr {} return", range.subnet()));
@@ -254,6 +258,7 @@ impl Interception {
             let ports = set(&self.outbound_ports);
             rule(format!("tcp dport {ports} redirect to :{OUTBOUND_PORT}"));
         }
+
         match &self.outbound_ranges {
             None => rule(format!("meta l4proto tcp redirect to :{OUTBOUND_PORT}")),
             Some(ranges) => {
@@ -265,6 +270,7 @@ impl Interception {
                 }
             }
         }
+
         script.push_str("\t}\n");
         if let Some(server) = self.captured_dns.and_then(A::from_ip) {
             script += &dns_capture_chains(server);
@@ -367,6 +373,7 @@ mod tests {
             ("includeInboundPorts", "*"),
         ];
         assert_eq!(read(&all).unwrap(), Interception::default());
+
         let some = read(&[
             (
                 "includeOutboundIPRanges",
@@ -379,6 +386,7 @@ mod tests {
             ("includeOutboundPorts", "8443"),
         ])
         .unwrap();
+
         let ranges = some.outbound_ranges.unwrap();
         assert_eq!((ranges.ipv4.len(), ranges.ipv6.len()), (2, 1));
         assert_eq!(some.inbound_ports, Some(Vec::new()));

@@ -104,6 +104,7 @@ impl Netfilter {
                 &SEND_BYTES,
             )?;
         }
+
         self.socket.send(&messages.bytes, 0)?;
         let mut first_error = None;
         let mut buffer = Vec::with_capacity(RECEIVE_BYTES);

@@ -117,6 +117,7 @@ impl Netlink {
         packet.header.flags = NLM_F_REQUEST | flags;
         packet.header.sequence_number = self.sequence;
         packet.finalize();
+
         let mut bytes = vec![0; packet.buffer_len()];
         packet.serialize(&mut bytes);
         self.socket.send(&bytes, 0)?;
@@ -371,6 +372,7 @@ impl Netlink {
         message.header.index = index;
         message.attributes.push(AddressAttribute::Address(local));
         message.attributes.push(AddressAttribute::Local(local));
+
         let last: IpAddr = address.last().into();
         match last {
             IpAddr::V4(last) if address.prefix() < 31 => {
@@ -392,6 +394,7 @@ impl Netlink {
                 }
             }
         }
+
         self.change(
             format!("add address {address} to interface {index}"),
             RouteNetlinkMessage::NewAddress(message),
@@ -444,6 +447,7 @@ impl Netlink {
         if forwarding {
             message.header.flags = NeighbourFlags::Own;
         }
+
         let destination: IpAddr = address.into();
         message
             .attributes

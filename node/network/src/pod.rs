@@ -172,6 +172,7 @@ impl PodNetwork {
                 return Ok(path);
             }
         }
+
         self.teardown(pod_uid)?;
         match external {
             Some(external) => {
@@ -180,6 +181,7 @@ impl PodNetwork {
             }
             None => namespace::create(&path)?,
         }
+
         match self.attach(&mut node, &path, pod_uid, &addresses) {
             Ok(()) => Ok(path),
             Err(error) => {
@@ -202,6 +204,7 @@ impl PodNetwork {
         let number = addresses.ipv4().map(Address::number);
         let number = number.or(addresses.ipv6().map(Address::number));
         let [.., a, b, c, d] = number.unwrap_or_default().to_be_bytes();
+
         // A locally administered MAC address, unique for each pod IP on the node.
         let pod_mac = [0x02, 0x54, a, b, c, d];
         let file = namespace::open(path)?;
@@ -218,6 +221,7 @@ impl PodNetwork {
             },
             Some(&file),
         )?;
+
         let link = node.link(&name)?;
         let configured = run_in(path, || configure_pod(addresses))
             .and_then(|inside| inside)
@@ -276,6 +280,7 @@ impl PodNetwork {
                 found.insert(pod_uid, None);
             }
         }
+
         for link in &links {
             if let Some((uid, address)) = read_alias(link) {
                 // A pod network is incomplete if its namespace file is missing, even if its veth has the alias that
@@ -284,6 +289,7 @@ impl PodNetwork {
                 found.insert(uid.to_owned(), usable.then_some(address));
             }
         }
+
         Ok(found
             .into_iter()
             .map(|(pod_uid, address)| PodAttachment {

@@ -49,6 +49,7 @@ pub(crate) fn sync<A: Address>(
         let setting = format!("net/ipv4/conf/{tunnel}/src_valid_mark");
         set_sysctl(&setting, "1")?;
     }
+
     let present = netlink.own_routes_in::<A>(TABLE)?;
     for route in present.iter().filter(|route| !routes.contains(route)) {
         netlink.delete_route_in(TABLE, route)?;

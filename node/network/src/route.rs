@@ -171,6 +171,7 @@ impl NodeRoutes {
             self.tunnel(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
             keys.apply(peers)?;
         }
+
         if let Some(local) = &self.ipv6 {
             // With IPv6, the node's source address is assigned to the VXLAN interface, so the interface is needed even
             // if no peer is reached through it.
@@ -182,6 +183,7 @@ impl NodeRoutes {
             )?;
             netlink.add_address(link, Cidr::single(local.source), AddressScope::Universe)?;
         }
+
         if let Some(local) = &self.ipv4 {
             let peers = peers.iter().filter_map(|peer| peer.for_family(peer.ipv4));
             tunnel_used |= self.sync_family(&mut netlink, local, peers, &mut report)?;
@@ -190,6 +192,7 @@ impl NodeRoutes {
             let peers = peers.iter().filter_map(|peer| peer.for_family(peer.ipv6));
             self.sync_family(&mut netlink, local, peers, &mut report)?;
         }
+
         remove_tunnels(&mut netlink, tunnel_used.then(|| self.tunnel_name()))?;
         // Network probes use the first address of the pod CIDR, also on a node that has no tunnel to carry it.
         let address = self
@@ -226,6 +229,7 @@ impl NodeRoutes {
                 },
             ),
         );
+
         let mut tunnel_used = false;
         let mut return_routes = Vec::new();
         for peer in peers {
@@ -245,6 +249,7 @@ impl NodeRoutes {
                     .push((peer.node.to_owned(), error.to_string())),
             }
         }
+
         // List Trireme's existing routes, except the single-address routes to local pods, which `PodNetwork` manages.
         let present: Vec<Route<A>> = netlink
             .own_routes()?
@@ -260,12 +265,14 @@ impl NodeRoutes {
                 report.removed += 1;
             }
         }
+
         for (route, detail) in desired.values() {
             if !present.contains(route) {
                 netlink.add_route(route, *detail)?;
                 report.added += 1;
             }
         }
+
         // Set up the routes that send pods' replies to other nodes through VXLAN. Only log a failure instead of marking
         // the node's network as unavailable, because pod-to-pod traffic does not depend on these routes.
         if let Err(error) =
@@ -309,6 +316,7 @@ impl NodeRoutes {
         {
             return Err(invalid("it overlaps this node's pod CIDR"));
         }
+
         if destination.prefix() > A::BITS - 2 {
             return Err(invalid("it has fewer than four addresses"));
         }
@@ -334,6 +342,7 @@ impl NodeRoutes {
                 },
             ));
         }
+
         let uplink = match (self.node_ip, peer.internal_ip) {
             (IpAddr::V4(_), IpAddr::V4(end)) => netlink.route_to(end)?.map(|uplink| uplink.link),
             (IpAddr::V6(_), IpAddr::V6(end)) => netlink.route_to(end)?.map(|uplink| uplink.link),
@@ -342,6 +351,7 @@ impl NodeRoutes {
         let Some(uplink) = uplink else {
             return Err(invalid("the peer's InternalIP is unreachable"));
         };
+
         let uplink_mtu = netlink.link_by_index(uplink)?.map_or(1500, |link| link.mtu);
         let link = self.tunnel(netlink, uplink_mtu)?;
         // The gateway is the address that is reserved for the peer node in its pod CIDR. Permanent FDB and neighbor
@@ -356,6 +366,7 @@ impl NodeRoutes {
             }
             netlink.add_neighbour(link, inner, mac, false)?;
         }
+
         let source = AddressPool::node_address(local.pod_cidr);
         Ok((
             Route {
@@ -394,6 +405,7 @@ impl NodeRoutes {
                 mtu,
             )?,
         }
+
         let link = netlink.link(name)?;
         netlink.set_mtu(link.index, mtu)?;
         // Assign the node's reserved address in its pod CIDR to the VXLAN interface. The node uses this address as the

@@ -69,6 +69,7 @@ pub fn connect<A: Address>(
         },
         Some(&namespace),
     )?;
+
     let configure = || {
         let mut netlink = Netlink::open()?;
         let host = netlink.link(host_if_name)?;
@@ -95,16 +96,19 @@ pub fn add_address<A: Address>(
         // forwarded until that address is ready.
         set_sysctl(&format!("net/ipv6/conf/{name}/accept_dad"), "0")?;
     }
+
     netlink.add_address(link.index, cidr, AddressScope::Universe)?;
     netlink.set_up(link.index)?;
     if gateway.is_none() {
         return Ok(());
     }
+
     let route = Route {
         destination: Cidr::new(A::from_number(0), 0).expect("0 is a valid prefix length"),
         gateway,
         link: link.index,
     };
+
     // Add the default route as a static route, so that the node agent does not treat it as one of its own routes and
     // remove it.
     let detail = RouteDetail {

@@ -72,6 +72,7 @@ fn pods_resolve_through_node_dns() {
     }
     let mut lab = Lab::new();
     lab.bridge("br0", "10.99.0.1/24");
+
     let node = lab.node("one", "br0", "10.99.0.2/24", None);
     let pod = node.pod("a", "10.42.0.2");
     let snapshot = Arc::new(Snapshot::new(
@@ -92,6 +93,7 @@ fn pods_resolve_through_node_dns() {
     ));
     node.run(|| claim_address(SERVER_ADDRESS)).unwrap();
     node.run(|| claim_address(SERVER_ADDRESS)).unwrap();
+
     let resolver = node.run(|| UdpSocket::bind("127.0.0.1:5300")).unwrap();
     upstream(resolver);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -125,6 +127,7 @@ fn pods_resolve_through_node_dns() {
         .unwrap();
     });
     is_ready.recv_timeout(IO_TIMEOUT).unwrap();
+
     let socket = run_in(&pod, || UdpSocket::bind("0.0.0.0:0"))
         .unwrap()
         .unwrap();
@@ -145,11 +148,13 @@ fn pods_resolve_through_node_dns() {
         }
         panic!("no response to {query:?} after {ATTEMPTS} attempts");
     };
+
     let exchange = |query: &Message| exchange_at(53, query);
     let (response, _) = exchange(&new_query("web.shop.svc.cluster.local.", RecordType::A));
     assert_eq!(response.answers[0].data, RData::A(A(ip("10.43.0.10"))));
     assert_eq!(response.answers[0].ttl, 5);
     assert!(response.metadata.authoritative && response.metadata.recursion_available);
+
     // The Service `many` has more A records than fit in one UDP datagram, so the response is truncated and has the TC
     // flag set.
     let many = new_query("many.shop.svc.cluster.local.", RecordType::A);
@@ -158,6 +163,7 @@ fn pods_resolve_through_node_dns() {
         response.metadata.truncation && length <= 512 && response.answers.len() > 20,
         "{length}"
     );
+
     let mut with_edns = many.clone();
     let mut edns = Edns::new();
     edns.set_max_payload(4096);
@@ -167,6 +173,7 @@ fn pods_resolve_through_node_dns() {
         response.metadata.truncation && length > 512 && length <= 1232 && response.edns.is_some(),
         "{length}"
     );
+
     let mut stream = run_in(&pod, || TcpStream::connect((SERVER_ADDRESS, 53)))
         .unwrap()
         .unwrap();
@@ -182,12 +189,14 @@ fn pods_resolve_through_node_dns() {
         stream.read_exact(&mut bytes).unwrap();
         assert_eq!(Message::from_vec(&bytes).unwrap().answers.len(), 200);
     }
+
     // External names and ExternalName targets are forwarded upstream.
     let (response, _) = exchange(&new_query("example.org.", RecordType::A));
     assert_eq!(response.answers[0].data, RData::A(A(ip("198.51.100.9"))));
     let (response, _) = exchange(&new_query("outer.shop.svc.cluster.local.", RecordType::A));
     let kinds: Vec<RecordType> = response.answers.iter().map(Record::record_type).collect();
     assert_eq!(kinds, [RecordType::CNAME, RecordType::A]);
+
     let (response, _) = exchange_at(5353, &new_query("example.org.", RecordType::A));
     assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
     let (response, _) = exchange_at(
@@ -195,11 +204,13 @@ fn pods_resolve_through_node_dns() {
         &new_query("outer.shop.svc.cluster.local.", RecordType::A),
     );
     assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
+
     // Malformed queries get at most FORMERR, and the server keeps running.
     socket.send_to(&[0xff; 5], (SERVER_ADDRESS, 53)).unwrap();
     socket
         .send_to(&[[1, 2, 1, 0, 0, 9], [0; 6]].concat(), (SERVER_ADDRESS, 53))
         .unwrap();
+
     let mut buffer = [0; 512];
     let (length, _) = socket.recv_from(&mut buffer).unwrap();
     assert_eq!(
@@ -209,6 +220,7 @@ fn pods_resolve_through_node_dns() {
             .response_code,
         ResponseCode::FormErr
     );
+
     // Also check with busybox `nslookup`, the resolver in most small images.
     let mut command = Command::new("busybox");
     command.args([
@@ -230,6 +242,7 @@ fn pods_resolve_through_node_dns() {
             eprintln!("skipping the nslookup check, because busybox failed to start: {error}")
         }
     }
+
     stop.send(()).unwrap();
     server.join().unwrap();
     node.run(|| release_address(SERVER_ADDRESS)).unwrap();

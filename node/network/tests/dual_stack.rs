@@ -209,6 +209,7 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
     let a = pod(&two.one, 0, 2);
     let b = pod(&two.two, 1, 2);
     serve(&b, 8080, "b");
+
     let route = || stdout_of(&two.one.namespace, "ip", "-6 route show fd42:0:0:1::/64");
     two.route([None, None]);
     assert!(route().contains("trireme-vxlan"), "{}", route());
@@ -218,6 +219,7 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
         assert_eq!(from(&two.one.namespace), ("b".into(), "fd42::1".into()));
     };
     assert_connectivity();
+
     // Send enough data for several full-sized packets. The first packets exceed the VXLAN MTU.
     let large = run_in(&b, || TcpListener::bind("[::]:9000"));
     let large = large.unwrap().unwrap();
@@ -231,11 +233,13 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
     let stream = run_in(&a, || TcpStream::connect_timeout(&address, IO_TIMEOUT));
     stream.unwrap().unwrap().write_all(&[7; 200_000]).unwrap();
     assert_eq!(sink.join().unwrap(), 200_000);
+
     // Nodes that have IPv6 addresses route directly instead of through VXLAN.
     for (node, last) in [(&two.one, 2), (&two.two, 3)] {
         let add = format!("-6 address add fd99::{last}/64 dev eth0 nodad");
         stdout_of(&node.namespace, "ip", &add);
     }
+
     two.route([Some("fd99::2"), Some("fd99::3")]);
     assert!(route().contains("via fd99::3 dev eth0"), "{}", route());
     assert_connectivity();
@@ -252,6 +256,7 @@ fn services_route_to_ipv6_endpoints() {
     }
     let two = TwoNodes::new();
     two.route([None, None]);
+
     let a = pod(&two.one, 0, 2);
     let b = pod(&two.one, 0, 3);
     let c = pod(&two.one, 0, 4);
@@ -259,6 +264,7 @@ fn services_route_to_ipv6_endpoints() {
     for (at, name) in [(&b, "b"), (&c, "c"), (&d, "d")] {
         serve(at, 8080, name);
     }
+
     for (node, last) in [(&two.one.namespace, 2), (&two.outside, 50)] {
         let add = format!("-6 address add fd99::{last}/64 dev eth0 nodad");
         stdout_of(node, "ip", &add);
@@ -273,6 +279,7 @@ fn services_route_to_ipv6_endpoints() {
         ..service("fd43::10", &all)
     };
     assert!(sync(&[web]).rebuilt);
+
     // Each of the 3 endpoints should get about 100 of the 300 connections. The standard deviation is 8.2, and the test
     // allows five standard deviations.
     let counts = count(&a, "fd43::10", 80, 300);
@@ -280,6 +287,7 @@ fn services_route_to_ipv6_endpoints() {
     assert!(counts.len() == 3 && even, "{counts:?}");
     assert_eq!(call(&a, "fd43::10", 80).unwrap().1, "fd42::2");
     assert_eq!(count(&two.one.namespace, "fd43::10", 80, 40).len(), 3);
+
     // Connect through the node port and through an external IP.
     assert_eq!(count(&two.outside, "fd99::2", 30080, 40).len(), 3);
     assert_eq!(count(&a, "2001:db8::7", 80, 40).len(), 3);
@@ -290,6 +298,7 @@ fn services_route_to_ipv6_endpoints() {
         call(&b, "fd43::10", 80).unwrap(),
         ("b".into(), "fd42::1".into())
     );
+
     // Connections to a Service without endpoints, to an unknown port and to an unknown Service IP are all rejected
     // immediately, both from pods and from the node.
     sync(&[service("fd43::10", &[])]);
@@ -298,6 +307,7 @@ fn services_route_to_ipv6_endpoints() {
             assert!(refused(from, address, port), "{address} {port}");
         }
     }
+
     // `loadBalancerSourceRanges` restricts access to the load balancer IP.
     let mut guarded = |source: &str| {
         let own = vec![ip6("fd99::2")];
@@ -331,6 +341,7 @@ fn ipv6_session_affinity() {
     two.route([None, None]);
     serve(&b, 8080, "b");
     serve(&c, 8080, "c");
+
     let sticky = |endpoints: &[&str]| ServiceRule {
         affinity: Affinity::ClientIp { timeout_s: 100 },
         ..service("fd43::11", endpoints)
@@ -343,15 +354,18 @@ fn ipv6_session_affinity() {
     let mut kernel = rules(0);
     let mut sync = |expected| two.one.run(|| kernel.sync(&[expected])).unwrap();
     sync(sticky(&["fd42::3", "fd42::4"]));
+
     let first = endpoint_seen();
     // Reordering the endpoints changes their indexes, but not the affinity.
     assert!(!sync(sticky(&["fd42::4", "fd42::3"])).rebuilt);
     assert_eq!(endpoint_seen(), first);
+
     // Simulate an agent restart, which rebuilds the Service nftables table. The client must keep its session affinity.
     let mut kernel = rules(0);
     let mut sync = |expected| two.one.run(|| kernel.sync(&[expected])).unwrap();
     assert!(sync(sticky(&["fd42::3", "fd42::4"])).rebuilt);
     assert_eq!(endpoint_seen(), first);
+
     // A client whose endpoint is removed gets another endpoint and keeps using the new endpoint.
     let left = if first == "b" { "fd42::4" } else { "fd42::3" };
     sync(sticky(&[left]));
@@ -380,6 +394,7 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
             }
         });
     }
+
     let echo = |endpoint: &str| ServiceRule {
         protocol: Protocol::Udp,
         ..service("fd43::10", &[endpoint])
@@ -389,6 +404,7 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
         let expected = echo(endpoint);
         two.one.run(|| kernel.sync(&[expected])).unwrap()
     };
+
     // The UDP client always sends from the same source port, so its conntrack entry would never expire on its own.
     let client = open_udp(&a, 0);
     let query = || {
@@ -399,6 +415,7 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
     };
     sync("fd42::3");
     assert_eq!(query(), "b");
+
     let report = sync("fd42::4");
     assert_eq!((report.flushed_flows, report.flush_failed), (1, None));
     assert_eq!(query(), "c");
@@ -411,12 +428,14 @@ fn policies_are_enforced_for_ipv6() {
     }
     let mut lab = Lab::new();
     lab.bridge("br0", "10.99.0.1/24");
+
     let node = lab.node("one", "br0", "10.99.0.2/24", None);
     node.run(PodNetwork::forward_ipv6).unwrap();
     let pods: Vec<PathBuf> = (2..5).map(|last| pod(&node, 0, last)).collect();
     for (at, name) in pods.iter().zip(["a", "b", "c"]) {
         serve(at, 8080, name);
     }
+
     let address = |pod: usize| ip6(&format!("fd42::{}", pod + 2));
     let reaches = |from: usize, to: usize| {
         let to: SocketAddr = (address(to), 8080).into();
@@ -439,6 +458,7 @@ fn policies_are_enforced_for_ipv6() {
         groups: vec![[address(0)].into()],
         ports: Vec::new(),
     };
+
     let by_group = Peers {
         groups: vec![0],
         blocks: Vec::new(),
@@ -461,6 +481,7 @@ fn policies_are_enforced_for_ipv6() {
             }
         }
     }
+
     // IPv6 policies do not affect IPv4 traffic.
     assert!(call(&pods[0], "10.42.0.3", 8080).is_ok());
     node.run(|| kernel.sync(&Policies::default())).unwrap();

@@ -12,17 +12,20 @@ fn pod_network_setup_list_and_teardown() {
     }
     let mut lab = Lab::new();
     lab.bridge("br0", "10.99.0.1/24");
+
     let node = lab.node("one", "br0", "10.99.0.2/24", Some("10.99.0.1"));
     let path = node.pod("uid-a", "10.42.0.2");
     assert!(namespace::exists(&path));
     // Setup is idempotent.
     assert_eq!(node.pod("uid-a", "10.42.0.2"), path);
+
     let found = node.run(|| node.pods.list()).unwrap();
     assert_eq!(found.len(), 1);
     assert_eq!(
         (found[0].pod_uid.as_str(), found[0].address, &found[0].netns),
         ("uid-a", Some(ip("10.42.0.2").into()), &path)
     );
+
     // The pod has its own loopback interface. The node can connect to the pod, and the pod can connect to the node.
     serve_tcp(&path, 80, "pod");
     assert_eq!(call(&path, "127.0.0.1", 80).unwrap().0, "pod");
@@ -35,10 +38,12 @@ fn pod_network_setup_list_and_teardown() {
         call(&path, "10.99.0.2", 81).unwrap(),
         ("node".into(), "10.42.0.2".into())
     );
+
     // Setting up the pod with a different address recreates its network.
     node.pod("uid-a", "10.42.0.9");
     let found = node.run(|| node.pods.list()).unwrap();
     assert_eq!(found[0].address, Some(ip("10.42.0.9").into()));
+
     // Simulate incomplete setups: a namespace without a veth pair, and a file without a namespace.
     namespace::create(&node.directory.join("uid-half")).unwrap();
     std::fs::write(node.directory.join("uid-file"), "").unwrap();
@@ -53,12 +58,14 @@ fn pod_network_setup_list_and_teardown() {
     for uid in ["uid-a", "uid-half", "uid-file", "uid-never"] {
         node.run(|| node.pods.teardown(uid)).unwrap();
     }
+
     assert_eq!(node.run(|| node.pods.list()).unwrap(), []);
     assert!(!path.exists());
     let links = node
         .run(|| std::fs::read_to_string("/proc/net/dev"))
         .unwrap();
     assert!(!links.contains("tp"), "{links}");
+
     let error = node
         .run(|| node.pods.setup("../x", ip("10.42.0.4")))
         .unwrap_err();
@@ -100,11 +107,13 @@ fn pods_connect_directly_within_a_subnet() {
     }
     let mut lab = Lab::new();
     lab.bridge("br0", "10.99.0.1/24");
+
     let one = lab.node("one", "br0", "10.99.0.2/24", Some("10.99.0.1"));
     let two = lab.node("two", "br0", "10.99.0.3/24", Some("10.99.0.1"));
     let a = one.pod("a", "10.42.0.2");
     let b = two.pod("b", "10.42.1.2");
     serve_tcp(&b, 8080, "b");
+
     let routes =
         |node_ip, own| NodeRoutes::new(ip(node_ip)).with_ipv4(cidr(own), cidr("10.43.0.0/16"));
     let peer = |node: &str, address, range| PeerRoute {
@@ -120,6 +129,7 @@ fn pods_connect_directly_within_a_subnet() {
         (report.added, report.removed, report.failed.len()),
         (2, 0, 0)
     );
+
     let report = one.run(|| from_one.sync(&to_two)).unwrap();
     assert_eq!((report.added, report.removed), (0, 0));
     let to_one = [peer("one", "10.99.0.2", "10.42.0.0/24")];
@@ -133,6 +143,7 @@ fn pods_connect_directly_within_a_subnet() {
         call(&one.namespace, "10.42.1.2", 8080).unwrap(),
         ("b".into(), "10.99.0.2".into())
     );
+
     // A peer that claims this node's pod CIDR is rejected, and the other peers are still routed.
     let report = one
         .run(|| {
@@ -145,6 +156,7 @@ fn pods_connect_directly_within_a_subnet() {
     assert_eq!(report.failed.len(), 1);
     assert_eq!(report.failed[0].0, "thief");
     assert!(call(&a, "10.42.1.2", 8080).is_ok());
+
     let report = one.run(|| from_one.sync(&[])).unwrap();
     assert_eq!((report.added, report.removed), (0, 1));
     // After the routes to all peer nodes have been removed, the node can still reach its own pods.
@@ -158,6 +170,7 @@ fn pods_connect_through_vxlan_across_subnets() {
         return;
     }
     let mut lab = Lab::new();
+
     // The host routes between its two bridges and has no routes to pod CIDRs.
     lab.bridge("br0", "10.98.0.1/24");
     lab.bridge("br1", "10.98.1.1/24");
@@ -166,11 +179,13 @@ fn pods_connect_through_vxlan_across_subnets() {
     })
     .unwrap()
     .unwrap();
+
     let one = lab.node("one", "br0", "10.98.0.2/24", Some("10.98.0.1"));
     let two = lab.node("two", "br1", "10.98.1.2/24", Some("10.98.1.1"));
     let a = one.pod("a", "10.42.0.2");
     let b = two.pod("b", "10.42.1.2");
     serve_tcp(&b, 8080, "b");
+
     let peer = |node: &str, address, range| PeerRoute {
         node: node.into(),
         addresses: ip(address).into(),
@@ -191,6 +206,7 @@ fn pods_connect_through_vxlan_across_subnets() {
         call(&a, "10.42.1.2", 8080).unwrap(),
         ("b".into(), "10.42.0.2".into())
     );
+
     // The node's own traffic uses its reserved address in the pod CIDR as the source.
     assert_eq!(
         call(&one.namespace, "10.42.1.2", 8080).unwrap(),
@@ -210,6 +226,7 @@ fn shared_uplink_gives_outbound_access() {
     let mut lab = Lab::new();
     lab.bridge("br0", "10.97.0.1/24");
     lab.bridge("outside", "198.51.100.1/24");
+
     let inside = lab.host("inside", "br0", "10.97.0.2/24", Some("10.97.0.1"));
     let outside = lab.host("web", "outside", "198.51.100.2/24", None);
     serve_tcp(&outside, 80, "web");
@@ -220,6 +237,7 @@ fn shared_uplink_gives_outbound_access() {
     })
     .unwrap()
     .unwrap();
+
     let was_on = run_in(&lab.machine, || {
         topology::share_uplink("lab", cidr("10.97.0.0/24"))
     })
@@ -240,6 +258,7 @@ fn shared_uplink_gives_outbound_access() {
     })
     .unwrap()
     .unwrap();
+
     let on = run_in(&lab.machine, || {
         std::fs::read_to_string("/proc/sys/net/ipv4/ip_forward")
     })
@@ -252,6 +271,7 @@ fn shared_uplink_gives_outbound_access() {
     run_in(&lab.machine, || topology::delete_link("br0"))
         .unwrap()
         .unwrap();
+
     let long = run_in(&lab.machine, || {
         topology::create_bridge("a-name-far-too-long", cidr("10.0.0.1/24"))
     })

@@ -112,6 +112,7 @@ fn kernel_matches_reference_model() {
     }
     let mut lab = Lab::new();
     let node = node(&mut lab);
+
     // Pin the test to one CPU, so that packets arrive in the order in which they are sent.
     let mut first = CpuSet::new();
     first.set(0).unwrap();
@@ -157,6 +158,7 @@ fn kernel_matches_reference_model() {
                     *(if expected { &mut allowed } else { &mut denied }) += 1;
                 }
             }
+
             if step == 0 {
                 // Make the first policy select at least one pod, so that the NetworkPolicy nftables table exists in the
                 // following steps.
@@ -165,6 +167,7 @@ fn kernel_matches_reference_model() {
                 }
                 continue;
             }
+
             for group in &mut policies.groups {
                 *group = rng.pods();
             }
@@ -174,6 +177,7 @@ fn kernel_matches_reference_model() {
             }
         }
     }
+
     assert!(
         allowed > 1000 && denied > 1000,
         "{allowed} allowed, {denied} denied"
@@ -234,6 +238,7 @@ fn service_traffic_is_filtered_by_client_address() {
     let b = node.pod("b", "10.42.0.3");
     serve_tcp(&a, 8080, "a");
     serve_tcp(&b, 8080, "b");
+
     let mut services = ServiceRules::new(ServiceRulesConfig {
         node_ip: node.node_ip,
         pod_cidr: cidr("10.42.0.0/24"),
@@ -263,6 +268,7 @@ fn service_traffic_is_filtered_by_client_address() {
         sources: Vec::new(),
     };
     node.run(|| services.sync(&[web])).unwrap();
+
     let mut kernel = PolicyRules::default();
     let mut sync = |chains: Vec<PolicyChain>| {
         let policies = Policies {
@@ -276,6 +282,7 @@ fn service_traffic_is_filtered_by_client_address() {
     assert!(blocked(&other_host, "10.99.0.2", 30080));
     assert!(blocked(&a, "10.43.0.10", 80));
     assert!(blocked(&a, "10.42.0.3", 8080));
+
     // The pod can always be reached from itself and from its node.
     assert_eq!(call(&b, "10.43.0.10", 80).unwrap().0, "b");
     assert_eq!(call(&node.namespace, "10.42.0.3", 8080).unwrap().0, "b");
@@ -285,6 +292,7 @@ fn service_traffic_is_filtered_by_client_address() {
     assert!(blocked(&b, "10.42.0.2", 8080));
     assert_eq!(call(&a, "10.43.0.10", 80).unwrap().0, "b");
     assert_eq!(call(&b, "10.99.0.2", 81).unwrap().0, "node");
+
     // The pod cannot bypass the policy by spoofing its source address.
     let add_address = ["address", "add", "10.42.0.9/32", "dev", "eth0"];
     let added = run_in(&b, || Command::new("ip").args(add_address).status()).unwrap();
@@ -296,6 +304,7 @@ fn service_traffic_is_filtered_by_client_address() {
     forger.send_to(b"forged", "10.42.0.2:9000").unwrap();
     receiver.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
     assert!(receiver.recv(&mut [0; 9]).is_err());
+
     // Without policies, the table is removed.
     sync(Vec::new());
     assert_eq!(call(&b, "10.42.0.2", 8080).unwrap().0, "a");
@@ -314,6 +323,7 @@ fn rules_survive_restart_and_keep_established_connections() {
     let a = node.pod("a", "10.42.0.2");
     let b = node.pod("b", "10.42.0.3");
     serve_udp(&b, 53, "b");
+
     let query = |socket: &UdpSocket| {
         socket.send_to(b"?", "10.42.0.3:53").unwrap();
         socket.recv(&mut [0; 9]).is_ok()
@@ -329,6 +339,7 @@ fn rules_survive_restart_and_keep_established_connections() {
     assert!(query(&before));
     node.run(|| kernel.sync(&policies(&[]))).unwrap();
     assert!(query(&before));
+
     let is_closed = || {
         let after = open(&a, 0);
         after.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
@@ -337,10 +348,12 @@ fn rules_survive_restart_and_keep_established_connections() {
     assert!(is_closed());
     drop(kernel);
     assert!(is_closed());
+
     let mut kernel = PolicyRules::default();
     let mut sync = || node.run(|| kernel.sync(&policies(&[]))).unwrap().rebuilt;
     assert!(sync());
     assert!(!sync());
+
     // The table is restored after an external `nft flush ruleset`.
     let flush = ["flush", "ruleset"];
     let flushed = node.run(|| Command::new("nft").args(flush).status());

@@ -66,11 +66,13 @@ fn load_balancer_source_ranges_are_enforced() {
         };
         two.first.run(|| kernel.sync(&[desired])).unwrap()
     };
+
     let reaches = || call(&two.outside, "10.99.0.2", 80).is_ok();
     sync(&[]);
     assert!(reaches());
     assert!(sync(&["10.42.0.0/16"]).rebuilt);
     assert!(!reaches());
+
     // `loadBalancerSourceRanges` does not restrict traffic to the Service's cluster IP.
     assert!(call(&two.a, "10.43.0.10", 80).is_ok());
     sync(&[
@@ -122,6 +124,7 @@ fn two_nodes() -> TwoNodes {
     })
     .unwrap()
     .unwrap();
+
     // The nodes have no default route and must still reach Services.
     let one = lab.node("one", "br0", "10.99.0.2/24", None);
     let two = lab.node("two", "br0", "10.99.0.3/24", None);
@@ -135,6 +138,7 @@ fn two_nodes() -> TwoNodes {
     serve_tcp(&d, 8080, "d");
     serve_udp(&b, 8080, "b");
     serve_udp(&c, 8080, "c");
+
     let routes = |node: &Node, own, peer: &Node, range| {
         let peer = PeerRoute {
             node: "peer".into(),
@@ -173,6 +177,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     let report = sync(&[service("web", "10.43.0.10", &all)]);
     assert!(report.rebuilt);
     assert_eq!(report.conflicts, Vec::<String>::new());
+
     // Each of the 3 endpoints should get about 100 of the 300 connections. The standard deviation is 8.2, and the test
     // allows five standard deviations.
     for from in [&two.a, &two.first.namespace] {
@@ -183,6 +188,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
             "{counts:?}"
         );
     }
+
     // Pod-to-pod traffic keeps its source address.
     assert_eq!(call(&two.a, "10.43.0.10", 80).unwrap().1, "10.42.0.2");
     // Removing an endpoint changes only two nftables map elements. The element that selects the Service's
@@ -191,12 +197,14 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     assert!(!report.rebuilt);
     assert_eq!((report.added, report.removed), (1, 2));
     assert_eq!(count(&two.a, "10.43.0.10", 80, 40).len(), 2);
+
     // A sync without changes does nothing.
     let report = sync(&[service("web", "10.43.0.10", &all[..2])]);
     assert_eq!(
         (report.added, report.removed, report.rebuilt),
         (0, 0, false)
     );
+
     // Add a second Service and remove all endpoints of the first Service. Connections to the first Service are then
     // rejected immediately.
     let report = sync(&[
@@ -207,10 +215,12 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     assert!(refused(&two.a, "10.43.0.10", 80));
     assert!(refused(&two.first.namespace, "10.43.0.10", 80));
     assert_eq!(call(&two.a, "10.43.0.11", 80).unwrap().0, "d");
+
     // An unknown port and an unknown Service IP are rejected.
     assert!(refused(&two.a, "10.43.0.11", 81));
     assert!(refused(&two.a, "10.43.9.9", 80));
     assert!(refused(&two.first.namespace, "10.43.9.9", 80));
+
     // If the table is deleted externally, the next change rebuilds it.
     two.first
         .run(|| {
@@ -219,6 +229,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
                 .status()
         })
         .unwrap();
+
     let report = sync(&[service("web", "10.43.0.10", &all)]);
     assert!(report.rebuilt);
     assert_eq!(count(&two.a, "10.43.0.10", 80, 60).len(), 3);
@@ -234,11 +245,13 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
             .collect::<Vec<_>>(),
         ["b"]
     );
+
     // A Service cannot take over another Service's cluster IP or load balancer IP by listing it in `externalIPs`, even
     // if its rule comes first.
     let balancer_ip = ip("10.43.0.77");
     let mut thief = service("a-thief", "10.43.0.12", &all[1..]);
     thief.external_ips = vec![ip("10.43.0.10"), balancer_ip];
+
     let mut web = service("web", "10.43.0.10", &all[..1]);
     (web.external_ips, web.restricted_ips) = (vec![balancer_ip], vec![balancer_ip]);
     assert_eq!(sync(&[thief, web]).conflicts.len(), 2);
@@ -246,6 +259,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
         let reached: Vec<_> = count(&two.a, address, 80, 20).into_keys().collect();
         assert_eq!(reached, ["b"], "{address}");
     }
+
     two.first.run(ServiceRules::clear).unwrap();
     two.first.run(ServiceRules::clear).unwrap();
     let tables = two
@@ -303,6 +317,7 @@ fn session_affinity_survives_scaling() {
         ("10.42.0.4", true),
         ("10.42.1.2", false),
     ];
+
     // Prepare the same endpoints in a rotated order, so that each one gets a different index. Session affinity must not
     // depend on the index.
     let rotated = [all[1], all[2], all[0]];
@@ -320,6 +335,7 @@ fn session_affinity_survives_scaling() {
     let inside = || endpoint_seen(&two.a, "10.43.0.11", 80);
     let outside = || endpoint_seen(&two.outside, "10.99.0.2", 30080);
     sync(sticky(&all, 100));
+
     let first = (inside(), outside());
     assert!(!sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
@@ -329,10 +345,12 @@ fn session_affinity_survives_scaling() {
     let many: Vec<_> = many.chain(rotated).collect();
     assert!(sync(sticky(&many, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
+
     let mut kernel = rules(&two.first, "10.42.0.0/24");
     let mut sync = |desired: ServiceRule| two.first.run(|| kernel.sync(&[desired])).unwrap();
     assert!(sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
+
     // A client whose endpoint is removed immediately gets another endpoint and keeps using the new endpoint.
     let address_of = |name: &str| match name {
         "b" => "10.42.0.3",
@@ -342,10 +360,12 @@ fn session_affinity_survives_scaling() {
     let mut remaining = all.to_vec();
     remaining.retain(|(address, _)| *address != address_of(&first.0));
     sync(sticky(&remaining, 100));
+
     let second = inside();
     assert_ne!(second, first.0);
     sync(sticky(&all, 1));
     assert_eq!(inside(), second);
+
     // A client that is idle for longer than the timeout gets a new random endpoint.
     let has_affinity_entry = || {
         let map = ["list", "map", "ip", "trireme", "affinity"];
@@ -359,6 +379,7 @@ fn session_affinity_survives_scaling() {
     while has_affinity_entry() {
         std::thread::yield_now();
     }
+
     let third = inside();
     // After the affinity entry expires, the random choice among three endpoints may pick the previous endpoint again.
     // Try up to forty times, because forty identical choices in a row are practically impossible.
@@ -385,6 +406,7 @@ fn host_ports_apply_only_to_node_addresses() {
                 .status()
         })
         .unwrap();
+
     let pod = |name: &str, address: &str| ServiceRule {
         cluster_ips: Vec::new(),
         external_local: true,
@@ -395,6 +417,7 @@ fn host_ports_apply_only_to_node_addresses() {
         at_loopback: true,
         ..pod("anywhere", "10.42.0.3")
     };
+
     // This host port has two `hostIP` values. Only the first is an address of this node; the second belongs to the
     // other node.
     let here = ServiceRule {
@@ -402,6 +425,7 @@ fn host_ports_apply_only_to_node_addresses() {
         port: 81,
         ..pod("here", "10.42.0.4")
     };
+
     // This host port has the `hostIP` 127.0.0.1, so only the node itself can reach it.
     let inside = ServiceRule {
         host_ips: vec![ip("127.0.0.1")],
@@ -413,6 +437,7 @@ fn host_ports_apply_only_to_node_addresses() {
         ..pod("service", "10.42.0.4")
     };
     serve_tcp(&two.second.namespace, 81, "two");
+
     let desired = [anywhere, here, inside, service];
     two.first.run(|| kernel.sync(&desired)).unwrap();
     let seen = |from: &Path, address: &str, port: u16| call(from, address, port).unwrap();
@@ -421,10 +446,12 @@ fn host_ports_apply_only_to_node_addresses() {
         assert_eq!(found, ("b".into(), "10.99.0.50".into()));
         assert_eq!(seen(&two.first.namespace, address, 80).0, "b");
     }
+
     assert_eq!(seen(&two.outside, "10.99.0.77", 81).0, "c");
     assert!(refused(&two.outside, "10.99.0.2", 81));
     // A `hostIP` that belongs to another host is not intercepted.
     assert_eq!(seen(&two.first.namespace, "10.99.0.3", 81).0, "two");
+
     // A connection to a host port on 127.0.0.1 is SNATed to the node's IP, so that the pod can reply to it.
     let own = ("b".to_owned(), "10.99.0.2".to_owned());
     assert_eq!(seen(&two.first.namespace, "127.0.0.1", 80), own);
@@ -451,6 +478,7 @@ fn node_ports_serve_external_clients() {
         }
         rule
     };
+
     let mut web = service(
         "web",
         "10.43.0.10",
@@ -469,6 +497,7 @@ fn node_ports_serve_external_clients() {
         assert_eq!(counts.len(), 2, "{node}: {counts:?}");
         assert!(refused(&two.outside, node, 30081));
     }
+
     // The node SNATs node port traffic to its own address, even if the endpoint is a pod on another node.
     let through_one = |_| call(&two.outside, "10.99.0.2", 30080).unwrap();
     let to_d = (0..60)
@@ -476,10 +505,12 @@ fn node_ports_serve_external_clients() {
         .find(|(name, _)| name == "d")
         .unwrap();
     assert_eq!(to_d.1, "10.99.0.2");
+
     // Connect to the node port from a pod and from the node itself, and to an external IP.
     assert_eq!(count(&two.a, "10.99.0.2", 30080, 40).len(), 2);
     assert_eq!(count(&two.first.namespace, "10.99.0.2", 30080, 40).len(), 2);
     assert_eq!(count(&two.a, "203.0.113.7", 80, 40).len(), 2);
+
     // `externalTrafficPolicy: Local` uses only local endpoints and preserves the client's address.
     web.external_local = true;
     two.first
@@ -498,6 +529,7 @@ fn node_ports_serve_external_clients() {
             ("d".into(), "10.99.0.50".into())
         );
     }
+
     // The cluster IP still reaches all endpoints.
     assert_eq!(count(&two.a, "10.43.0.10", 80, 40).len(), 2);
     // With `externalTrafficPolicy: Local`, a node that has no local endpoint drops external packets, so that load
@@ -507,12 +539,14 @@ fn node_ports_serve_external_clients() {
     two.first
         .run(|| at_one.sync(&[at(&web, "10.42.0.0/24")]))
         .unwrap();
+
     let address = (ip("10.99.0.2"), 30080).into();
     let result = run_in(&two.outside, || {
         TcpStream::connect_timeout(&address, Duration::from_secs(1))
     });
     let error = result.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
+
     // Connections from the node and its pods do not pass through a load balancer that could try another node, so they
     // are sent to the remote endpoint.
     for affinity in [Affinity::None, Affinity::ClientIp { timeout_s: 60 }] {
@@ -555,6 +589,7 @@ fn service_only_ip_rejects_other_ports() {
         ..service("web", "10.43.0.10", &[("10.42.1.2", false)])
     };
     two.first.run(|| kernel.sync(&[web])).unwrap();
+
     // On the external host, route the load balancer IP to the first node. This has the same effect as the node
     // announcing that IP with ARP.
     let route = ["route", "add", "10.99.0.200/32", "via", "10.99.0.2"];
@@ -562,6 +597,7 @@ fn service_only_ip_rejects_other_ports() {
         std::process::Command::new("ip").args(route).status()
     });
     assert!(added.unwrap().unwrap().success());
+
     let seen = call(&two.outside, "10.99.0.200", 80).unwrap();
     assert_eq!(seen, ("b".into(), "10.99.0.50".into()));
     assert_eq!(call(&two.a, "10.43.0.10", 80).unwrap().0, "d");
@@ -581,6 +617,7 @@ fn udp_flows_follow_endpoint_changes() {
     echo.protocol = Protocol::Udp;
     echo.node_port = Some(30080);
     two.first.run(|| kernel.sync(&[echo.clone()])).unwrap();
+
     // Each UDP client always sends from the same source port, so its conntrack entry would never expire on its own.
     let query = |socket: &UdpSocket, to: &str, port: u16| {
         socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
@@ -599,16 +636,19 @@ fn udp_flows_follow_endpoint_changes() {
     assert_eq!(query(&inside, "10.43.0.10", 80), "b");
     assert_eq!(query(&outside, "10.99.0.2", 30080), "b");
     echo.endpoints[0].address = ip("10.42.0.4");
+
     let report = two.first.run(|| kernel.sync(&[echo.clone()])).unwrap();
     assert_eq!((report.flushed_flows, report.flush_failed), (2, None));
     assert_eq!(query(&inside, "10.43.0.10", 80), "c");
     assert_eq!(query(&outside, "10.99.0.2", 30080), "c");
+
     // Adding an endpoint does not delete the UDP conntrack entries of the existing endpoints.
     echo.endpoints.push(Endpoint {
         address: ip("10.42.0.3"),
         port: 8080,
         local: true,
     });
+
     let report = two.first.run(|| kernel.sync(&[echo])).unwrap();
     assert_eq!(report.flushed_flows, 0);
     assert_eq!(query(&inside, "10.43.0.10", 80), "c");
@@ -621,6 +661,7 @@ fn one_endpoint_among_thousands_is_cheap_to_change() {
     }
     let mut lab = Lab::new();
     lab.bridge("br0", "10.99.0.1/24");
+
     let node = lab.node("one", "br0", "10.99.0.2/24", None);
     let mut kernel = rules(&node, "10.42.0.0/24");
     let mut all: Vec<ServiceRule> = (0..1000u32)

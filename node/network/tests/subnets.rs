@@ -137,6 +137,7 @@ impl Subnets {
             let address = format!("ip address add fd98:{n}::1/64 dev br{n} nodad");
             shell(&lab.machine, &address);
         }
+
         shell(&lab.machine, ROUTER);
         let nodes = [0, 1].map(|n| {
             let address = format!("10.98.{n}.2/24");
@@ -157,6 +158,7 @@ impl Subnets {
                 &format!("{address}; ip route add default via fd98:{n}::1"),
             );
         }
+
         let balancers =
             "ip route add 192.0.2.7 via 10.98.0.2; ip route add 2001:db8::7 via fd98::2";
         shell(&lab.machine, balancers);
@@ -291,6 +293,7 @@ fn replies_to_any_source_address_of_a_node_use_the_tunnel() {
     let subnets = Subnets::new();
     let node = &subnets.nodes[0].namespace;
     shell(node, "ip address add 10.98.0.3/24 dev eth0");
+
     let bind = |namespace: &Path, address: SocketAddr| {
         let socket = run_in(namespace, || UdpSocket::bind(address));
         let socket = socket.unwrap().unwrap();
@@ -309,15 +312,18 @@ fn replies_to_any_source_address_of_a_node_use_the_tunnel() {
         server.send_to(b"!", from).unwrap();
         assert!(client.recv(&mut [0; 1]).is_ok(), "from {source}");
     }
+
     // Simulate an external client that reaches cluster IPs directly, by routing the Service CIDR to a node.
     shell(
         &subnets.lab.machine,
         "ip route add 10.43.0.0/16 via 10.98.0.2",
     );
+
     let exempt = "nft insert rule inet router prerouting ip daddr 10.43.0.10 accept
         nft insert rule inet router prerouting ip saddr 10.43.0.10 accept";
     shell(&subnets.lab.machine, exempt);
     assert!(call(&subnets.client, "10.43.0.10", 80).is_ok());
+
     // A packet for the IP of a deleted pod must be dropped. It must not leak out of the cluster through the node's
     // default route.
     let client = bind(node, (Ipv4Addr::UNSPECIFIED, 0).into());
@@ -358,6 +364,7 @@ fn network_policy_matches_the_address_of_the_forwarding_node() {
     };
     allow_only("10.98.0.2/32");
     assert!(call(&subnets.client, "10.98.0.2", 30080).is_ok());
+
     // A NetworkPolicy that allows only the cluster's pod CIDR must block an external client that connects through a
     // node port.
     allow_only("10.42.0.0/16");

@@ -76,6 +76,7 @@ pub fn serve_exec<B, E: ExecBackend>(
     if !sessions.has_capacity() {
         return upgrade::too_many_sessions_response();
     }
+
     match transport {
         Transport::WebSocket => {
             let offered: Vec<&str> =
@@ -126,6 +127,7 @@ where
     } else {
         StatusFormat::Text
     };
+
     // Expect a terminal resize stream only with a TTY and with version 3 or later of the remote command protocol, which
     // introduced that stream.
     let resizes = options.tty && !matches!(protocol, "" | "channel.k8s.io" | "v2.channel.k8s.io");
@@ -262,6 +264,7 @@ pub(crate) async fn run<E: ExecBackend>(
         }
     };
     tokio::pin!(outcome);
+
     let outcome = tokio::select! {
         outcome = &mut outcome => outcome,
         () = disconnected.cancelled() => {
@@ -276,6 +279,7 @@ pub(crate) async fn run<E: ExecBackend>(
     for stream in [&stdout, &stderr].into_iter().flatten() {
         stream.finish().await;
     }
+
     if let Some(error) = error {
         let status = channels.status_format.write(&outcome);
         if !status.is_empty() {
@@ -326,6 +330,7 @@ async fn forward_resizes(
             }
             parsed_count += 1;
         }
+
         let read = if parsed_count > 0 || malformed {
             sizes.byte_offset()
         } else {
@@ -336,6 +341,7 @@ async fn forward_resizes(
         } else {
             buffer.drain(..read);
         }
+
         if let Some(size) = newest {
             // If the queue is full, drop this resize event. The next resize event sets the correct terminal size.
             let _ = to.try_send(size);

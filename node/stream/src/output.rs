@@ -40,6 +40,7 @@ pub fn serve_output<B>(
     if !sessions.has_capacity() {
         return upgrade::too_many_sessions_response();
     }
+
     let offered: Vec<&str> = header_values(request.headers(), &SEC_WEBSOCKET_PROTOCOL).collect();
     let Some(protocol) = negotiate(&offered, PROTOCOLS) else {
         return reject_protocol(transport, &offered, PROTOCOLS);

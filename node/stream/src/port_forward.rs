@@ -69,11 +69,13 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
     if !sessions.has_capacity() {
         return upgrade::too_many_sessions_response();
     }
+
     let (header, supported) = match transport {
         Transport::WebSocket => (SEC_WEBSOCKET_PROTOCOL, WEBSOCKET_PROTOCOLS),
         Transport::Spdy => (upgrade::STREAM_PROTOCOL, SPDY_PROTOCOLS),
     };
     let offered: Vec<&str> = header_values(request.headers(), &header).collect();
+
     // A SPDY client may omit the protocol version header. In that case, use the only SPDY port-forward protocol.
     let negotiated = match (transport, offered.is_empty()) {
         (Transport::Spdy, true) => Some(SPDY_PROTOCOLS[0]),
@@ -82,6 +84,7 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
     let Some(protocol) = negotiated else {
         return reject_protocol(transport, &offered, supported);
     };
+
     let has_channels = transport == Transport::WebSocket && protocol != TUNNEL;
     let query = request.uri().query().unwrap_or_default();
     let ports = match has_channels.then(|| ports(query)).transpose() {
@@ -97,6 +100,7 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
         },
         Transport::Spdy => accept_spdy(protocol),
     };
+
     let upgraded = hyper::upgrade::on(&mut request);
     sessions.spawn(async move {
         let io = match upgraded.await {
@@ -160,6 +164,7 @@ async fn serve_channels<Io, P>(
             error: wire.outgoing(2 * index + 1),
         });
     }
+
     let disconnected = wire.disconnected();
     let session = async move {
         let open = TaskTracker::new();
@@ -271,6 +276,7 @@ impl Unpaired {
         else {
             return Added::Rejected("the port header is missing or invalid");
         };
+
         // Pair the data stream with its error stream by the `requestID` header. Old clients omit that header, so pair
         // their streams by stream ID: the data stream's ID is the error stream's ID plus two.
         let request = match stream.header("requestID") {
@@ -283,6 +289,7 @@ impl Unpaired {
                 "too many port-forward streams are waiting for their matching data or error stream",
             );
         }
+
         let (_, _, data, error) = self
             .waiting
             .entry(request.clone())
@@ -293,6 +300,7 @@ impl Unpaired {
                 "the port-forward request already has a stream with this streamType",
             );
         }
+
         *slot = Some(stream);
         match self.waiting.remove(&request) {
             Some((port, _, Some(data), Some(error))) => Added::Pair(Pair {

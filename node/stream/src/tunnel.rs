@@ -28,6 +28,7 @@ where
             "a tunnel request must have the header `Upgrade: tcp`",
         );
     }
+
     if !sessions.has_capacity() {
         return upgrade::too_many_sessions_response();
     }
@@ -46,6 +47,7 @@ where
             tracing::debug!(%error, "tunnel connection failed");
         }
     });
+
     let mut response = Response::new(Body::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();

@@ -85,11 +85,13 @@ pub(crate) fn accept_websocket(
             "Sec-WebSocket-Key is missing or not 16 bytes in base64",
         ));
     };
+
     let mut response = switching_protocols("websocket");
     let accept = derive_accept_key(key);
     if let Ok(accept) = HeaderValue::from_str(&accept) {
         response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, accept);
     }
+
     if let Ok(protocol) = HeaderValue::from_str(protocol)
         && !protocol.is_empty()
     {

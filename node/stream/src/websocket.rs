@@ -77,6 +77,7 @@ where
         status_format,
         disconnected: wire.disconnected(),
     };
+
     let session = async move {
         // Send an empty first message, which clients wait for as the signal that the streams are ready.
         let first = [&channels.stdout, &channels.stderr, &channels.error]
@@ -150,6 +151,7 @@ impl Multiplexer {
             disconnected,
         } = self;
         drop(messages);
+
         let socket =
             WebSocketStream::from_raw_socket(io, Role::Server, Some(configuration())).await;
         let (mut sink, mut source) = socket.split();
@@ -169,6 +171,7 @@ impl Multiplexer {
             };
             let _ = sink.send(Message::Close(Some(frame))).await;
         };
+
         let liveness = Liveness::default();
         let reader = async {
             while let Some(Ok(message)) = source.next().await {
@@ -197,6 +200,7 @@ impl Multiplexer {
             disconnected.cancel();
         };
         tokio::pin!(reader);
+
         let work = async { tokio::join!(session, writer) };
         tokio::pin!(work);
         tokio::select! {

@@ -48,6 +48,7 @@ impl ExecBackend for Shell {
             .kill_on_drop(true)
             .spawn()
             .map_err(|error| BackendError(format!("{program}: {error}")))?;
+
         let (resize, mut sizes) = mpsc::channel(4);
         let seen = self.sizes.clone();
         tokio::spawn(async move {
@@ -319,12 +320,14 @@ fn exec_carries_streams_and_exit_codes() {
             "{client:?}: {stderr}"
         );
         assert_eq!(output.status.code(), Some(7), "{client:?}");
+
         let output = api.run(&client, &["exec", "p", "--", "true"], b"");
         assert!(
             output.status.success(),
             "{client:?}: {}",
             String::from_utf8_lossy(&output.stderr)
         );
+
         let output = api.run(&client, &["exec", "p", "--", "/no/such/program"], b"");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
@@ -382,11 +385,13 @@ fn terminal_size_is_reported() {
             client.websockets.to_string(),
         );
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
+
         let Ok(mut child) = command.spawn() else {
             trireme_skip::skip("script(1) is not installed");
             return;
         };
         let mut stdin = child.stdin.take().unwrap();
+
         // Wait until the server has received the terminal size from kubectl, and only then type the input.
         let deadline = Instant::now() + Duration::from_secs(20);
         while !api.sizes.lock().unwrap().contains(&TerminalSize {
@@ -400,6 +405,7 @@ fn terminal_size_is_reported() {
             );
             std::thread::yield_now();
         }
+
         api.sizes.lock().unwrap().clear();
         stdin.write_all(b"typed\n").unwrap();
         let output = child.wait_with_output().unwrap();
@@ -424,6 +430,7 @@ fn client_disconnect_kills_process() {
         let read = child.stdout.as_mut().unwrap().read(&mut pid).unwrap();
         let pid = String::from_utf8_lossy(&pid[..read]).trim().to_owned();
         assert!(std::fs::exists(format!("/proc/{pid}")).unwrap());
+
         // The child process is `timeout(1)`, which wraps kubectl. Terminating it disconnects the client, because it
         // forwards the signal to kubectl.
         assert!(
@@ -435,6 +442,7 @@ fn client_disconnect_kills_process() {
         );
         child.wait().unwrap();
         api.wait_for_sessions();
+
         let deadline = Instant::now() + Duration::from_secs(10);
         while std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
             .is_ok_and(|line| line.starts_with("sleep"))
@@ -471,6 +479,7 @@ fn ports_are_forwarded() {
                 return port.parse::<u16>().unwrap();
             }
         };
+
         let open = local("8080");
         let closed = local("9090");
         // Use several concurrent connections, each with more data than any flow control window.
@@ -501,6 +510,7 @@ fn ports_are_forwarded() {
                 });
             }
         });
+
         let mut stream = TcpStream::connect(("127.0.0.1", closed)).unwrap();
         let _ = stream.read(&mut [0; 10]);
         let mut stderr = std::io::BufReader::new(child.stderr.take().unwrap());
@@ -508,6 +518,7 @@ fn ports_are_forwarded() {
         while !message.contains("error forwarding port 9090 to pod p_default, uid u: dial tcp4 127.0.0.1:9090: connect: connection refused") {
             assert!(std::io::BufRead::read_line(&mut stderr, &mut message).unwrap() > 0, "{client:?}: {message}");
         }
+
         // Kill `kubectl port-forward` in case it is still running. Newer versions exit at the first forwarding error,
         // but older ones do not.
         let _ = Command::new("kill").arg(child.id().to_string()).status();
@@ -530,11 +541,13 @@ fn invalid_upgrades_are_rejected() {
         let read = stream.read(&mut response).unwrap();
         String::from_utf8_lossy(&response[..read]).into_owned()
     };
+
     let response = send("exec?stdout=1", "");
     assert!(
         response.starts_with("HTTP/1.1 400") && response.contains("Upgrade request required"),
         "{response}"
     );
+
     let response = send(
         "exec?stdout=1",
         "Connection: Upgrade\r\nUpgrade: SPDY/3.1\r\nX-Stream-Protocol-Version: v9\r\n",
@@ -543,6 +556,7 @@ fn invalid_upgrades_are_rejected() {
         response.starts_with("HTTP/1.1 403") && response.contains("unable to negotiate protocol"),
         "{response}"
     );
+
     let response = send(
         "exec?stdout=1",
         "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Protocol: v4.channel.k8s.io\r\n",
@@ -551,6 +565,7 @@ fn invalid_upgrades_are_rejected() {
         response.starts_with("HTTP/1.1 400") && response.contains("Sec-WebSocket-Key"),
         "{response}"
     );
+
     let response = send(
         "portforward",
         "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Protocol: other\r\n",
@@ -644,6 +659,7 @@ fn ports_are_forwarded_over_the_channels_of_a_websocket() {
             .map(|(socket, _)| socket)
             .map_err(|error| error.to_string())
     };
+
     let mut socket = open("ports=81,8080", "v4.channel.k8s.io").unwrap();
     for greeting in [[0, 81, 0], [1, 81, 0], [2, 0x90, 0x1f], [3, 0x90, 0x1f]] {
         assert_eq!(socket.read().unwrap().into_data(), greeting[..]);
@@ -660,6 +676,7 @@ fn ports_are_forwarded_over_the_channels_of_a_websocket() {
     for message in ["0kB8=", "1kB8=", "0aGk="] {
         assert_eq!(socket.read().unwrap(), Message::text(message));
     }
+
     drop(socket);
     api.wait_for_sessions();
     for query in ["", "ports=0", "ports=http"] {

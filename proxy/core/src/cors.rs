@@ -54,6 +54,7 @@ pub(crate) fn decide(
     if !enforced {
         return Verdict::Continue(None);
     }
+
     let allowed = policies
         .iter()
         .find(|policy| !policy.allow_origins.is_empty())
@@ -79,6 +80,7 @@ pub(crate) fn decide(
     let Some(requested) = requested.filter(|_| head.method == Method::OPTIONS) else {
         return Verdict::Continue(allowed_origin);
     };
+
     let forwards = policies
         .iter()
         .find_map(|policy| policy.forward_not_matching_preflights)
@@ -86,6 +88,7 @@ pub(crate) fn decide(
     if !allowed && forwards {
         return Verdict::Continue(allowed_origin);
     }
+
     let mut headers = Headers::new();
     if allowed {
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
@@ -96,6 +99,7 @@ pub(crate) fn decide(
             HeaderValue::from_static("true"),
         );
     }
+
     if let Some(methods) = text(|policy| &policy.allow_methods) {
         insert(
             &mut headers,
@@ -104,6 +108,7 @@ pub(crate) fn decide(
             Some(requested),
         );
     }
+
     if let Some(names) = text(|policy| &policy.allow_headers) {
         let requested = head.headers.get(ACCESS_CONTROL_REQUEST_HEADERS);
         insert(&mut headers, ACCESS_CONTROL_ALLOW_HEADERS, names, requested);
@@ -111,6 +116,7 @@ pub(crate) fn decide(
     if let Some(age) = text(|policy| &policy.max_age) {
         insert(&mut headers, ACCESS_CONTROL_MAX_AGE, age, None);
     }
+
     if policies
         .iter()
         .any(|policy| policy.allow_private_network_access)

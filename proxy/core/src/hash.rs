@@ -46,6 +46,7 @@ pub(crate) fn request_hash(
             // cancel each other out.
             hash = Some(hash.map_or(0, |before| before.rotate_left(1)) ^ next);
         }
+
         if policy.terminal && hash.is_some() {
             break;
         }

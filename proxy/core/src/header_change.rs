@@ -21,6 +21,7 @@ pub(crate) fn change_request(
     if changes.request_add.is_empty() {
         return;
     }
+
     let values: Vec<Option<String>> = {
         let info = StreamInfo {
             request: Some(head),

@@ -46,6 +46,7 @@ pub fn authenticate(
             head.headers.remove(name);
         }
     }
+
     if rules.bypass_cors_preflight && is_preflight(head) {
         return Ok(false);
     }
@@ -56,6 +57,7 @@ pub fn authenticate(
     else {
         return Ok(false);
     };
+
     let mut verifier = Verifier {
         issuers: &rules.issuers,
         head,
@@ -122,6 +124,7 @@ impl Verifier<'_> {
                 reported_error = Some(error);
             }
         }
+
         match (
             reported_error,
             requirements.contains(&Requirement::AllowMissingOrFailed),
@@ -166,6 +169,7 @@ impl Verifier<'_> {
         {
             headers.append(name, payload);
         }
+
         for (name, path) in &issuer.claim_headers {
             let claim = path
                 .iter()
@@ -174,12 +178,14 @@ impl Verifier<'_> {
                 headers.append(name, value);
             }
         }
+
         match location {
             _ if issuer.forward => {}
             TokenLocation::Header(name, _) => drop(headers.remove(name)),
             TokenLocation::Parameter(name) => rewrite::set_parameter(self.head, name, None),
             TokenLocation::Cookie(_) => {}
         }
+
         if let Some(key) = &issuer.metadata_key {
             let mut claims = token.claims().clone();
             for name in &issuer.space_delimited_claims {

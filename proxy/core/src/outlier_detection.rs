@@ -268,6 +268,7 @@ impl Detector {
                 change = Some(EjectionEvent::Unejected { host: host.clone() });
             }
         }
+
         let split = self.config.split_external_local_origin_errors;
         let trip = match outcome {
             Outcome::Status(status) => self.count_status(host, status),
@@ -348,12 +349,14 @@ impl Detector {
         } else {
             state.ejected + 1
         };
+
         // Checks that 100 × (ejected + 1) / hosts ≤ `max_ejection_percent`. Both sides are multiplied by the host count
         // to avoid rounding.
         let mut allowed = 100 * u64::from(counted) <= cap * state.hosts.len() as u64;
         if self.config.always_eject_one_host {
             allowed |= state.ejected == 0;
         }
+
         if !allowed {
             self.counters.overflow.fetch_add(1, Ordering::Relaxed);
             return false;
@@ -361,6 +364,7 @@ impl Detector {
         if !Fraction::percent(self.enforcing(reason)).covers(rng.next_u64()) {
             return false;
         }
+
         state.ejected += 1;
         Counters::add(&self.counters.enforced, reason);
         // The jitter is a whole number of milliseconds, as in Envoy.

@@ -106,6 +106,7 @@ impl RetryState {
         let mut on = on;
         on.0 |= RetryOn::parse_http(text(&RETRY_ON)).0;
         on.0 |= RetryOn::parse_grpc(text(&RETRY_GRPC_ON)).0;
+
         let headers = &policy.retriable_request_headers;
         if !headers.is_empty() && !headers.iter().any(|matcher| matches_header(matcher, head)) {
             on = RetryOn::default();
@@ -116,6 +117,7 @@ impl RetryState {
         {
             remaining = requested;
         }
+
         let list = |name: &HeaderName| {
             text(name)
                 .split(',')
@@ -215,6 +217,7 @@ impl RetryState {
             ClusterStats::inc(&limits.stats.upstream_rq_retry_limit_exceeded);
             return Decision::LimitExceeded;
         }
+
         self.remaining -= 1;
         let Some(permit) = limits
             .breaker
@@ -233,6 +236,7 @@ impl RetryState {
             let jitter_ms = rng.next_u64() % (min_ms / 2).max(1);
             return Decision::After(Duration::from_millis(min_ms.saturating_add(jitter_ms)));
         }
+
         ClusterStats::inc(&limits.stats.upstream_rq_retry_backoff_exponential);
         let bound = self.backoff_bound_ms;
         let max = millis(self.policy.max_interval).max(1);
@@ -248,12 +252,14 @@ impl RetryState {
         if self.on.matches_status(status) {
             return true;
         }
+
         if self.on.contains(RetryOn::RETRIABLE_STATUS_CODES)
             && (self.policy.retriable_status_codes.contains(&status)
                 || self.extra_codes.contains(&status))
         {
             return true;
         }
+
         if self.on.contains(RetryOn::RETRIABLE_HEADERS) {
             let configured =
                 self.policy

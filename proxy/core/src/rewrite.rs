@@ -111,6 +111,7 @@ pub(crate) fn rewrite_authority(
     {
         set_authority(head, literal);
     }
+
     let authority = match &forward.host_rewrite {
         Some(HostRewrite::Literal(literal)) => literal.to_string(),
         Some(HostRewrite::Header(name)) => match head.headers.get(name) {
@@ -232,6 +233,7 @@ fn location(redirect: &Redirect, head: &RequestHead) -> String {
         Some(host) => out.push_str(host),
         None => out.push_str(host_for(head, scheme, redirect.port.is_some())),
     }
+
     if let Some(port) = redirect.port {
         out.push(':');
         crate::decimal::push_number(u64::from(port), &mut out);

@@ -46,6 +46,7 @@ pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) ->
         return None;
     }
     let sampled = incoming.sampled.is_some() || should_sample(tracing, headers, rng);
+
     // Zero is not a valid ID.
     let mut random_id = || rng.next_u64().max(1);
     let (trace, parent) = incoming.ids.unzip();
@@ -61,6 +62,7 @@ pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) ->
     if !sampled {
         return None;
     }
+
     let digits = if trace >> 64 == 0 { 16 } else { 32 };
     set(headers, &B3_TRACE, format!("{trace:0digits$x}"));
     set(headers, &B3_SPAN, format!("{span:016x}"));
@@ -68,6 +70,7 @@ pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) ->
         Some(parent) => set(headers, &B3_PARENT, format!("{parent:016x}")),
         None => drop(headers.remove(&B3_PARENT)),
     }
+
     if headers.contains_key(&B3) {
         set(headers, &B3, format!("{trace:0digits$x}-{span:016x}-1"));
     }

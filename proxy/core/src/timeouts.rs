@@ -74,6 +74,7 @@ impl Timeouts {
                 _ => non_zero_millis(forward.timeout.unwrap_or(DEFAULT_TIMEOUT)),
             };
         }
+
         if has_control_headers {
             timeouts.apply_header_overrides(respect_expected, &mut head.headers);
         }
@@ -131,12 +132,14 @@ impl Timeouts {
                 _ => Duration::from_millis(1),
             };
         }
+
         let millis = u64::try_from(expected.as_millis())
             .unwrap_or(u64::MAX)
             .max(1);
         if envoy_headers {
             headers.insert(EXPECTED_TIMEOUT, HeaderValue::from(millis));
         }
+
         if grpc
             && !uses_stream_duration(forward)
             && forward.max_grpc_timeout.is_some()

@@ -256,6 +256,7 @@ fn clusters(shared: &Shared) -> String {
             } else {
                 "/failed_eds_health"
             };
+
             let _ = writeln!(out, "{prefix}::cx_active::{}", host.connections());
             let _ = writeln!(out, "{prefix}::rq_active::{}", host.active());
             let _ = writeln!(
@@ -314,6 +315,7 @@ fn dump(shared: &Shared) -> Value {
             }})
         })
         .collect();
+
     let endpoints: Vec<Value> = snapshot
         .endpoints
         .values()
@@ -332,6 +334,7 @@ fn dump(shared: &Shared) -> Value {
             json!({"endpoint_config": {"cluster_name": &*endpoints.name, "endpoints": hosts.collect::<Vec<_>>()}})
         })
         .collect();
+
     let listeners: Vec<Value> = snapshot
         .listeners
         .values()
@@ -346,6 +349,7 @@ fn dump(shared: &Shared) -> Value {
             }}})
         })
         .collect();
+
     let routes: Vec<Value> = snapshot
         .routes
         .values()
@@ -373,6 +377,7 @@ fn dump(shared: &Shared) -> Value {
             json!({"version_info": version("RDS"), "route_config": {"name": &*routes.name, "virtual_hosts": hosts}})
         })
         .collect();
+
     let kind = |name: &str| format!("type.googleapis.com/envoy.admin.v3.{name}");
     json!({"configs": [
         {"@type": kind("ClustersConfigDump"), "version_info": version("CDS"), "dynamic_active_clusters": clusters},

@@ -125,6 +125,7 @@ impl AppMetrics {
                 .await
                 .map_err(|_| error)?,
         };
+
         let connection = Box::new(client::Connection::new(stream, None));
         let mut response = client::send(connection, &self.request, None, Body::Empty, None).await?;
         ensure!(
@@ -132,6 +133,7 @@ impl AppMetrics {
             "status {}",
             response.status
         );
+
         let mut text = Vec::new();
         while let Some(frame) =
             std::future::poll_fn(|context| Pin::new(&mut response.body).poll_frame(context)).await
@@ -142,6 +144,7 @@ impl AppMetrics {
                 "the response exceeds {MAX_RESPONSE_BYTES} bytes"
             );
         }
+
         Ok(Page {
             text,
             _permit: permit,

@@ -269,6 +269,7 @@ async fn resend(
             Err(unsent) => body = unsent,
         }
     }
+
     Err(Failure::Reset(
         ResetReason::RemoteRefusedStream,
         "failed to send the request: all attempted upstream connections were draining".into(),

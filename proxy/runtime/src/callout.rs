@@ -126,6 +126,7 @@ pub async fn grpc<M: Message + Default>(
     if head.status != StatusCode::OK {
         return Err(CallError::Status(head.status));
     }
+
     let status = trailers
         .get("grpc-status")
         .or(head.headers.get("grpc-status"));
@@ -134,6 +135,7 @@ pub async fn grpc<M: Message + Default>(
             .cloned()
             .map_or(CallError::NoGrpcStatus, CallError::Grpc));
     }
+
     let message = match body.split_first_chunk::<PREFIX_BYTES>() {
         Some(([0, length @ ..], rest)) if u32::from_be_bytes(*length) as usize == rest.len() => {
             M::decode(rest).ok()
@@ -171,6 +173,7 @@ async fn exchange(
         None,
         service.authority.as_deref(),
     );
+
     let pool = pool.map_err(|error| CallError::Failed(error.to_string()))?;
     let (mut attempt, mut progress) = Attempt::begin(pool, cluster);
     let mut permit = None;
@@ -195,6 +198,7 @@ async fn exchange(
             }
         }
     };
+
     let mut body = Vec::new();
     let mut trailers = HeaderMap::new();
     while let Some(frame) =
@@ -213,6 +217,7 @@ async fn exchange(
             )));
         }
     }
+
     drop(permit);
     let head = ResponseHead {
         status: received.status,

@@ -139,6 +139,7 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
             )
         }
     };
+
     let mut parsed = Options {
         agent: matches!(role, Role::Member(_))
             .then(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 15020))),
@@ -244,6 +245,7 @@ pub(crate) fn identity(
         namespace: namespace.clone(),
         domain: format!("{namespace}.svc.{domain}"),
     };
+
     let metadata = NodeMetadata {
         name: pod.clone(),
         namespace: namespace.clone(),
@@ -256,6 +258,7 @@ pub(crate) fn identity(
         workload_name: variable("ISTIO_META_WORKLOAD_NAME").unwrap_or_default(),
         generator: String::new(),
     };
+
     let label = |names: &[&str]| {
         names
             .iter()
@@ -267,6 +270,7 @@ pub(crate) fn identity(
     } else {
         metadata.workload_name.clone()
     };
+
     let canonical = label(&[
         "service.istio.io/canonical-name",
         "app.kubernetes.io/name",
@@ -294,6 +298,7 @@ pub(crate) fn identity(
         namespace: namespace.clone(),
         cluster: metadata.cluster_id.clone(),
     };
+
     let locality = variable("ISTIO_META_LOCALITY").map(|text| {
         let mut parts = text.split('/').map(str::to_owned);
         Locality {
@@ -441,6 +446,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
             (None, shared)
         }
     };
+
     let net: Rc<dyn Net> = Rc::new(System);
     let stop = CancellationToken::new();
     let drain = Drain::new();
@@ -461,6 +467,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
             Ok(())
         })?);
     }
+
     let worker = Worker::new(shared.clone(), net.clone(), drain.clone());
     let control = admin::Control {
         shared: shared.clone(),
@@ -481,6 +488,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
                 .with_context(|| format!("failed to listen on {address}"))?;
         }
     }
+
     crate::spawn_background(&shared, &net);
     if options.role == Role::Member(NodeType::Sidecar)
         && variable("ISTIO_META_DNS_CAPTURE").is_some_and(|it| it == "true")
@@ -489,6 +497,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         let server = crate::dns_capture::listen(shared.clone(), upstream).await;
         tokio::task::spawn_local(server.context("failed to listen for DNS capture")?);
     }
+
     tokio::task::spawn_local(sync_clock(shared.clone()));
     if let (Some(node), Some(discovery)) = (node, &options.discovery) {
         expose_identity(&shared, &options.workload_api);
@@ -518,6 +527,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     } else if matches!(options.role, Role::Member(_)) {
         bail!("no control plane address: set DISCOVERY_ADDRESS or --discovery");
     }
+
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let shutdown = async {

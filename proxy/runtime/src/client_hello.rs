@@ -79,6 +79,7 @@ pub fn peek(bytes: &[u8]) -> PeekResult {
         if header.len() < RECORD_HEADER {
             break;
         }
+
         let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
         if length == 0 || length > MAX_BYTES {
             return PeekResult::NotTls;
@@ -94,6 +95,7 @@ pub fn peek(bytes: &[u8]) -> PeekResult {
         }
         records.0 = &body[available..];
     }
+
     if bytes.len() >= MAX_BYTES {
         PeekResult::NotTls
     } else {

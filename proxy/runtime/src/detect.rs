@@ -76,6 +76,7 @@ pub fn http(bytes: &[u8]) -> Detected {
             Detected::Undecided
         };
     }
+
     let method = bytes
         .iter()
         .take_while(|byte| byte.is_ascii_uppercase() || **byte == b'-')
@@ -83,11 +84,13 @@ pub fn http(bytes: &[u8]) -> Detected {
     if method > MAX_METHOD_BYTES {
         return Detected::Other;
     }
+
     match bytes.get(method) {
         None => return Detected::Undecided,
         Some(b' ') if method > 0 => {}
         Some(_) => return Detected::Other,
     }
+
     let bytes = &bytes[..bytes.len().min(MAX_LINE_BYTES)];
     let end = bytes.iter().position(|byte| *byte == b'\n');
     // Apply the same checks to complete and incomplete lines, so that the result does not depend on how the bytes are
@@ -97,6 +100,7 @@ pub fn http(bytes: &[u8]) -> Detected {
     if line.iter().any(control) {
         return Detected::Other;
     }
+
     match end {
         Some(_) => request_line(line),
         None if line.len() == MAX_LINE_BYTES => truncated_request_line(&line[method + 1..]),

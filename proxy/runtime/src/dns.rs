@@ -66,6 +66,7 @@ async fn resolve_all(net: &Rc<dyn Net>, cluster: &Cluster, resolution: &mut Reso
             Address::Name(inner) => Some(inner.0.clone()),
             _ => None,
         });
+
     let names: std::collections::BTreeSet<Arc<str>> = names.collect();
     resolution.addresses.retain(|name, _| names.contains(name));
     for name in names {

@@ -90,6 +90,7 @@ fn answer(names: &BTreeMap<String, Vec<IpAddr>>, datagram: &[u8]) -> Option<Vec<
     if !is_query || query.query_class() != DNSClass::IN || !query.query_type().is_ip_addr() {
         return None;
     }
+
     let name = query.name().to_ascii().to_ascii_lowercase();
     let name = name.trim_end_matches('.');
     let wildcard = || {

@@ -117,6 +117,7 @@ pub fn split_request(request: Request, tls: bool) -> (RequestHead, Body) {
         headers.remove(UPGRADE);
         headers.remove(&HTTP2_SETTINGS);
     }
+
     let parts = request.uri.into_parts();
     let host = headers.remove(HOST);
     let authority = parts
@@ -236,6 +237,7 @@ impl InFlight {
                 partial,
             });
         }
+
         let http = self.http.clone();
         let outcome = ext_authz::check(
             &http.worker,
@@ -266,6 +268,7 @@ impl InFlight {
             }
             HttpProtocol::Alpn => None,
         };
+
         let authority = Some(self.exchange.head().authority());
         let pool = http.worker.pool(
             &spec.cluster,
@@ -435,6 +438,7 @@ impl InFlight {
                 self.on_progress(progress);
                 continue;
             }
+
             if let Some(call) = &mut self.callout
                 && let Poll::Ready(outcome) = call.as_mut().poll(task)
             {
@@ -442,6 +446,7 @@ impl InFlight {
                 self.on(outcome);
                 continue;
             }
+
             if let Some(attempt) = &mut self.attempt
                 && let Poll::Ready(progress) = attempt.poll(task)
             {
@@ -449,6 +454,7 @@ impl InFlight {
                 self.on_progress(progress);
                 continue;
             }
+
             self.check_request_body(task);
             if !self.effects.is_empty() || self.start_ext_authz() {
                 continue;
@@ -540,6 +546,7 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
     if in_flight.http.needs_response_headers() {
         in_flight.response_head.headers = headers.clone();
     }
+
     let body = if body.is_end_stream() && upgrade.is_none() {
         // The response has no body, so request processing ends now, even if the client is still sending the request
         // body.
@@ -589,6 +596,7 @@ pub fn handle(
         head.headers.remove(EXPECT);
         body.send_continue();
     }
+
     let body = match ended {
         true => body,
         false => grpc_web::decode_request(&http.connection.hcm.filters, &head, body),
@@ -605,6 +613,7 @@ pub fn handle(
         let limit = limit.unwrap_or(http.buffer_limit).min(MAX_RECORDED_BYTES);
         Recorder::new(body, limit)
     });
+
     let in_flight = Box::new(InFlight {
         deadline: http.take_deadline(),
         exchange,

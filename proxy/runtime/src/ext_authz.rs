@@ -135,6 +135,7 @@ fn http_check_request(
             HeaderValue::from_static(if body.partial { "true" } else { "false" }),
         );
     }
+
     headers.overwrite(base.headers);
     Ok(RequestHead {
         method: request.method.clone(),
@@ -168,6 +169,7 @@ fn from_http_response(
             response.body,
         ));
     }
+
     let edits = |names: &[StringMatcher], action| -> Vec<HeaderEdit> {
         let selected = select_headers(&headers, |name| {
             name != HEADERS_TO_REMOVE && matches_any(names, name.as_str())
@@ -280,6 +282,7 @@ fn http_attributes(
             );
         }
     }
+
     if let Some((body, selection)) = body.zip(authorizer.body) {
         request
             .headers

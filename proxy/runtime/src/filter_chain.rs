@@ -90,6 +90,7 @@ pub fn choose<'a>(listener: &'a Listener, connection: &Connection<'_>) -> Option
             required => (required == transport).then_some(1),
         }
     });
+
     let candidates = narrow(candidates, |chain| {
         let required = &chain.matches.application_protocols;
         if required.is_empty() {
@@ -102,6 +103,7 @@ pub fn choose<'a>(listener: &'a Listener, connection: &Connection<'_>) -> Option
             .position(|offered| required.iter().any(|required| **required == **offered))
             .map(|at| connection.protocols.len() - at)
     });
+
     let source = connection.source.ip();
     let candidates = narrow(candidates, |chain| {
         prefix_rank(&chain.matches.direct_source_prefix_ranges, source)

@@ -182,6 +182,7 @@ impl HttpConnection {
         poll_coalescing::record_response(outcome.duration);
         self.stats.remove(HttpStat::RequestActive);
         self.stats.add(HttpStat::RequestCompleted);
+
         let code = outcome.status.unwrap_or(0);
         self.stats.codes().add(code);
         if outcome.flags.contains(Flags::NO_ROUTE_FOUND) {
@@ -190,6 +191,7 @@ impl HttpConnection {
         if outcome.flags.contains(Flags::NO_CLUSTER_FOUND) {
             self.stats.add(HttpStat::NoCluster);
         }
+
         if outcome
             .flags
             .contains(Flags::DOWNSTREAM_CONNECTION_TERMINATION)
@@ -197,6 +199,7 @@ impl HttpConnection {
         {
             self.stats.add(HttpStat::RequestReceivedReset);
         }
+
         let cluster_info = exchange
             .cluster()
             .map(|cluster| worker.cluster_telemetry(cluster));
@@ -211,6 +214,7 @@ impl HttpConnection {
                 response_bytes,
             );
         }
+
         let local_peer = || Some(worker.shared.peer.clone());
         let host = exchange
             .host()
@@ -248,6 +252,7 @@ impl HttpConnection {
             },
             overrides: Vec::new(),
         };
+
         let hcm = &*self.connection.hcm;
         let collector_tracing = hcm
             .tracing
@@ -272,6 +277,7 @@ impl HttpConnection {
                 worker.spans.add(worker, tracing, exchange, &info, &labels);
             }
         }
+
         worker
             .metrics
             .request(labels, outcome.duration, request_bytes, response_bytes);
@@ -338,6 +344,7 @@ pub async fn serve(
     if downstream.tls {
         stats.add(HttpStat::ConnectionSslTotal);
     }
+
     let _gauge = Gauge(stats.clone());
     let drain = downstream.active.drain.clone();
     let mut connection = Connection::new(
@@ -357,6 +364,7 @@ pub async fn serve(
     connection.filter_chain = downstream.chain.clone();
     connection.id = downstream.id;
     connection.node_address = worker.shared.node_address.get().copied();
+
     let http = Rc::new(HttpConnection {
         worker: worker.clone(),
         inbound: downstream.active.listener.direction == TrafficDirection::Inbound,
@@ -373,6 +381,7 @@ pub async fn serve(
         resetting: Rc::default(),
         deadlines: RefCell::default(),
     });
+
     let max = manager.max_connection_duration;
     let drain = match max {
         None => drain,
@@ -421,6 +430,7 @@ async fn serve_http1(
             accept_http_10: manager.http1.accept_http_10,
         },
     };
+
     let begin = Instant::now();
     let ended = server::serve(transport, options, |request| {
         let (head, body) = split_request(request, http.downstream.tls);
@@ -491,6 +501,7 @@ async fn serve_http2(
         drain: drain.clone(),
         resetting: http.resetting.clone(),
     };
+
     let handler = |request: h2::Request, body| {
         let head = RequestHead {
             method: request.method,

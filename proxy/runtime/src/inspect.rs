@@ -49,6 +49,7 @@ pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspec
     if !inspectors.tls && !inspectors.http {
         return inspectors;
     }
+
     let exact = listener
         .filter_chains
         .iter()
@@ -61,6 +62,7 @@ pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspec
                 Some(port) => port == destination.port(),
                 None => !exact,
             });
+
     let mut tls = false;
     let mut http = false;
     for chain in &mut candidates {
@@ -71,6 +73,7 @@ pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspec
             || !matches.transport_protocol.is_empty();
         http |= by_protocol;
     }
+
     inspectors.tls &= tls;
     inspectors.http &= http;
     inspectors
@@ -98,6 +101,7 @@ fn classify(bytes: &[u8], inspectors: Inspectors) -> Option<Inspection> {
             _ => {}
         }
     }
+
     if inspectors.http {
         let protocol = match detect::http(bytes) {
             Detected::Undecided => return None,
@@ -148,11 +152,13 @@ pub async fn inspect(
             }
         }
     };
+
     let filters = &listener.listener_filters;
     let timeout = filters.timeout.unwrap_or(TIMEOUT);
     if timeout.is_zero() {
         return reading.await;
     }
+
     match tokio::time::timeout(timeout, reading).await {
         Ok(inspection) => inspection,
         Err(_) if filters.continue_on_timeout => Ok(Inspection::default()),

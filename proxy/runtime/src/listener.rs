@@ -113,6 +113,7 @@ impl Listeners {
             }
             next.by_name.insert(name.clone(), active);
         }
+
         for removed in tables.by_name.values() {
             start_draining(removed);
         }
@@ -273,6 +274,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
     } else {
         bound
     };
+
     let mut transport = Transport::new(accepted.stream, BytesMut::new());
     let inspectors = inspect::needed_inspectors(&active.listener, destination);
     let inspection = match inspect::inspect(&mut transport, &active.listener, inspectors).await {
@@ -292,6 +294,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
         tls: inspection.tls || skip_tls,
         protocols: &inspection.protocols,
     };
+
     let Some(selected) = filter_chain::choose(&active.listener, &properties) else {
         worker.no_filter_chain(&active, accepted.peer, destination, &inspection);
         return;
@@ -300,6 +303,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
     else {
         return;
     };
+
     let mut transport = secured.transport;
     let protocol = secured.protocol;
     let downstream = Downstream {
@@ -321,6 +325,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
         }
         return;
     }
+
     match &selected.filter {
         Filter::Http(manager) => {
             http::serve(worker, downstream, manager, transport, protocol).await
@@ -358,6 +363,7 @@ async fn terminate_tls(
             own_identity: None,
         });
     };
+
     let server_tls = match worker.server_tls(tls) {
         Ok(server_tls) => server_tls,
         Err(error) => {

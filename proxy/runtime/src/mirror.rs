@@ -45,6 +45,7 @@ async fn send_and_discard(http: &Rc<HttpConnection>, mirrored: MirrorRequest, bo
         Some(http.downstream.addresses()),
         Some(&authority),
     );
+
     let Ok(pool) = pool else { return };
     let (mut attempt, mut progress) = Attempt::begin(pool, mirrored.cluster.clone());
     let mut permit = None;
@@ -76,6 +77,7 @@ async fn send_and_discard(http: &Rc<HttpConnection>, mirrored: MirrorRequest, bo
             Progress::Failed(Failure::Reset(..)) => break Outcome::ConnectFailed,
         }
     };
+
     let now = http.worker.now();
     http.worker
         .with_rng(|rng| mirrored.cluster.report(&mirrored.host, outcome, now, rng));

@@ -111,6 +111,7 @@ impl PodWorkers {
             stop.cancel();
             self.stopping.push(thread);
         }
+
         self.states.send_if_modified(|states| {
             let before = states.len();
             states.retain(|name, _| enrolled.contains(name));

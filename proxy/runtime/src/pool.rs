@@ -295,6 +295,7 @@ impl HostPool {
         else {
             return Err(PoolError::Overflow);
         };
+
         let (sender, receiver) = oneshot::channel();
         self.pending
             .borrow_mut()
@@ -307,6 +308,7 @@ impl HostPool {
             Some(connection) => self.open_connection(connection),
             None => self.offer_any_streams(),
         }
+
         let acquired = (&mut pending_guard.receiver).await;
         drop(pending_guard);
         match acquired {
@@ -445,6 +447,7 @@ impl HostPool {
             self.stats.add(ClusterStat::ConnectionMaxRequests);
             return;
         }
+
         if self.is_expired(connection.created) {
             return;
         }
@@ -470,11 +473,13 @@ impl HostPool {
                 Err(_) => return,
             }
         }
+
         // A pool is retired when its host is removed or its cluster changes. A retired pool still serves its pending
         // requests but gets no new ones, so close the connection instead of keeping it idle.
         if self.retired.get() {
             return;
         }
+
         // Poll the idle connection with the waker of the pool's `watch_idle` task. That task is then woken if the
         // upstream closes the connection or sends unexpected data.
         let watcher = self.watcher.borrow();
@@ -583,6 +588,7 @@ async fn connect(pool: Rc<HostPool>, mut guard: ConnectionGuard) {
         )));
         return;
     }
+
     pool.stats.add(ClusterStat::ConnectionHttp2Total);
     let (sender, connection) = h2::connect(stream, &pool.http2_options);
     let usage = Rc::new(Usage {
@@ -600,6 +606,7 @@ async fn connect(pool: Rc<HostPool>, mut guard: ConnectionGuard) {
         usage: usage.clone(),
     });
     pool.offer_streams(Stalled::Avoid);
+
     // Open more connections for the requests that are still pending. These requests must not wait for a free stream on
     // this connection, because the streams in use may stall.
     pool.connect_for_pending();

@@ -37,6 +37,7 @@ pub fn header(version: u8, client: Option<ConnectionAddresses>) -> Vec<u8> {
         );
         return text.into_bytes();
     }
+
     let mut header = SIGNATURE.to_vec();
     let Some((from, to)) = both else {
         header.extend([LOCAL, 0, 0, 0]);
@@ -49,6 +50,7 @@ pub fn header(version: u8, client: Option<ConnectionAddresses>) -> Vec<u8> {
             IpAddr::V6(address) => addresses.extend(address.octets()),
         }
     }
+
     for end in [from, to] {
         addresses.extend(end.port().to_be_bytes());
     }
@@ -57,6 +59,7 @@ pub fn header(version: u8, client: Option<ConnectionAddresses>) -> Vec<u8> {
         false => TCP_OVER_IPV6,
     };
     header.extend([PROXY, family]);
+
     // Two addresses and two ports take at most 36 bytes.
     header.extend([0, u8::try_from(addresses.len()).unwrap_or(0)]);
     header.extend(addresses);

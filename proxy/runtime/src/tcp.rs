@@ -147,6 +147,7 @@ async fn connect(
                 "no_healthy_upstream",
             ));
         };
+
         // As in Envoy, a host may always have one connection, even if its limit is zero. At the limit, Envoy queues the
         // client's connection. This proxy has no queue for TCP connections, so it rejects the connection.
         let per_host = cluster.breaker.max_connections_per_host();
@@ -154,6 +155,7 @@ async fn connect(
             OpenConnection::new(&host, per_host.map(|max| max.max(1))).ok_or_else(overflow)?;
         *attempts += 1;
         upstream::ClusterStats::inc(&cluster.stats.upstream_cx_total);
+
         let client = Some(downstream.addresses());
         let dialed = match worker.dialer(cluster, &host, client, None, &[], None) {
             Ok(dialer) => dialer.dial().await,
@@ -234,6 +236,7 @@ pub async fn serve(
     let live = worker.live();
     let cluster = live.cluster(&name, worker.now()).cloned();
     drop(live);
+
     let cluster_info = cluster
         .as_ref()
         .map(|cluster| worker.cluster_telemetry(cluster));
@@ -262,6 +265,7 @@ pub async fn serve(
         principal: info.peer_identity.filter(|_| inbound).map(Arc::from),
         overrides: istio::overrides(&downstream.metrics, &info),
     };
+
     let mut attempts = 0;
     let connected = match &cluster {
         Some(cluster) => connect(worker, &downstream, proxy, cluster, &mut attempts).await,
@@ -331,6 +335,7 @@ pub async fn serve(
         }
         (Ok(_), None) => {}
     }
+
     info.upstream_transport_failure_reason = Some(&*reason).filter(|reason| !reason.is_empty());
     info.upstream_attempts = attempts;
     info.duration = Some(begin.elapsed());

@@ -259,6 +259,7 @@ pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<ServerTls>, 
         },
         None => builder.with_no_client_auth(),
     };
+
     let (certificate, private_key) = tls
         .certificates
         .first()
@@ -521,6 +522,7 @@ pub fn client(
         }
         None => builder.with_no_client_auth(),
     };
+
     let is_mesh = tls.alpn.iter().any(|name| **name == *MESH_PROTOCOL);
     config.alpn_protocols = if tls.alpn.is_empty() || (is_mesh && !protocols.is_empty()) {
         // Between mesh proxies, offer Istio's ALPN values, such as `istio-h2`, before the standard ones. The server's

@@ -99,6 +99,7 @@ fn poll_flow(
                 }
             }
         }
+
         if sent > 0 {
             *unsent = Vec::new();
         }
@@ -111,6 +112,7 @@ fn poll_flow(
             }
             Flow::Ended => return Poll::Ready(Ok(())),
         }
+
         ready!(Pin::new(&mut *to).poll_flush(context)).map_err(writing)?;
         let read = ready!(poll_copy_once(context, from, to, unsent))?;
         *moved += read as u64;
@@ -188,6 +190,7 @@ async fn copy_bidirectional(
     let mut backward = Flow::Open;
     let mut deadline = Deadline::new();
     deadline.set(idle_timeout.map(|timeout| moved + timeout));
+
     // When the `first` connection last sent data that the `second` connection has not yet answered. This is used to
     // measure round trips.
     let mut request_time: Option<Instant> = None;

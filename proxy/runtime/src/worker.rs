@@ -415,6 +415,7 @@ impl Worker {
             }
             _ => None,
         };
+
         let key = PoolKey {
             host: Arc::as_ptr(host) as usize,
             address: host.address,
@@ -440,6 +441,7 @@ impl Worker {
             }
             return Ok(entry.pool.clone());
         }
+
         let dialer = dialer()?;
         let permit = self.acquire_pool_permit(cluster, priority)?;
         let stats = self.cluster_telemetry(cluster).stats;

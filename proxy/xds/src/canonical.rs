@@ -196,6 +196,7 @@ fn sorted(fields: &[(u32, Field)], bytes: &[u8]) -> Option<Vec<u8>> {
         if field != map {
             flush(&mut out, map, &mut entries);
         }
+
         let known = fields.iter().find(|(number, _)| *number == field);
         match (known, payload) {
             (Some((_, Map(value))), Some(payload)) => {

@@ -82,15 +82,18 @@ impl FromStr for NodeId {
                 });
             }
         };
+
         let address = address.parse().map_err(|_| NodeIdError::Address {
             id: id.to_owned(),
             found: address.to_owned(),
         })?;
+
         // Split at the last dot: a pod name may contain dots, but a namespace cannot.
         let (pod, namespace) = workload.rsplit_once('.').ok_or_else(shape)?;
         if pod.is_empty() || namespace.is_empty() {
             return Err(shape());
         }
+
         Ok(NodeId {
             node_type,
             address,

@@ -110,6 +110,7 @@ fn parses_full_cluster() {
         ),
         ..of_cluster::CommonLbConfig::default()
     });
+
     let options = upstream::HttpProtocolOptions {
         common_http_protocol_options: Some(core::HttpProtocolOptions {
             idle_timeout: seconds(9),
@@ -129,12 +130,14 @@ fn parses_full_cluster() {
         ),
         ..upstream::HttpProtocolOptions::default()
     };
+
     let key = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
     message.typed_extension_protocol_options = [(key.to_owned(), pack(&options))].into();
     message.metadata = caused_by("/apis/x");
     let read = parse::cluster(&message).expect("valid");
     assert_eq!(read.connection.connect_timeout, Duration::from_secs(10));
     assert!(matches!(read.lb, LbPolicy::LeastRequest(policy) if policy.choice_count == 2));
+
     let limits = read.thresholds.default;
     assert_eq!(
         (
@@ -147,12 +150,14 @@ fn parses_full_cluster() {
     );
     assert_eq!(read.thresholds.high.max_connections, 1024);
     assert_eq!(read.thresholds.max_connections_per_host, Some(5));
+
     let outlier = read.outlier.expect("the field should be set");
     assert_eq!(
         (outlier.consecutive_5xx, outlier.max_ejection_percent),
         (7, 100)
     );
     assert_eq!(outlier.enforcing_success_rate, 100);
+
     // `max_ejection_time` defaults to `base_ejection_time` when the base exceeds Envoy's default maximum.
     assert_eq!(outlier.max_ejection_time, Duration::from_secs(400));
     assert_eq!(read.common_lb.panic_threshold.percent, 0.0);
@@ -199,6 +204,7 @@ fn cluster_errors_name_field_and_object() {
         })
         .contains("health_checks: is not supported")
     );
+
     let ring = |minimum, maximum| {
         move |message: &mut cluster::Cluster| {
             message.lb_policy = of_cluster::LbPolicy::RingHash as i32;
@@ -212,6 +218,7 @@ fn cluster_errors_name_field_and_object() {
         }
     };
     assert!(error_for(&ring(2000, 1000)).contains("ring_hash_lb_config.minimum_ring_size"));
+
     let maglev = |message: &mut cluster::Cluster| {
         message.lb_policy = of_cluster::LbPolicy::Maglev as i32;
         message.lb_config = Some(of_cluster::LbConfig::MaglevLbConfig(
@@ -398,6 +405,7 @@ fn parses_route_policies() {
             ..route::HeaderMatcher::default()
         }];
     }
+
     let fault = fault::HttpFault {
         delay: Some(common_fault::FaultDelay {
             percentage: Some(types::FractionalPercent {
@@ -419,6 +427,7 @@ fn parses_route_policies() {
     };
     message.typed_per_filter_config =
         [("envoy.filters.http.fault".to_owned(), pack(&fault))].into();
+
     let read = parse::routes(&configuration(vec![message])).expect("valid");
     let host = &read.virtual_hosts[0];
     assert_eq!(host.domains.len(), 2);
@@ -429,6 +438,7 @@ fn parses_route_policies() {
     );
     assert_eq!(route.matches.path, PathMatch::Prefix("/".into()));
     assert_eq!(&*route.matches.headers[0].name, "x-user");
+
     let RouteAction::Forward(forward) = &route.action else {
         panic!("expected a forwarding action");
     };
@@ -446,6 +456,7 @@ fn parses_route_policies() {
         forward.metadata_match,
         [("app".into(), "x".into()), ("version".into(), "v1".into())]
     );
+
     let retry = forward
         .retry_policy
         .as_ref()
@@ -464,6 +475,7 @@ fn parses_route_policies() {
         (retry.base_interval, retry.max_interval),
         (Duration::from_millis(25), Duration::from_millis(250))
     );
+
     let fault = route
         .filters
         .fault
@@ -479,6 +491,7 @@ fn parses_route_policies() {
             },
         })
     );
+
     // As in Envoy, an unset percentage means 0%.
     assert_eq!(
         fault.abort,
@@ -508,6 +521,7 @@ fn route_errors_name_source_object() {
              is not supported by this proxy (caused by {OBJECT})"
         )
     );
+
     let mut bad = split(|_| {});
     bad.r#match = Some(route::RouteMatch {
         path_specifier: Some(route::route_match::PathSpecifier::SafeRegex(
@@ -518,12 +532,14 @@ fn route_errors_name_source_object() {
         )),
         ..route::RouteMatch::default()
     });
+
     let text = error_for(bad);
     assert!(
         text.contains("routes[split].match.safe_regex.regex: invalid regular expression \"a(\""),
         "{text}"
     );
     assert!(text.ends_with(&format!("(caused by {OBJECT})")), "{text}");
+
     let text = error_for(split(|action| {
         action.retry_policy = Some(route::RetryPolicy {
             retry_host_predicate: vec![route::retry_policy::RetryHostPredicate {
@@ -537,11 +553,13 @@ fn route_errors_name_source_object() {
         text.contains("retry_policy.retry_host_predicate: \"mine\" is not supported"),
         "{text}"
     );
+
     let text = error_for(split(|action| action.timeout = seconds(-1)));
     assert!(
         text.contains("route.timeout: must be a duration of zero or more"),
         "{text}"
     );
+
     let text = error_for(split(|action| {
         action.cluster_specifier = Some(route::route_action::ClusterSpecifier::WeightedClusters(
             route::WeightedCluster {
@@ -554,6 +572,7 @@ fn route_errors_name_source_object() {
         text.contains("weighted_clusters.clusters: the sum of the weights, 0, must be"),
         "{text}"
     );
+
     let mut twice = configuration(vec![split(|_| {})]);
     let mut other = twice.virtual_hosts[0].clone();
     other.name = "other".into();
@@ -562,6 +581,7 @@ fn route_errors_name_source_object() {
         .expect_err("should be rejected")
         .to_string();
     assert!(text.contains("domain reviews"), "{text}");
+
     // If the invalid route's metadata names no Kubernetes object, the error must name the object in the metadata of the
     // route's virtual host.
     let mut anonymous = split(|action| action.timeout = seconds(-1));
@@ -660,6 +680,7 @@ fn parses_full_listener() {
         traffic_direction: core::TrafficDirection::Inbound as i32,
         ..listener::Listener::default()
     };
+
     let read = parse::listener(&message).expect("valid");
     assert!(!read.bind_to_port);
     assert_eq!(read.address.to_string(), "0.0.0.0:15006");
@@ -670,6 +691,7 @@ fn parses_full_listener() {
     assert!(!filters.tls_inspector_disabled.contains(3307));
     assert!(!filters.http_inspector_disabled.contains(3306));
     assert_eq!(read.filter_chains[0].matches.destination_port, Some(8080));
+
     let Filter::Http(manager) = &read.filter_chains[0].filter else {
         panic!("HTTP");
     };
@@ -679,6 +701,7 @@ fn parses_full_listener() {
         [HttpFilter::Other(_), HttpFilter::Router(_)]
     ));
     assert_eq!(manager.max_request_headers_bytes, 60 * 1024);
+
     let Filter::Tcp(proxy) = &read.filter_chains[1].filter else {
         panic!("TCP");
     };
@@ -711,11 +734,13 @@ fn listener_errors_include_inline_route_path() {
              must be a duration of zero or more (caused by {OBJECT})"
         )
     );
+
     let mut no_router = manager(rds("80"));
     no_router.http_filters.pop();
     assert!(
         error_for(with(vec![chain(pack(&no_router), 80)])).contains("must end with the router")
     );
+
     let same = || chain(pack(&manager(rds("80"))), 80);
     assert!(error_for(with(vec![same(), same()])).contains("has the same matching rules as"));
     let unknown = Any {

@@ -38,6 +38,7 @@ pub fn check_unread_fields(root: &Path, findings: &mut Vec<String>) -> Result<()
             }
         }
     }
+
     for (name, fields) in &exempt {
         let known = types.get(name);
         for field in fields {

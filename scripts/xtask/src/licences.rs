@@ -30,6 +30,7 @@ pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<()> {
             ));
         }
     }
+
     let lock = std::fs::read_to_string(root.join("Cargo.lock"))?;
     for banned in &rules.banned {
         if lock.contains(&format!("name = \"{banned}\"\n")) {
@@ -38,6 +39,7 @@ pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<()> {
             ));
         }
     }
+
     for source in lock
         .lines()
         .filter_map(|line| line.strip_prefix("source = "))
@@ -131,6 +133,7 @@ impl Rules {
                 .map(str::to_owned)
                 .collect())
         };
+
         let mut exceptions = Vec::new();
         for exception in text.split("[[licenses.exceptions]]").skip(1) {
             let name = exception
@@ -140,6 +143,7 @@ impl Rules {
             let licences = list(exception, "allow = [")?.into_iter();
             exceptions.extend(licences.map(|licence| (name.to_owned(), licence)));
         }
+
         Ok(Rules {
             allowed: list(&text, "allow = [")?,
             exceptions,

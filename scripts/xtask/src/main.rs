@@ -246,6 +246,7 @@ fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()>
         else {
             continue;
         };
+
         // Separate workspaces, such as the workspace of the fuzz targets, have no dependency rank.
         if package == "xtask" || text.contains("\n[workspace]\n") {
             continue;
@@ -257,6 +258,7 @@ fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()>
             ));
             continue;
         };
+
         let dependencies = text.split("[dev-dependencies]").next().unwrap_or("");
         for (other, other_rank) in RANK {
             let is_dependency = dependencies.lines().any(|line| {

@@ -18,6 +18,7 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
     if crate_sources.is_empty() {
         return Ok(());
     }
+
     let tests = ["tests", "examples", "benches"].map(|name| read(&directory.join(name)));
     let tests = tests.into_iter().collect::<Result<String>>()?;
     // Skip crates with generated code, because that code uses dependencies that no source file mentions.
@@ -42,6 +43,7 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
             }
         }
     }
+
     let has_tests = crate_sources.contains("#[test]")
         || crate_sources.contains("::test]")
         || crate_sources.contains("::test(");

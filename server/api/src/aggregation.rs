@@ -275,6 +275,7 @@ pub(crate) async fn proxy_request(
             "the backend is not available; check the conditions of the APIService",
         ));
     }
+
     let client = request.extensions().get::<OnUpgrade>().cloned();
     let upstream = upstream_request(remote, identity, request)?;
     let mut sender = connect(aggregator, remote)
@@ -285,6 +286,7 @@ pub(crate) async fn proxy_request(
     if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
         return node_client::proxy_upgrade(client, reply);
     }
+
     let (parts, body) = reply.into_parts();
     let mut response = Response::new(node_client::stream_body(body, sender));
     *response.status_mut() = parts.status;
@@ -342,6 +344,7 @@ fn set_identity_headers(
     for group in &identity.groups {
         headers.append(GROUP, value(group)?);
     }
+
     for (key, values) in &identity.extra {
         let key = utf8_percent_encode(key, HEADER_NAME_ESCAPES);
         let name = HeaderName::from_bytes(format!("{EXTRA}{key}").as_bytes()).map_err(|_| {
@@ -420,6 +423,7 @@ async fn call(
         let body = body.await.map_err(|error| error.to_string())?;
         Ok(body.to_bytes())
     };
+
     let reply = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
         .await
         .unwrap_or_else(|_| Err(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs())));

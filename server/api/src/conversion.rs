@@ -160,6 +160,7 @@ async fn call_webhook(
     if count != expected {
         return Err(format!("returned {count} objects, expected {expected}"));
     }
+
     for (index, (object, new)) in objects.iter_mut().zip(converted).enumerate() {
         let new = validate_converted(object, new, desired_version).map_err(|error| {
             format!("returned invalid converted object at index {index}: {error}")
@@ -180,12 +181,14 @@ fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Va
             "expected webhook response of apiextensions.k8s.io/v1, Kind={REVIEW}, got {object_version}, Kind={kind}"
         ));
     }
+
     let response = review.get_mut("response").filter(|it| it.is_object());
     let response = response.ok_or("no response provided")?;
     let actual_uid = response["uid"].as_str().unwrap_or("");
     if strict && actual_uid != uid {
         return Err(format!("expected response.uid={uid:?}, got {actual_uid:?}"));
     }
+
     let text = |field: &str| response["result"][field].as_str().unwrap_or("");
     match (text("status"), text("message")) {
         ("Success", _) => {}
@@ -196,6 +199,7 @@ fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Va
         }
         (_, message) => return Err(message.to_owned()),
     }
+
     match response["convertedObjects"].take() {
         Value::Array(objects) => Ok(objects),
         _ => Ok(Vec::new()),
@@ -211,6 +215,7 @@ fn validate_converted(old: &Value, mut new: Value, desired_version: &str) -> Res
             "invalid groupVersion (expected {desired_version}, received {version})"
         ));
     }
+
     for (field_name, before, after) in [
         ("kind", meta::kind(old), meta::kind(&new)),
         ("name", meta::name(old), meta::name(&new)),
@@ -223,6 +228,7 @@ fn validate_converted(old: &Value, mut new: Value, desired_version: &str) -> Res
             ));
         }
     }
+
     let mut metadata = old["metadata"].clone();
     for field in MUTABLE_METADATA {
         let entries = meta::metadata_mut(&mut new).remove(field);

@@ -68,6 +68,7 @@ impl Metrics {
         if let Some(write_extra) = self.extra.get() {
             write_extra(encoder);
         }
+
         for (name, help, kind, value) in [
             (
                 "trireme_watch_evaluated_events_total",
@@ -152,6 +153,7 @@ impl Metrics {
                 .family(name, kind, help)
                 .sample(&Labels::new(), value);
         }
+
         for (name, help, value) in [
             (
                 "trireme_api_connections",

@@ -177,6 +177,7 @@ pub(crate) fn toleration_expiry(
             && (it.operator.as_deref() == Some("Exists")
                 || it.value.as_deref().unwrap_or_default() == value)
     });
+
     // Among the tolerations that match the device taint, take the smallest `tolerationSeconds`. `None` sorts first, so
     // a toleration without a time limit takes precedence over all others.
     let Some(seconds) = matching.map(|it| it.toleration_seconds).min() else {

@@ -170,6 +170,7 @@ fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<QueueItem<'a>> {
             queue.push(pod);
         }
     }
+
     queue.sort_by_cached_key(|pod| {
         let created = pod.metadata.creation_timestamp.clone();
         (
@@ -286,6 +287,7 @@ fn mark_not_scheduled(
     if same && before == nominated {
         return;
     }
+
     let transition = existing
         .filter(|existing| existing.status == "False")
         .and_then(|existing| existing.last_transition_time.clone())
@@ -293,6 +295,7 @@ fn mark_not_scheduled(
     let mut updated = Pod::clone(pod);
     let status = updated.status.get_or_insert_default();
     status.nominated_node_name = nominated.map(str::to_owned);
+
     let conditions = status.conditions.get_or_insert_default();
     conditions.retain(|condition| condition.type_ != "PodScheduled");
     conditions.push(PodCondition {
@@ -303,6 +306,7 @@ fn mark_not_scheduled(
         last_transition_time: Some(transition),
         ..PodCondition::default()
     });
+
     let mut intent = Intent::new(
         SCHEDULER_NAME,
         message.clone(),

@@ -243,6 +243,7 @@ pub(crate) fn candidates<'a>(
     if let Some(volume) = reserved {
         return vec![volume];
     }
+
     let selector = claim.spec.as_ref().and_then(|it| it.selector.as_ref());
     let is_free = |volume: &&Arc<PersistentVolume>| {
         let phase = volume.status.as_ref().and_then(|it| it.phase.as_deref());

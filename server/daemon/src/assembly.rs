@@ -59,6 +59,7 @@ pub fn assemble(
         history,
     } = inputs;
     source.set_issuer(Box::new(workload_certs::issue));
+
     let ads = Ads::new(
         &name,
         Arc::new(source.clone()),
@@ -67,6 +68,7 @@ pub fn assemble(
         shutdown.clone(),
     );
     api.extra_grpc = api.extra_grpc.with(ads.into_service());
+
     let replica = api.replica.clone();
     let api = Api::new(api)?;
     let (changed, conditions) = watch::channel(0);

@@ -133,6 +133,7 @@ impl AuditBackend {
                 policy
             }
         };
+
         let file = RotatingFile::open(&options.log, options.rotation);
         let file = file
             .with_context(|| format!("failed to open the audit log {}", options.log.display()))?;
@@ -143,6 +144,7 @@ impl AuditBackend {
             .name("audit".to_owned())
             .spawn(move || write(file, &receiver, &writing))
             .context("failed to start the audit log thread")?;
+
         let queue = Queue {
             lines: sender,
             shared: shared.clone(),
@@ -187,6 +189,7 @@ async fn reload_policy(
             () = tokio::time::sleep(RELOAD_INTERVAL) => {}
             () = shutdown.cancelled() => return,
         }
+
         // If the audit policy file cannot be read, try again at the next interval. It may be missing briefly while an
         // editor replaces it.
         let Ok(latest) = std::fs::read_to_string(&path) else {
@@ -195,6 +198,7 @@ async fn reload_policy(
         if latest == text {
             continue;
         }
+
         match parse(&latest) {
             Ok(policy) => {
                 audit.set_policy(policy);

@@ -55,6 +55,7 @@ pub(crate) async fn reload_on_change(
         if text == loaded {
             continue;
         }
+
         match api.set_authentication_config(&text) {
             Ok(()) => {
                 tracing::info!(file = %file.display(), "reloaded the authentication configuration")

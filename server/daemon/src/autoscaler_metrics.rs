@@ -111,6 +111,7 @@ async fn measure(
             })
         }
     });
+
     let lists: Vec<Vec<Value>> = futures_util::stream::iter(lists)
         .buffer_unordered(CONCURRENT_LISTS)
         .collect()

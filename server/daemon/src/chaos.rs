@@ -36,6 +36,7 @@ async fn list_and_watch(replica: &Arc<Replica>, executor: &Executor) -> Result<(
     let mut watch = replica
         .watch(start, end, revision)
         .map_err(|it| it.to_string())?;
+
     // The time at which each unfinished experiment is due.
     let mut due = BTreeMap::new();
     let entry = |kv: &_| {
@@ -49,6 +50,7 @@ async fn list_and_watch(replica: &Arc<Replica>, executor: &Executor) -> Result<(
                 .filter_map(entry),
         );
     }
+
     loop {
         let next = due.values().min().copied();
         tokio::select! {
@@ -59,6 +61,7 @@ async fn list_and_watch(replica: &Arc<Replica>, executor: &Executor) -> Result<(
             }
             () = tokio::time::sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
         }
+
         let ready: Vec<_> = due.extract_if(.., |_, at| *at <= Instant::now()).collect();
         for ((kind, key), _) in ready {
             let Some(experiment) = stored::get(replica, kind, &key.namespace, &key.name) else {
@@ -126,6 +129,7 @@ async fn execute(executor: &Executor, kind: &Kind, experiment: &Value, writes: V
             component: "chaos-controller",
         });
     };
+
     let mut has_failed = false;
     for write in writes {
         let result = match write {

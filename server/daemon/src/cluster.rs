@@ -61,6 +61,7 @@ impl Cluster for ClusterService {
             .read_barrier()
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
+
         let restrictions = tokens::find_restrictions(&self.replica, &token)
             .map_err(|error| Status::internal(error.to_string()))?;
         if restrictions.is_none() && self.awaits_publication(&token) {
@@ -68,6 +69,7 @@ impl Cluster for ClusterService {
                 "the cluster is still starting and has not published its join token yet; try again",
             ));
         }
+
         let for_server = request.role() == join_request::Role::Server;
         restrictions
             .ok_or(TokenRejection::Unknown)
@@ -78,6 +80,7 @@ impl Cluster for ClusterService {
             dual_stack_cidr::check_address(&self.identity.cluster_cidr, address, for_server)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
         }
+
         let ca = self.credentials.ca();
         let peer_ca = &self.credentials.peer_ca;
         let sign = |ca: &CertificateAuthority, pem: &str, subject: &Subject| {
@@ -137,6 +140,7 @@ impl Cluster for ClusterService {
                 ));
             }
         }
+
         tracing::info!(
             name = request.name,
             role = request.role().as_str_name(),
@@ -157,6 +161,7 @@ impl Cluster for ClusterService {
             let reply = self.peers.add_server(&leader, server).await?;
             return Ok(Response::new(reply));
         }
+
         self.check_server_name_available(&server)?;
         let member = Member {
             name: server.name.clone(),
@@ -170,6 +175,7 @@ impl Cluster for ClusterService {
                 .await
                 .map_err(membership_status)?;
         }
+
         // A joint configuration may still be discarded, so the server is not a voter for certain until it has ended.
         let status = self.replica.status();
         if status.in_joint_consensus || !status.voters.contains(&server.id) {
@@ -184,6 +190,7 @@ impl Cluster for ClusterService {
                 })?
                 .map_err(membership_status)?;
         }
+
         Ok(Response::new(AddServerReply {
             servers: self.servers(),
         }))

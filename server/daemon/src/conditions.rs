@@ -87,6 +87,7 @@ pub async fn run(
             settled = false;
             continue;
         }
+
         changes.mark_unchanged();
         let now = jiff::Timestamp::now();
         let start = Instant::now();
@@ -101,6 +102,7 @@ pub async fn run(
             settled = true;
             continue;
         }
+
         // Write the status updates. The objects are evaluated again after a delay, when the mesh's cache includes these
         // writes. A write that was based on stale data fails its precondition, and is recomputed then.
         let outcome = executor.execute(&kinds, plan, 1).await;

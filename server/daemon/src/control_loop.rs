@@ -164,15 +164,18 @@ impl ControlLoop {
                 Some(finished) = self.running.join_next() => self.finish(finished),
                 () = tokio::time::sleep_until(wake), if informer.synced_revision().is_some() => {}
             }
+
             // Collect the results of finished writes on every iteration, so that a continuous stream of watch updates
             // cannot delay their handling indefinitely.
             while let Some(finished) = self.running.try_join_next() {
                 self.finish(finished);
             }
+
             let Some(synced_revision) = informer.synced_revision() else {
                 continue;
             };
             self.read_clocks();
+
             // A standby view has observed no heartbeats, so the first iteration also restarts the grace periods.
             let previous = last_iteration.replace(Instant::now());
             if previous.is_none_or(|at| at.elapsed() > MAX_STALL) {
@@ -181,6 +184,7 @@ impl ControlLoop {
             for (node, at) in self.heartbeats.take_received() {
                 self.view.record_heartbeat(&node, at);
             }
+
             self.heartbeats.set_node_count(Some(self.view.node_count()));
             self.metrics_poller
                 .begin_if_due(&self.executor.client, &api, &self.view);
@@ -192,6 +196,7 @@ impl ControlLoop {
                 wake = Instant::now();
             }
         }
+
         self.heartbeats.set_node_count(None);
         metrics::QUEUE_DEPTH.clear();
         self.running.shutdown().await;
@@ -254,6 +259,7 @@ impl ControlLoop {
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER && before.is_none() {
             self.metrics_poller.poll_now();
         }
+
         // Act on a new spec, and on changes to nodes and namespaces, at once. Only their consequences are batched.
         let generation = |object: Option<&Object>| object?.metadata().generation;
         let is_urgent = generation(after) > generation(before)
@@ -269,6 +275,7 @@ impl ControlLoop {
                 is_affected = true;
             }
         }
+
         if scheduler::affects_scheduling(kind)
             || scheduler::is_scheduler_config(kind, &transition.key)
         {
@@ -307,6 +314,7 @@ impl ControlLoop {
                     .flatten()
                     .fold(start + IDLE_INTERVAL, Instant::min);
             };
+
             let mut plan = match self.controllers.get(item.0) {
                 Some(controller) => controller.reconcile(&self.view, &item.1, rand::random()),
                 None => self.schedule(),
@@ -315,6 +323,7 @@ impl ControlLoop {
             if let Some(after) = plan.requeue_after {
                 self.queue.add_after(item.clone(), after.unsigned_abs());
             }
+
             if plan.is_empty() {
                 self.queue.settled(&item);
             } else {
@@ -350,6 +359,7 @@ impl ControlLoop {
         if self.queue.is_busy() {
             pause = pause.max(MAX_BUSY_SCHEDULER_PAUSE.min(pause * BUSY_SCHEDULER_PAUSE_FACTOR));
         }
+
         self.scheduler_paused_until = Instant::now() + pause;
         let mut bindings = Plan::default();
         for intent in std::mem::take(&mut plan.intents) {
@@ -367,6 +377,7 @@ impl ControlLoop {
                 plan.intents.push(intent);
             }
         }
+
         if !bindings.is_empty() {
             self.running_binding_plans += 1;
             self.spawn(None, bindings);
@@ -382,6 +393,7 @@ impl ControlLoop {
         for (namespace, name) in &outcome.unbound {
             self.view.forget_assumed(&ObjectKey::new(namespace, name));
         }
+
         let failed = outcome.conflict || outcome.rejection.is_some();
         let Some(item) = item else {
             self.running_binding_plans -= 1;
@@ -394,6 +406,7 @@ impl ControlLoop {
         if outcome.written > Some(self.view_revision) {
             self.queue.add(item.clone(), Urgency::MayBatch);
         }
+
         let controller = self.controllers.get(item.0);
         match controller {
             Some(controller) if outcome.rejection.is_some() || outcome.written.is_some() => {

@@ -65,6 +65,7 @@ impl Credentials {
         if names_changed {
             directory.write(NAMES_FILE, &names)?;
         }
+
         if address_changed || names_changed || due("server")? || due("peer")? {
             tracing::info!("renewing this server's certificates");
             issue_server_certificates(directory, identity, &ca, &peer_ca)?;

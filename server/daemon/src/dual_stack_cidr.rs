@@ -39,6 +39,7 @@ impl ClusterCidrs {
                 "--cluster-cidr {pods} and --service-cidr {services} must list the same IP family first"
             );
         }
+
         let split = |text: &str| match text.split_once(',') {
             Some((first, second)) => (first.trim().to_owned(), Some(second.trim().to_owned())),
             None => (text.trim().to_owned(), None),
@@ -48,6 +49,7 @@ impl ClusterCidrs {
         if second_pods.is_some() != second_services.is_some() {
             bail!("dual-stack requires a second CIDR in both --cluster-cidr and --service-cidr");
         }
+
         let second = second_pods.zip(second_services);
         let read_ipv6 = |pods: &str, services: &str| {
             let ranges = format!("{pods},{services}").parse::<Ipv6>();
@@ -62,6 +64,7 @@ impl ClusterCidrs {
                 is_explicit,
             });
         }
+
         let ipv6 = read_ipv6(&pods, &services)?;
         let mut pods = ipv6.pods.to_string();
         let mut services = ipv6.services.to_string();
@@ -69,6 +72,7 @@ impl ClusterCidrs {
             pods += &format!(",{}", read_ipv4(&second_pods)?);
             services += &format!(",{}", read_ipv4(&second_services)?);
         }
+
         Ok(ClusterCidrs {
             pods,
             services,
@@ -175,6 +179,7 @@ mod tests {
             (&*one.pods, &*one.services, one.ipv6),
             ("10.42.0.0/16", "10.43.0.0/16", None)
         );
+
         let both = read("10.42.0.0/16,fd42::/56", "10.43.0.0/16, fd43::/112").unwrap();
         assert_eq!(
             (&*both.pods, &*both.services),

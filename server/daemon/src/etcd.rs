@@ -57,6 +57,7 @@ pub fn start(
         .with_client_cert_verifier(credentials.trust.clone())
         .with_cert_resolver(credentials.server.clone());
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+
     let workers =
         std::thread::available_parallelism().map_or(1, |it| it.get().div_ceil(2).min(MAX_THREADS));
     let server = Server::new(replica, config, stop.clone());

@@ -137,6 +137,7 @@ impl Executor {
                 return Err(failure);
             }
         }
+
         let started_at = jiff::Timestamp::now();
         let unbound = binding_of(&action);
         match action::perform(self, kinds, controller, action).await {

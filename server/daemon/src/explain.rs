@@ -79,6 +79,7 @@ fn request(query: &ExplainRouteRequest) -> Result<Request, Status> {
             )));
         }
     };
+
     let (Some(host), Some(authority)) = (uri.host(), uri.authority()) else {
         return Err(invalid(format!("--to {:?} has no host", query.url)));
     };
@@ -90,6 +91,7 @@ fn request(query: &ExplainRouteRequest) -> Result<Request, Status> {
         head.method = Method::from_bytes(query.method.as_bytes())
             .map_err(|_| invalid(format!("{:?} is not a valid HTTP method", query.method)))?;
     }
+
     for header in &query.headers {
         let name = header.name.to_ascii_lowercase();
         let value = HeaderValue::from_str(&header.value).map_err(|_| {
@@ -106,6 +108,7 @@ fn request(query: &ExplainRouteRequest) -> Result<Request, Status> {
             .map_err(|_| invalid(format!("{:?} is not a valid header name", header.name)))?;
         head.headers.append(name, value);
     }
+
     Ok(Request {
         host: host.trim_matches(['[', ']']).to_owned(),
         port: uri

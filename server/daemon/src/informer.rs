@@ -129,6 +129,7 @@ impl Informer {
             let all = stored::all(&self.replica, &kind, self.revision)?;
             return Ok(InformerUpdate::Listed(kind, all));
         }
+
         let mut events = Vec::new();
         if self.required_revision.is_none() {
             let barrier = self.replica.read_barrier().await;
@@ -136,6 +137,7 @@ impl Informer {
             // The watch may already have reached that revision, in which case no event would wake the caller.
             return Ok(InformerUpdate::Events(events));
         }
+
         if self.paused_until > Instant::now() {
             tokio::time::sleep_until(self.paused_until).await;
         }

@@ -55,6 +55,7 @@ pub async fn join(
         tcp_dialer(),
     )
     .await?;
+
     let pairs = [
         ("ca", reply.ca_pem, reply.ca_key_pem),
         ("peer-ca", reply.peer_ca_pem, reply.peer_ca_key_pem),
@@ -70,6 +71,7 @@ pub async fn join(
             },
         )?;
     }
+
     directory.write(
         "tls/service-account-key.pem",
         &reply.service_account_key_pem,
@@ -77,6 +79,7 @@ pub async fn join(
     if !reply.secrets_key.is_empty() {
         directory.write(crate::secrets::root::FILE, &reply.secrets_key)?;
     }
+
     directory.write("token", &token.to_string())?;
     identity.id = reply.server_id;
     identity.service_cidr = reply.service_cidr;

@@ -133,6 +133,7 @@ impl JwksFetcher {
             .take(16)
             .fold(0u128, |all, byte| (all << 8) | u128::from(*byte));
         let name = format!("issuer-keys-{digest:032x}");
+
         // Looks up the currently stored key set in the mesh's cache. The outer `Option` is `None` while the mesh is
         // relisting its objects.
         let current = || {
@@ -165,6 +166,7 @@ impl JwksFetcher {
                     remaining = MIN_FETCH_INTERVAL;
                 }
             }
+
             // While waiting for the next fetch, keep checking that the key set's Secret exists. If the Secret was
             // deleted, fetch the keys immediately.
             while !remaining.is_zero() {
@@ -193,10 +195,12 @@ impl JwksFetcher {
                 .await
                 .map_err(|error| format!("failed to fetch jwks_uri: {error}"))?;
         }
+
         if !jwks::is_usable(&found) {
             return Err("the response is not a JSON Web Key Set with a usable key".to_owned());
         }
         let mut all = found["keys"].as_array().cloned().unwrap_or_default();
+
         // Sort the keys. Some issuers return them in random order, which would change the proxies' listener
         // configuration on every fetch.
         all.sort_by_cached_key(Value::to_string);
@@ -204,6 +208,7 @@ impl JwksFetcher {
         if set.len() > MAX_JWKS_BYTES {
             return Err(format!("the key set exceeds {MAX_JWKS_BYTES} bytes"));
         }
+
         Ok((
             set,
             max_age

@@ -39,6 +39,7 @@ pub(crate) fn with_endpoint(
             },
         ));
     }
+
     let mut clusters = Vec::new();
     let mut contexts = Vec::new();
     for (name, address) in servers {
@@ -47,6 +48,7 @@ pub(crate) fn with_endpoint(
         contexts
             .push(json!({"name": name, "context": {"cluster": name, "user": "kubernetes-admin"}}));
     }
+
     let document = json!({
         "apiVersion": "v1",
         "kind": "Config",
@@ -62,6 +64,7 @@ pub(crate) fn with_endpoint(
         "current-context": endpoint.virtual_ip.map_or(KUBECONFIG_CONTEXT.to_owned(), |it| it.to_string()),
         "preferences": {},
     });
+
     let mut text = serde_yaml_ng::to_string(&document).unwrap_or_else(|_| document.to_string());
     if !text.ends_with('\n') {
         text.push('\n');

@@ -76,6 +76,7 @@ async fn supervise(
             // The panic hook has already reported any panic.
             let _ = tasks.await;
         }
+
         if !now.is_leader && standby.is_none() {
             let stop = shutdown.child_token();
             let task = Standby::run(
@@ -86,6 +87,7 @@ async fn supervise(
             );
             standby = Some((stop.drop_guard(), tokio::spawn(task)));
         }
+
         if now.is_leader && leader_tasks.is_none() {
             tracing::info!(term = now.term, "leading");
             let standby = stop_standby(standby.take()).await;
@@ -99,12 +101,14 @@ async fn supervise(
             ));
             leader_tasks = Some((epoch, stop, tasks));
         }
+
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { break },
             Ok(()) = ca_rotations.changed() => {}
             () = shutdown.cancelled() => break,
         }
     }
+
     if let Some((_, stop, tasks)) = leader_tasks {
         stop.cancel();
         let _ = tasks.await;
@@ -134,6 +138,7 @@ async fn run_leader_tasks(
         "127.0.0.1:{}",
         port_of(&identity.api_address).unwrap_or(6443)
     );
+
     // Write through this server's own API, like any other client.
     let config = ClientConfig::new(vec![local], inputs.tls, "trireme");
     let client = match Client::fixed(ClientConfig {
@@ -146,6 +151,7 @@ async fn run_leader_tasks(
             return;
         }
     };
+
     let mut backoff = INITIAL_BACKOFF;
     loop {
         match api.ensure_bootstrap().await {
@@ -158,6 +164,7 @@ async fn run_leader_tasks(
             return;
         }
     }
+
     let (recorder, writer) = trireme_client::events(client.clone(), &identity.name);
     let ca_pem = ca.certificate_pem().to_owned();
     let configuration = trireme_controllers::Configuration {
@@ -185,6 +192,7 @@ async fn run_leader_tasks(
         inputs.nodes.grace_period,
         standby.view,
     );
+
     let writing = stop.clone();
     let chaos = crate::chaos::run(replica.clone(), executor.clone());
     let chaos = async {
@@ -239,6 +247,7 @@ async fn publish_initial_token(
         );
         return;
     };
+
     let name = token::first_name(&token, restored);
     let object = token::object(
         &name,
@@ -260,6 +269,7 @@ async fn publish_initial_token(
             return;
         }
     }
+
     if let Err(error) = directory.write(TOKEN_PUBLISHED, "") {
         tracing::warn!(%error, "failed to record that the join token was published");
     }

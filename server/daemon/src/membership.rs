@@ -37,11 +37,13 @@ pub async fn become_member(
         };
         let _ = tokio::time::timeout(LEADER_TIMEOUT, read).await;
     }
+
     let known = replica.member(identity.id);
     let address_changed = known.is_some_and(|known| known != member);
     if identity.member && !address_changed {
         return Ok(());
     }
+
     if identity.bootstrap && !address_changed {
         if replica.status().members.is_empty() {
             replica
@@ -89,6 +91,7 @@ pub async fn become_member(
             sleep_with_backoff(&mut backoff, shutdown).await?;
         }
     }
+
     identity.member = true;
     directory.write_identity(identity)?;
     Ok(())

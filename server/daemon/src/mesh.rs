@@ -109,6 +109,7 @@ async fn list_and_watch(
     if let Err(error) = replica.read_barrier().await {
         return error.to_string();
     }
+
     let revision = replica.revision();
     let served = api.upgrade().map(|api| api.kinds());
     let mut kinds = Mesh::watched().to_vec();
@@ -118,6 +119,7 @@ async fn list_and_watch(
             .is_none_or(|it| it.is_built_in(kind.group(), kind.plural()))
     });
     drop(served);
+
     let mut watch = match stored::watch(replica, revision) {
         Ok(watch) => watch,
         Err(error) => return error,
@@ -126,12 +128,14 @@ async fn list_and_watch(
     if is_relist {
         source.restart();
     }
+
     // Proxies receive no configuration until `complete` is called, so the list can be applied in parts.
     for &kind in &kinds {
         if let Err(error) = load(replica, source, kind, revision, slice).await {
             return error;
         }
     }
+
     source.complete();
     drop(guard);
     conditions.send_modify(|round| *round += 1);
@@ -150,6 +154,7 @@ async fn list_and_watch(
             return "the local Raft replica has stopped".to_owned();
         };
         slice.yield_if_exhausted().await;
+
         let batch = match batch {
             Ok(batch) => batch,
             Err(error) => return error.to_string(),
@@ -167,6 +172,7 @@ async fn list_and_watch(
             let _guard = source.lock_updates().await;
             source.reauthorize();
         }
+
         let changes = batch.events.iter().filter_map(|event| {
             let key = std::str::from_utf8(&event.kv.key).ok()?;
             let kind = kinds.iter().find(|kind| kind.parse_key(key).is_some());
@@ -181,6 +187,7 @@ async fn list_and_watch(
         if changes.is_empty() {
             continue;
         }
+
         is_affected = true;
         let _guard = source.lock_updates().await;
         if source.apply(changes).conditions {
@@ -331,6 +338,7 @@ fn check(
             "only the service accounts of workloads may request mesh configuration".to_owned(),
         );
     };
+
     let id: NodeId = node
         .id
         .parse()
@@ -346,6 +354,7 @@ fn check(
     if !claimed(&metadata.name, &id.pod) {
         return denied("the xDS node metadata names a different pod than the node ID".to_owned());
     }
+
     let bound = identity.extra.get(POD_NAME).and_then(|names| names.first());
     if let Some(pod) = bound {
         if *pod != id.pod {
@@ -353,6 +362,7 @@ fn check(
         }
         return Ok(());
     }
+
     match account_of(&ObjectKey::new(id.namespace, id.pod)) {
         Some(pod_account) if pod_account != account => denied(format!(
             "the pod in the xDS node ID uses service account {pod_account:?}"
@@ -392,6 +402,7 @@ mod tests {
             authorize(&bound("reviews-1"), &node("reviews-1", "shop")),
             Ok(())
         );
+
         let denied = authorize(&bound("reviews-1"), &node("reviews-2", "shop"));
         assert!(denied.is_err_and(|reason| reason.contains("bound to pod \"reviews-1\"")));
         let denied = authorize(&bound("reviews-1"), &node("reviews-1", "bank"));
@@ -404,6 +415,7 @@ mod tests {
             }
             .to_struct(),
         );
+
         let denied = authorize(&bound("reviews-1"), &other);
         assert!(denied.is_err_and(|reason| reason.contains("to service account \"reviews\"")));
         other.metadata = Some(

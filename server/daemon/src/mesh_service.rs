@@ -58,6 +58,7 @@ impl Mesh for MeshService {
                 reply.workloads.extend(other.workloads);
             }
         }
+
         reply
             .servers
             .sort_by(|one, other| one.name.cmp(&other.name));

@@ -80,6 +80,7 @@ impl DaemonMetrics {
         for (name, validity) in renewed.into_iter().chain(cas) {
             family.sample(&labels(name), unix_seconds(validity.ends));
         }
+
         let mut family = encoder.family(
             "trireme_certificate_renewal_timestamp_seconds",
             Gauge,

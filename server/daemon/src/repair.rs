@@ -278,18 +278,21 @@ pub async fn replace_store(
         }
     };
     rejecting.stop().await;
+
     let Ok(Some(members)) = confirmed else {
         if may_be_intact {
             forget_damage(directory)?;
         }
         return confirmed.map(drop);
     };
+
     // The order of these steps makes a crash between any two of them safe. Until the new ID is saved, a restart finds
     // the damage record and repeats all of the steps.
     record_damage(directory, identity, cause)?;
     save_members(directory, &members)?;
     let store = directory.store();
     clear(&store).with_context(|| format!("failed to empty {}", store.display()))?;
+
     let old_id = std::mem::replace(&mut identity.id, new_server_id());
     identity.member = false;
     // With an empty store, the server that created the cluster would otherwise create another one.

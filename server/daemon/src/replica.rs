@@ -113,6 +113,7 @@ pub async fn open(
             member: identity.member,
         }))
     };
+
     let first_id = identity.id;
     let replica = loop {
         let cause = match RepairRecord::read(directory)?.damage(identity) {

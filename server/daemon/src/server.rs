@@ -451,6 +451,7 @@ async fn load_or_create_identity(
         }
         return Ok(identity);
     }
+
     let address = |port| {
         let host = options
             .address

@@ -55,6 +55,7 @@ pub async fn explain(
         }
         Ok::<_, Status>(scheduler::explain(&view, &key))
     });
+
     let explanation = explained
         .await
         .map_err(|error| Status::internal(error.to_string()))??;

@@ -174,6 +174,7 @@ pub async fn handle(
         Permission::ProxyDashboard.check(api, user)?;
         return partial_result(hub, endpoint, &query);
     }
+
     // Any dashboard query may open connections to other servers. Record the query in the telemetry hub, whose expiry
     // task closes those connections once no query is active.
     hub.query(|_, _| ());

@@ -65,6 +65,7 @@ impl Reports {
             )
         })?;
         (self.admit)(&extensions, &node)?;
+
         let id = node.id.parse::<NodeId>();
         let id = id.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let slot = self.streams.clone().try_acquire_owned().map_err(|_| {
@@ -81,6 +82,7 @@ impl Reports {
             },
             pod: truncated(&id.pod).to_owned(),
         };
+
         let mut changes = self.hub.subscription_changes.subscribe();
         changes.mark_changed();
         Ok(ReportStream {

@@ -154,6 +154,7 @@ mod tests {
             [stored_spans(0), stored_spans(1), stored_spans(50_000)],
             [1, 0, 1]
         );
+
         let found = store.find(&Search::default());
         assert_eq!((found.len(), found[0].0), (MAX_TRACES, 50_000));
         let count = |search| store.find(&search).len();

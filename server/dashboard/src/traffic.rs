@@ -99,6 +99,7 @@ impl Window {
             );
             return Err(Status::too_many_requests(message, QUERY_TTL_SECONDS as u32));
         }
+
         let since_s = self
             .subscriptions
             .get("")
@@ -109,6 +110,7 @@ impl Window {
             until_s: 0,
         });
         subscription.until_s = now_s + QUERY_TTL_SECONDS;
+
         let from_s = subscription
             .since_s
             .clamp(now_s.saturating_sub(WINDOW_SECONDS), now_s);
@@ -124,6 +126,7 @@ impl Window {
                 flows.push((way.clone(), sum));
             }
         }
+
         Ok(PartialTraffic {
             seconds: now_s - from_s,
             flows,
@@ -193,6 +196,7 @@ impl Traffic {
                 row.counts.add(&counts);
             }
         }
+
         let ends_of = |is_selected: fn(&FlowKey) -> bool| -> BTreeSet<_> {
             rows.keys()
                 .filter(|way| is_selected(way))

@@ -75,6 +75,7 @@ impl Session {
         if !server.replica.etcd_state().auth_enabled {
             return Err(Error::AUTH_NOT_ENABLED);
         }
+
         let user = server
             .read(|store| store.user(&request.name))?
             .ok_or(Error::AUTH_FAILED)?;
@@ -84,6 +85,7 @@ impl Session {
                 "auth: authentication failed, password was given for no password user",
             ));
         }
+
         let hash = user.password.clone();
         server
             .limits
@@ -94,6 +96,7 @@ impl Session {
                     .ok_or(Error::AUTH_FAILED)
             })
             .await?;
+
         let claims = [
             &(now_s() + TOKEN_LIFETIME_S).to_be_bytes(),
             user.name.as_bytes(),
@@ -152,6 +155,7 @@ impl Session {
                 "bcrypt: password length exceeds 72 bytes",
             ));
         }
+
         let hashing = move || {
             Ok(match hashed_password.is_empty() {
                 true => bcrypt::hash_with_salt(password, BCRYPT_COST, rand::random()).ok(),
@@ -164,6 +168,7 @@ impl Session {
                 }),
             })
         };
+
         let hash = self
             .server
             .limits

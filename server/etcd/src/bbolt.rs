@@ -152,6 +152,7 @@ impl<'a> Writer<'a> {
                 data.put_slice(value);
             }
         }
+
         content.extend(data);
         let id = self.next_page;
         let page = page(

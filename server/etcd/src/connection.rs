@@ -175,6 +175,7 @@ impl Server {
                 )),
             });
         }
+
         match (gateway::route(path), path) {
             (Some(route), _) if method == Method::POST => {
                 let result = self

@@ -107,6 +107,7 @@ impl Session {
             }))
             .await?;
         }
+
         let suffix = format!(
             "/{}{:x}",
             if lease < 0 { "-" } else { "" },
@@ -118,6 +119,7 @@ impl Session {
             lease,
             rev: 0,
         };
+
         // etcd reports a missing lease without its usual code here.
         let created = self.guarded(&leader, put(&leader, value.clone())).await;
         let (_, is_new) = created.map_err(|it| {
@@ -137,6 +139,7 @@ impl Session {
         if !is_new && kv.value != value {
             self.guarded(&leader, put(&leader, value)).await?;
         }
+
         let mut withdrawal = Withdrawal(self, is_new.then(|| leader.clone()));
         let older = pb::RangeRequest {
             max_create_revision: leader.rev - 1,
@@ -145,6 +148,7 @@ impl Session {
         while let (revision, Some(kv)) = self.first(older.clone()).await? {
             self.next_change(&kv.key, &[], revision).await;
         }
+
         let (revision, kv) = self.first(own).await?;
         withdrawal.1 = None;
         kv.filter(|it| it.create_revision == leader.rev)

@@ -52,12 +52,14 @@ async fn next_request(
         {
             return server.limits.hold(request).map(Some);
         }
+
         if has_ended {
             return match buffer.trim_ascii().is_empty() {
                 true => Ok((!is_stream).then(Bytes::new)),
                 false => Err(invalid("unexpected EOF")),
             };
         }
+
         if buffer.len()
             > if is_stream {
                 MAX_STREAMED_REQUEST_BYTES
@@ -67,6 +69,7 @@ async fn next_request(
         {
             return Err(Error::REQUEST_TOO_LARGE);
         }
+
         match next_chunk(body).await? {
             Some(chunk) => buffer.extend_from_slice(&chunk),
             None => has_ended = true,
@@ -175,6 +178,7 @@ pub async fn respond(
         }
         Ok(started) => started,
     };
+
     let rest = stream::try_unfold(
         (server, messages),
         move |(server, mut messages)| async move {

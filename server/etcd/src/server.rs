@@ -238,6 +238,7 @@ impl Session {
                 result => result,
             };
         }
+
         if request.encoded_len() > MAX_REQUEST_BYTES {
             return Err(Error::REQUEST_TOO_LARGE);
         }

@@ -45,6 +45,7 @@ fn write_buckets(
                 .map(move |kv| Ok((revision_key(*revision, index), kv?.encode_to_vec())))
         });
     writer.bucket("key", versions)?;
+
     // Without history, the snapshot is compacted at its own revision.
     writer.bucket(
         "meta",
@@ -101,6 +102,7 @@ fn write(store: &Store, send: &dyn Fn(Answer) -> Result<()>) -> Result<()> {
         .map(|kv| kv.map(|it| (it.mod_revision, it.key)))
         .collect::<Result<_>>()?;
     keys.sort();
+
     // The head of the file points to its last page, so a first pass only measures.
     let layout = write_buckets(store, &keys, &mut |_| Ok(()))?;
     let mut remaining = layout.pages * bbolt::PAGE_BYTES as u64;
@@ -115,6 +117,7 @@ fn write(store: &Store, send: &dyn Fn(Answer) -> Result<()>) -> Result<()> {
             },
         ))
     };
+
     let mut out = |bytes: &[u8]| {
         hash.update(bytes);
         bytes.chunks(CHUNK_BYTES).try_for_each(|chunk| {

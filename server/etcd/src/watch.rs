@@ -287,6 +287,7 @@ impl Stream {
         let id = next.copied().unwrap_or_default();
         self.last_served = id;
         self.ready.remove(&id);
+
         let Some(watcher) = self.watchers.get_mut(&id) else {
             return Ok(());
         };
@@ -335,12 +336,14 @@ impl Stream {
                 },
             );
         }
+
         if has_more {
             self.ready.insert(id);
         } else if !std::mem::replace(&mut watcher.is_waiting, true) {
             self.waiting
                 .push(watch.changed().map(move |()| id).boxed_local());
         }
+
         let events: Vec<_> = batches
             .iter()
             .flat_map(|it| &it.events)
@@ -393,6 +396,7 @@ impl Stream {
             (bytes, last) = (bytes + size, revision);
             events.push(event);
         }
+
         self.send(
             through,
             WatchResponse {

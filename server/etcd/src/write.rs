@@ -210,6 +210,7 @@ mod tests {
                 )
             })
             .unzip();
+
         // The last client cancels its call.
         clients.pop();
         let slots = |entry: &Vec<Write>| entry.iter().map(|it| it.slots.num_permits()).collect();

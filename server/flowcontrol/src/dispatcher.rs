@@ -122,6 +122,7 @@ impl Dispatcher {
             distinguisher: Distinguisher::None,
             rules: Vec::new(),
         };
+
         let mut dispatcher = Dispatcher {
             seats,
             levels: vec![Level::new(level)],
@@ -197,6 +198,7 @@ impl Dispatcher {
             (flow.schema, flow.classification, flow.active) = (schema, classification, true);
             return index;
         }
+
         let flow = Flow {
             report: FlowReport {
                 schema: schema.name.clone(),
@@ -271,6 +273,7 @@ impl Dispatcher {
         };
         let width = width.clamp(1, level.max_width());
         flow.report.widths.observe(&WIDTH_BOUNDS, width);
+
         let queue = level.choose_queue(number, now_us);
         let can_start = level.has_free_seat(unclaimed);
         if !can_start && level.is_full(queue) {
@@ -288,6 +291,7 @@ impl Dispatcher {
                 classification,
             };
         }
+
         let slot = Slot {
             state: State::Waiting,
             flow: index,
@@ -306,6 +310,7 @@ impl Dispatcher {
                 self.slots.len() - 1
             }
         };
+
         let admission = if can_start {
             self.dispatch(number);
             Admission::Execute(Ticket(number))
@@ -368,6 +373,7 @@ impl Dispatcher {
                 executed.observe(&DURATION_BOUNDS, elapsed);
             }
         }
+
         self.slots[ticket.0].state = State::Free;
         self.free.push(ticket.0);
         self.dispatch_queued()

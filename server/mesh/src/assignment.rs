@@ -190,6 +190,7 @@ fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: C
             .count();
         return u32::try_from(total - matching).unwrap_or(u32::MAX);
     }
+
     if client.locality.is_unknown() {
         return 0;
     }
@@ -205,6 +206,7 @@ fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: C
             (false, _) => 2,
         };
     }
+
     let mut rules = setting.failover.iter();
     match rules.find(|rule| rule.from == client_locality.region) {
         Some(rule) if rule.to != endpoint_locality.region => 4,

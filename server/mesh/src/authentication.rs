@@ -50,6 +50,7 @@ pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFi
     if rules.is_empty() {
         return None;
     }
+
     let others = origins.len()..rules.len();
     let mut filter = jwt::JwtAuthentication {
         bypass_cors_preflight: true,
@@ -60,6 +61,7 @@ pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFi
             .providers
             .insert(name(index), provider(view, workload, rule));
     }
+
     for (headers, triggered) in origins::triggers(origins) {
         let requirement = match triggered.is_empty() {
             true if others.is_empty() => continue,
@@ -148,6 +150,7 @@ fn provider(view: &View, workload: &Workload, rule: &JwtRule) -> jwt::JwtProvide
             claim_name: it.claim.clone(),
             ..jwt::JwtClaimToHeader::default()
         });
+
     let mut space_delimited_claims = SPACE_DELIMITED_CLAIMS.map(str::to_owned).to_vec();
     space_delimited_claims.extend_from_slice(&rule.space_delimited_claims);
     jwt::JwtProvider {

@@ -59,6 +59,7 @@ fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint>
     } else {
         1
     };
+
     let is_used = |family| service.families.iter().take(count).any(|it| *it == family);
     for slice in view
         .slices_of(&service.source)
@@ -136,6 +137,7 @@ fn service_entry_endpoints(view: &View, service: &Service, port: &Port) -> Vec<E
             identity: None,
         });
     }
+
     if !service.selector.is_empty() {
         let from = trireme_controllers::ObjectKey::new(service.namespace.clone(), String::new());
         let in_namespace = view.pods.range(from..);

@@ -140,6 +140,7 @@ fn through_routes(
         return explanation
             .with_outcome(format!("404: the proxy has no route configuration {name}"));
     };
+
     let configuration = match parse::routes(&message) {
         Ok(configuration) => Arc::new(configuration),
         Err(error) => {
@@ -154,6 +155,7 @@ fn through_routes(
     {
         return explanation.with_outcome(denial);
     }
+
     // The JWT filter may have removed tokens from the request and added claim headers.
     let request = &check.request;
     let (lookup, trace) = decide::explain_with(
@@ -167,6 +169,7 @@ fn through_routes(
         let object = step.origin.as_ref().map(|it| it.path().to_owned());
         explanation.add(step.subject, step.result, object.as_deref());
     }
+
     let matched = match lookup {
         Lookup::Found(matched) => matched,
         Lookup::NeedsTls(_) => return explanation.with_outcome("redirected to https (301)"),
@@ -181,11 +184,13 @@ fn through_routes(
         return explanation
             .with_outcome("the matched route was not found in the generated configuration");
     };
+
     let object = matched.origin().map(|it| it.path().to_owned());
     let object = object.as_deref();
     if let Some(fault) = matched.fault() {
         destination::fault(fault, object, &mut explanation);
     }
+
     match &envoy.action {
         Some(pb::route::Action::Route(action)) => {
             destination::policies(action, object, &mut explanation);

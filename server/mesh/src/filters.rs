@@ -116,6 +116,7 @@ pub fn routes(
             }
         }
     }
+
     for (_, patch) in patches(view, workload, ApplyTo::HttpRoute) {
         let Some(value) = value(patch, context, configuration) else {
             continue;

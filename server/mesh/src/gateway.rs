@@ -381,6 +381,7 @@ pub fn listeners(
         {
             trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
         }
+
         let candidates: Vec<(Receiver, Chain)> = servers
             .iter()
             .flat_map(|server| chains_of(view, index, scope, workload, server, &owners))
@@ -391,6 +392,7 @@ pub fn listeners(
             // Omit a listener without filter chains, since it could not handle any connection.
             continue;
         }
+
         let mut listener = pb::Listener {
             name: name(&bind, port),
             address: Some(crate::proto::address(&bind, port)),
@@ -425,6 +427,7 @@ fn chains_of(
     if let Some(reference) = &server.reference {
         trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
     }
+
     let names: Vec<String> = server.hosts.iter().map(|(_, host)| host.clone()).collect();
     let with_manager = |stat_prefix: String| {
         let manager = manager(
@@ -447,6 +450,7 @@ fn chains_of(
         };
         return vec![(receiver, chain)];
     }
+
     let gateways = BTreeSet::from([server.gateway.clone()]);
     let context = Context {
         view,
@@ -462,6 +466,7 @@ fn chains_of(
     if is_tls_passthrough(&server.server) {
         return sni_chains(&context, index, server, owners);
     }
+
     let transport_socket = match (&server.certificate, &server.server.tls) {
         (Some(secret), _) => Some(tls::with_certificate(secret, true)),
         (None, Some(settings)) => {
@@ -485,11 +490,13 @@ fn chains_of(
         };
         return vec![(receiver, chain)];
     }
+
     let Some((routing, filter)) = tcp_route(&context, index, server, owners) else {
         return Vec::new();
     };
     let mut metadata = None;
     trireme_proxy_xds::metadata::set_object(&mut metadata, &routing.reference);
+
     let chain = Chain {
         server_names: match transport_socket.is_some() {
             true => names,
@@ -549,6 +556,7 @@ fn sni_chains(
                     |name: &str| owners.permits(context.view, namespace, name, server.port);
                 let mut server_names = matched.sni_hosts.clone();
                 server_names.retain(|name| permits(name));
+
                 // Skip this TLS route match if host ownership leaves it with no SNI hosts, because a filter chain
                 // without server names would match every connection. A match that never listed SNI hosts is kept only
                 // if its namespace may use the host `*`.
@@ -557,6 +565,7 @@ fn sni_chains(
                 if !applies || is_denied {
                     continue;
                 }
+
                 let prefix = format!("{}.{}", routing.key.name, routing.key.namespace);
                 let mut metadata = None;
                 trireme_proxy_xds::metadata::set_object(&mut metadata, &routing.reference);

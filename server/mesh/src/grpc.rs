@@ -58,6 +58,7 @@ pub fn listeners(scope: &Scope) -> Vec<Resource> {
             )),
             ..hcm::HttpConnectionManager::default()
         };
+
         let api = trireme_proxy_xds::pack(&manager);
         let mut names = vec![service.host.clone()];
         names.extend(host::aliases(&service.host, &scope.key.namespace));
@@ -75,6 +76,7 @@ pub fn listeners(scope: &Scope) -> Vec<Resource> {
             listeners.push(Resource::new(name, &listener));
         }
     }
+
     listeners.sort_by(|one, other| one.name.cmp(&other.name));
     listeners.dedup_by(|one, other| one.name == other.name);
     listeners

@@ -110,6 +110,7 @@ fn service_ports(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u3
             if port.protocol.treatment() == Treatment::None {
                 continue;
             }
+
             match ports.get_mut(&number) {
                 Some(existing) => existing.services.push(service.clone()),
                 None => {

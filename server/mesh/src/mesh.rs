@@ -85,6 +85,7 @@ impl Mesh {
         for object in &invalidation.objects {
             rejections.remove(object);
         }
+
         // A Sidecar scope (the services and rules that are visible to a workload) does not depend on endpoints or
         // Secret contents. Clear the cached scopes only if clusters, listeners or routes became stale.
         let scope_types = Types::CLUSTERS.union(Types::LISTENERS).union(Types::ROUTES);
@@ -94,6 +95,7 @@ impl Mesh {
             let scopes = self.scopes.get_mut();
             scopes.unwrap_or_else(PoisonError::into_inner).clear();
         }
+
         let assignments = self.assignments.get_mut();
         let assignments = assignments.unwrap_or_else(PoisonError::into_inner);
         if invalidation.types.contains(Types::ENDPOINTS) {
@@ -339,6 +341,7 @@ impl Mesh {
                 &all
             }
         };
+
         let make = |name: &String| {
             scope.cached(CacheSlot::Routes, name, || {
                 let route = match workload.role {
@@ -398,6 +401,7 @@ impl Mesh {
             scope.key.clone(),
             location,
         );
+
         let lock = || {
             self.assignments
                 .lock()
@@ -406,6 +410,7 @@ impl Mesh {
         if let Some(cached) = lock().get(&key) {
             return Some(cached.clone());
         }
+
         let mut found = endpoints(&self.view, service, port);
         found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));
         found.retain(|it| !service.node_local || it.node == workload.node_name);

@@ -111,6 +111,7 @@ pub(crate) fn peer_authentication<'a>(
     if root != namespace {
         all.extend(in_namespace(&view.peer_authentications, root));
     }
+
     all.sort_by_key(|&it| it.creation_order());
     let selects_workload = |it: &PeerAuthentication| {
         let selector = it.spec.selector.as_ref();

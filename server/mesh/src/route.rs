@@ -183,6 +183,7 @@ fn groups(
             (found.protocol != Protocol::Udp).then_some((service.host.as_str(), (service, found)))
         })
         .collect();
+
     let mut chosen: BTreeMap<usize, Vec<&str>> = BTreeMap::new();
     for (host, index) in choose(view, &workload.namespace, &egress.routings, &on_port) {
         chosen.entry(index).or_default().push(host);
@@ -196,6 +197,7 @@ fn groups(
         port,
         tls: false,
     };
+
     let mut groups = Vec::new();
     let mut routed: BTreeSet<&str> = BTreeSet::new();
     for (index, routing) in egress.routings.iter().enumerate() {
@@ -212,6 +214,7 @@ fn groups(
             })
             .cloned()
             .collect();
+
         let plain = port == UNREGISTERED_HOSTS_PORT && only.is_none() && !unregistered.is_empty();
         if selected.is_empty() && !plain {
             continue;
@@ -220,6 +223,7 @@ fn groups(
         if routes.is_empty() {
             continue;
         }
+
         let services: Vec<(Arc<Service>, Port)> = selected
             .iter()
             .filter_map(|host| on_port.get(host))
@@ -240,6 +244,7 @@ fn groups(
             reference: Some(routing.reference.clone()),
         });
     }
+
     for (host, (service, port)) in &on_port {
         let unrouted = !routed.contains(host) && port.protocol.is_http_or_detected();
         if unrouted && service.resolution != Resolution::Alias {
@@ -302,6 +307,7 @@ fn choose<'a>(
             }
         }
     }
+
     chosen
         .into_iter()
         .map(|(host, (_, index))| (host, index))
@@ -375,6 +381,7 @@ fn catch_all(scope: &Scope, port: u32) -> pb::VirtualHost {
             }),
         ),
     };
+
     let mut metadata: Option<core::Metadata> = None;
     if let Some(sidecar) = &scope.sidecar
         && sidecar.spec.outbound_traffic_policy.is_some()
@@ -383,6 +390,7 @@ fn catch_all(scope: &Scope, port: u32) -> pb::VirtualHost {
         let reference = crate::reference("Sidecar", &key);
         trireme_proxy_xds::metadata::set_object(&mut metadata, &reference);
     }
+
     pb::VirtualHost {
         name: name.to_owned(),
         domains: vec!["*".to_owned()],

@@ -122,17 +122,20 @@ fn preprocess(view: &View, object: &istio::VirtualService) -> Routing {
         }
         qualify_destinations(&mut route.route, namespace);
     }
+
     for route in &mut spec.tcp {
         for matched in &mut route.r#match {
             qualify_gateways(&mut matched.gateways, namespace);
         }
         qualify_destinations(&mut route.route, namespace);
     }
+
     let mut gateways = spec.gateways.clone();
     if gateways.is_empty() {
         gateways.push(MESH_GATEWAY.to_owned());
     }
     qualify_gateways(&mut gateways, namespace);
+
     let export_to = match object.spec.export_to.is_empty() {
         true => &view.mesh.default_virtual_service_export_to,
         false => &object.spec.export_to,
@@ -200,6 +203,7 @@ fn delegated(
     let Some(object) = view.virtual_services.get(&key) else {
         return Vec::new();
     };
+
     let visibility = Visibility::read(
         object.spec.export_to.iter().map(String::as_str),
         delegate_namespace,
@@ -207,6 +211,7 @@ fn delegated(
     if !object.spec.hosts.is_empty() || !visibility.includes(namespace) {
         return Vec::new();
     }
+
     let mut routes = Vec::new();
     for route in object.spec.http.iter().filter(|it| it.delegate.is_none()) {
         let mut merged = route.clone();
@@ -215,6 +220,7 @@ fn delegated(
         for matched in &mut outer {
             qualify_gateways(&mut matched.gateways, namespace);
         }
+
         merged.r#match = match (outer.is_empty(), merged.r#match.is_empty()) {
             (true, _) => merged.r#match,
             (false, true) => outer,
@@ -263,6 +269,7 @@ fn inherit(route: &mut HttpRoute, root: &HttpRoute) {
     if route.mirrors.is_empty() {
         route.mirrors = root.mirrors.clone();
     }
+
     let Some(outer) = &root.headers else { return };
     let inner = route.headers.get_or_insert_default();
     for (inner, outer) in [
@@ -315,6 +322,7 @@ fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpM
         }
         Some(all)
     }
+
     let uri = either(&outer.uri, &inner.uri)?;
     if outer.port != 0 && inner.port != 0 && outer.port != inner.port {
         return None;
@@ -325,6 +333,7 @@ fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpM
     {
         return None;
     }
+
     let name = match (outer.name.is_empty(), inner.name.is_empty()) {
         (false, false) => format!("{}-{}", outer.name, inner.name),
         (false, true) => outer.name.clone(),

@@ -109,6 +109,7 @@ impl RuleIndex {
                 object.namespace().to_owned(),
             )
         });
+
         let mut merged: BTreeMap<(String, String), Vec<Rule>> = BTreeMap::new();
         let mut uses_workload_selector = false;
         for object in objects {
@@ -124,6 +125,7 @@ impl RuleIndex {
                 .map(|it| it.match_labels.clone())
                 .unwrap_or_default();
             uses_workload_selector |= !selector.is_empty();
+
             let key = ObjectKey::of(&object.metadata);
             let rules = merged.entry((namespace.clone(), host.clone())).or_default();
             let mergeable = rules
@@ -161,6 +163,7 @@ impl RuleIndex {
                 }
             }
         }
+
         let mut index = RuleIndex {
             uses_workload_selector,
             ..RuleIndex::default()
@@ -174,6 +177,7 @@ impl RuleIndex {
                 false => drop(index.exact.insert((namespace, host), rules)),
             }
         }
+
         for rules in index.wildcards.values_mut() {
             rules.sort_by(|one, other| host::by_specificity(&one.host, &other.host));
         }

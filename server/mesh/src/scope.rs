@@ -218,6 +218,7 @@ impl Scope {
             .filter(|routing| routing.visibility.includes(namespace))
             .cloned()
             .collect();
+
         let listeners = sidecar.map_or(&[][..], |it| &it.spec.egress);
         let mut services = BTreeMap::new();
         let mut egress: Vec<Egress> = match listeners.is_empty() {
@@ -251,6 +252,7 @@ impl Scope {
                 egress
             }
         };
+
         // Always make the services of MeshConfig extension providers visible to the workload. This applies even if a
         // provider's service is not exported to the workload's namespace. It also applies if that namespace defines its
         // own service with the same host.
@@ -258,6 +260,7 @@ impl Scope {
         for provider in providers.filter_map(|it| ProviderService::of(view, it)) {
             services.insert(provider.service.host.clone(), provider.service.clone());
         }
+
         let service_routes = ServiceRoutes::for_client(view, workload, &services);
         let backends = service_routes
             .backends(view)
@@ -267,12 +270,14 @@ impl Scope {
                 .entry(backend.host.clone())
                 .or_insert_with(|| backend.clone());
         }
+
         services
             .values_mut()
             .for_each(|service| visible.merge_ports(service));
         if key.overrides.dns_capture && key.overrides.dns_auto_allocate != Some(false) {
             crate::dns_capture::allocate_addresses(&mut services, key.families);
         }
+
         key.families.restrict_services(&mut services);
         for listener in &mut egress {
             for entry in listener
@@ -289,6 +294,7 @@ impl Scope {
             }
             key.families.restrict_services(&mut listener.services);
         }
+
         let found = services.iter().filter_map(|(host, service)| {
             let root = view.mesh.root_namespace.as_str();
             let rule = rules.find(service, namespace, &workload.labels, root)?;
@@ -302,6 +308,7 @@ impl Scope {
             let same = aliases.entry(service.external_name.clone()).or_default();
             same.push(service.clone());
         }
+
         let policy = sidecar
             .and_then(|it| it.spec.outbound_traffic_policy.as_ref())
             .or(view.mesh.outbound_traffic_policy.as_ref());
@@ -408,6 +415,7 @@ fn gateway_destinations(
     hosts.extend(crate::gateway::ingress::destinations(view, workload));
     hosts.extend(crate::gateway::api::destinations(view, workload));
     hosts.extend(crate::filters::rate_limit_hosts(view, workload));
+
     let mut services = BTreeMap::new();
     for host in hosts {
         let Some(service) = visible.get(&host) else {
@@ -437,6 +445,7 @@ pub fn sidecar_of<'a>(view: &'a View, workload: &Workload) -> Option<&'a Arc<ist
         found.sort_by_key(|it| it.metadata.creation_timestamp.as_ref().map(|it| it.0));
         found
     };
+
     let local = sidecars_in(&workload.namespace);
     let selects_workload = |it: &&&Arc<istio::Sidecar>| {
         let selector = it.spec.workload_selector.as_ref();
@@ -479,6 +488,7 @@ fn sidecar_egress(
             host::covers(name, &service.host) && within(namespace_pattern, &service.namespace)
         })
     };
+
     let mut services = BTreeMap::new();
     let mut pick = |name: &String, service: &Arc<Service>| {
         // Several namespaces may define a service with this host. The Sidecar's host pattern may select a different
@@ -504,6 +514,7 @@ fn sidecar_egress(
             }
         }
     }
+
     let selected_routings = routings.iter().filter(|routing| {
         patterns.iter().any(|(namespace_pattern, name)| {
             within(namespace_pattern, &routing.key.namespace)

@@ -48,6 +48,7 @@ pub fn secrets(
             .collect(),
         false => Vec::new(),
     };
+
     // The Secret names that the workload's configuration refers to. The value is true if the xDS client is a gateway
     // that serves the certificate in that Secret, and may therefore receive it without RBAC permission.
     let mut referenced: BTreeMap<&str, bool> = BTreeMap::new();
@@ -63,6 +64,7 @@ pub fn secrets(
             *referenced.entry(name).or_default() |= is_gateway || (can_be_gateway && is_selected);
         }
     }
+
     for name in client_credentials(scope, workload) {
         *referenced.entry(name).or_default() |= is_gateway;
     }
@@ -82,6 +84,7 @@ pub fn secrets(
             }
         }
     }
+
     let local = local.into_values();
     let certificates: BTreeSet<&ObjectKey> = servers
         .iter()
@@ -97,6 +100,7 @@ pub fn secrets(
         };
         Some(Resource::new(name, &secret))
     });
+
     let root_ca = view
         .signing_ca()
         .filter(|_| names.contains(mtls::ROOT_CA_SECRET));

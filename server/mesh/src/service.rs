@@ -162,6 +162,7 @@ impl Service {
         if addresses.is_empty() {
             addresses.extend(spec.cluster_ip);
         }
+
         let headless = addresses.iter().any(|address| address == "None");
         addresses.retain(|address| !address.is_empty() && address != "None");
         let mut families: Vec<IpFamily> = match addresses.is_empty() {
@@ -179,6 +180,7 @@ impl Service {
         if families.is_empty() && external_name.is_empty() {
             families.push(IpFamily::Ipv4);
         }
+
         let resolution = match (external_name.is_empty(), headless) {
             (false, _) => Resolution::Alias,
             (true, true) => Resolution::Passthrough,
@@ -206,6 +208,7 @@ impl Service {
                 name,
             }
         });
+
         let export_to = service
             .metadata
             .annotations
@@ -260,6 +263,7 @@ impl Service {
                 }),
             })
             .collect();
+
         // The first address decides whether the service's listener matches by CIDR.
         let mut addresses = spec.addresses.clone();
         addresses.sort_by_key(|it| !it.contains('/'));

@@ -128,6 +128,7 @@ fn logs(
             (!mesh.access_log_file.is_empty(), None),
         );
     }
+
     for level in levels {
         let mut at_level = BTreeMap::new();
         for logging in level
@@ -150,10 +151,12 @@ fn logs(
                     .map(|name| (name, (logging.disabled != Some(true), filter))),
             );
         }
+
         if !at_level.is_empty() {
             chosen = at_level;
         }
     }
+
     let logs = chosen.into_iter().filter_map(|(name, (is_on, filter))| {
         let log = access_log::for_provider(mesh, name).filter(|_| is_on)?;
         Some(accesslog::AccessLog {

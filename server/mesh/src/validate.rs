@@ -219,6 +219,7 @@ fn repair_manager(manager: &mut Manager) {
     if let Some(RouteSpecifier::RouteConfig(inline)) = &mut manager.route_specifier {
         repair_routes(inline);
     }
+
     manager.http_filters.retain_mut(|filter| {
         if filter.name == ROUTER_FILTER || check_filter(filter).is_ok() {
             return true;

@@ -303,6 +303,7 @@ impl View {
         if before == after {
             return Invalidation::default();
         }
+
         if let Some(before) = &before {
             unlink(&mut self.slices_of_service, &before.service, key);
             for pod in before.pods() {
@@ -310,6 +311,7 @@ impl View {
             }
             self.slices.remove(key);
         }
+
         if let Some(after) = &after {
             let link = self.slices_of_service.entry(after.service.clone());
             link.or_default().insert(key.clone());
@@ -318,6 +320,7 @@ impl View {
             }
             self.slices.insert(key.clone(), after.clone());
         }
+
         let mut invalidation = Invalidation::default();
         for slice in [before, after].into_iter().flatten() {
             self.invalidate_service_endpoints(&slice.service, &mut invalidation);
@@ -345,11 +348,13 @@ impl View {
         if before == after {
             return Invalidation::default();
         }
+
         match after.clone() {
             Some(after) => drop(self.pods.insert(key.clone(), after)),
             None => drop(self.pods.remove(key)),
         }
         let mut invalidation = Invalidation::default();
+
         // Do not compare the pod's readiness. The mesh learns of readiness changes from the Service's EndpointSlices
         // instead.
         let endpoint_fields = |pod: &Option<Arc<Pod>>| {
@@ -377,6 +382,7 @@ impl View {
                 self.update_headless_mtls(service, &mut invalidation);
             }
         }
+
         for pod in [&before, &after].into_iter().flatten() {
             self.invalidate_selecting_entries(&key.namespace, &pod.labels, &mut invalidation);
         }
@@ -426,6 +432,7 @@ impl View {
         if let Some(invalidation) = self.update_jwks(key, secret.as_ref()) {
             return invalidation;
         }
+
         // As in Istio, also accept generic (non-TLS) Secrets that have these data keys.
         let credential = secret.and_then(|secret| {
             let data = secret.data.unwrap_or_default();
@@ -444,6 +451,7 @@ impl View {
                 ca_bundle: ca_bundle.unwrap_or_default(),
             })
         });
+
         let had_certificate = self.certificate(key).is_some();
         let changed = store_object(&mut self.credentials, key, credential);
         // An Ingress serves TLS only while its certificate exists, so adding or removing the certificate changes the

@@ -41,6 +41,7 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
             Kind::Secret => {}
         }
     }
+
     // Skip TLS listeners, whose certificates would be fetched over SDS. The gateway tests cover their secret names.
     listeners.retain(|it| {
         it.filter_chains
@@ -73,6 +74,7 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
             *any = pack(&manager);
         }
     }
+
     for one in &mut clusters {
         if let Some(eds) = one.eds_cluster_config.take() {
             one.cluster_discovery_type = Some(cluster::ClusterDiscoveryType::Type(
@@ -84,6 +86,7 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
                 .cloned();
         }
     }
+
     Bootstrap {
         static_resources: Some(bootstrap::StaticResources {
             listeners,
@@ -106,6 +109,7 @@ fn envoy_accepts_golden_configuration() {
     if !Path::new(&envoy).exists() {
         return trireme_skip::skip(format!("{envoy} is missing; run scripts/peers.sh"));
     }
+
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let base = std::fs::read_to_string(folder.join("base.yaml")).expect("base.yaml");
     let scratch = std::env::temp_dir().join(format!("trireme-mesh-envoy-{}", std::process::id()));
@@ -126,6 +130,7 @@ fn envoy_accepts_golden_configuration() {
             }
             let file = scratch.join("bootstrap.pb");
             std::fs::write(&file, bootstrap_of(&mesh, &client).encode_to_vec()).expect("written");
+
             let output = Command::new(&envoy)
                 .args([
                     "--mode",
@@ -152,6 +157,7 @@ fn envoy_accepts_golden_configuration() {
             }
         }
     }
+
     std::fs::remove_dir_all(&scratch).expect("failed to remove the scratch directory");
     println!("Envoy validated {validated} configurations");
     assert!(validated > 20);

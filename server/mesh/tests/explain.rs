@@ -96,6 +96,7 @@ fn explanations_name_every_step_and_object() {
         (&gateway, request("blog.example.com", 80, "/posts", &[])),
         (&gateway, request("blog.example.com", 80, "/lost/1", &[])),
     ];
+
     let mut got = String::new();
     for (source, request) in &cases {
         got += &format!(
@@ -109,6 +110,7 @@ fn explanations_name_every_step_and_object() {
         got += &route(&mesh, source, request).to_string();
         got += "\n";
     }
+
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/explain.txt");
     if std::env::var("MESH_GOLDEN").is_ok_and(|it| it == "write") {
         std::fs::write(&path, &got).expect("failed to write the golden file");

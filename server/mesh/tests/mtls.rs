@@ -39,6 +39,7 @@ spec: {mtls: {mode: DISABLE}}
 kind: PeerAuthentication
 metadata: {name: db, namespace: shop}
 spec: {selector: {matchLabels: {app: db}}, mtls: {mode: DISABLE}, portLevelMtls: {5432: {mode: STRICT}, 80: {mode: UNSET}}}";
+
     let plain = mesh(&format!("{BASE}\n---\n{policies}"));
     let mode_of = |mesh: &Mesh, namespace: &str, app: &str, port: u32| {
         mode(mesh.view(), namespace, &labels(app), port)
@@ -48,6 +49,7 @@ spec: {selector: {matchLabels: {app: db}}, mtls: {mode: DISABLE}, portLevelMtls:
         Mode::Plain,
         "mTLS should be disabled without a CA"
     );
+
     let mut secured = plain;
     for object in documents(CA_SECRET) {
         assert!(!apply(&mut secured, &object).is_empty());
@@ -105,6 +107,7 @@ spec: {mtls: {mode: STRICT}}";
             .filter(|it| it.tls.is_none() && reaches_app(it));
         plain.count()
     };
+
     let mut mesh = mesh(&format!("{BASE}\n---\n{CA_SECRET}"));
     let (chains, rest) = inbound(&mesh);
     assert!(plaintext_chains(&chains) > 0 && rest);
@@ -112,6 +115,7 @@ spec: {mtls: {mode: STRICT}}";
     for object in documents(strict) {
         apply(&mut mesh, &object);
     }
+
     let (chains, rest) = inbound(&mesh);
     assert_eq!((plaintext_chains(&chains), rest), (0, false), "{chains:#?}");
     let secured = chains.iter().filter_map(|it| it.tls.as_ref());
@@ -194,6 +198,7 @@ kind: Pods
 metadata: {name: web}
 labels: {app: web, istio.io/dataplane-mode: ambient}
 addresses: [10.42.1.1]";
+
     let mut mesh = mesh(&format!("{services}\n---\n{CA_SECRET}"));
     let client = workload("sidecar default app=client");
     let contains = |mesh: &Mesh, kind: Kind, service: &str, text: &str| {
@@ -217,6 +222,7 @@ addresses: [10.42.1.1]";
         [false; 2],
         "the ambient label alone should not enable mTLS"
     );
+
     let mut objects = documents(services).into_iter();
     let mut pod = objects.find(|it| it["kind"] == "Pod").unwrap();
     // Exclude port 80 from interception. A sidecar would honour this annotation, but the ambient proxy ignores it, so
@@ -245,6 +251,7 @@ metadata: {name: out}
 spec:
   host: istio-egressgateway.istio-system.svc.cluster.local
   trafficPolicy: {tls: {mode: ISTIO_MUTUAL, sni: news.test}}";
+
     let mesh = mesh(&format!("{BASE}\n---\n{CA_SECRET}\n---\n{objects}"));
     let read = |description: &str, kind| -> Vec<Parsed> {
         let all = mesh.generate(&workload(description), kind, &Subscription::All);
@@ -257,6 +264,7 @@ spec:
     let [Parsed::Listener(listener)] = listeners.as_slice() else {
         panic!("{listeners:?}");
     };
+
     let chain = &listener.filter_chains[0];
     assert!(matches!(chain.filter, Filter::Http(_)), "{chain:?}");
     assert!(chain.tls.as_ref().expect("TLS").require_client_certificate);

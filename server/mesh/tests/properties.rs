@@ -77,6 +77,7 @@ fn virtual_service(
             json!([{"match": [{"uri": {"prefix": "/x"}}], "delegate": {"name": "leaf", "namespace": namespace}}, split])
         }
     };
+
     let hosts = if variant % 6 == 5 {
         json!(["*.svc.cluster.local"])
     } else {
@@ -306,18 +307,21 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
                 Kind::Secret => {}
             }
         }
+
         for name in &discovered {
             assert!(
                 endpoints.contains(name),
                 "{client:?}: cluster {name} has no EDS resource"
             );
         }
+
         for name in &referenced_routes {
             assert!(
                 routes.contains_key(name),
                 "{client:?}: route configuration {name} is missing"
             );
         }
+
         for (name, configuration) in &routes {
             for cluster in referenced_clusters(configuration) {
                 let exists = clusters.contains(&cluster);

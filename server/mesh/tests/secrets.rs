@@ -69,6 +69,7 @@ spec: {tls: [{secretName: a-cert}], defaultBackend: {service: {name: a, port: {n
         .pop()
         .expect("the Secret in the Ingress's namespace should exist");
     secret["data"]["tls.crt"] = "Qw==".into();
+
     let renewed = apply(&mut mesh, &secret);
     assert_eq!(renewed.types, Types::SECRETS);
     assert_ne!(
@@ -77,6 +78,7 @@ spec: {tls: [{secretName: a-cert}], defaultBackend: {service: {name: a, port: {n
             .version,
         first.version
     );
+
     // Deleting the Secret must also update the listener, because a listener that is waiting for a missing certificate
     // serves no traffic.
     let deleted = delete(&mut mesh, &secret);

@@ -91,6 +91,7 @@ impl Core {
             // with `NotLeader`, so that the caller retries there.
             return Err(ProposeResponse::NotLeader { leader: None });
         }
+
         // A delete only uses up more space if the storage engine cannot reclaim any.
         if self.engine.state_bytes().is_none() {
             return reject(reason);
@@ -98,6 +99,7 @@ impl Core {
         if !self.leadership.borrow().is_leader {
             return Err(ProposeResponse::NotLeader { leader: None });
         }
+
         let Some(cost) = self.history_cost(command) else {
             return reject(reason);
         };

@@ -244,11 +244,13 @@ impl Applied {
                 through: after.max(newest),
             };
         }
+
         let from = after.max(first_match.saturating_sub(1));
         if from < recent.since {
             watcher.first_match.fetch_min(first_match, Ordering::AcqRel);
             return BufferPoll::Behind { after: from };
         }
+
         let skip = recent
             .revisions
             .partition_point(|revision_events| revision_events.revision <= from);
@@ -272,6 +274,7 @@ impl Applied {
             }
             found.push(revision_events.clone());
         }
+
         BufferPoll::Ready {
             revisions: found,
             through: newest,

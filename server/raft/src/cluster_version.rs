@@ -210,6 +210,7 @@ impl Core {
                 }
                 continue;
             }
+
             let common_version = self.max_common_version(FIRST_CLUSTER_VERSION).await;
             pending = update_pending(
                 pending,
@@ -223,6 +224,7 @@ impl Core {
             {
                 self.finalize_version(version).await;
             }
+
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
@@ -259,6 +261,7 @@ impl Core {
         if self.cluster_version() >= version {
             return;
         }
+
         // Poll the members twice. The first poll only asks which versions they support. The second poll also marks
         // their stores as unreadable by older releases. If a member does not support the version, finalization stops
         // after the first poll, and no store is marked needlessly.
@@ -271,6 +274,7 @@ impl Core {
                 return;
             }
         }
+
         let (responder, written) = ProgressResponder::complete_only();
         let command = Proposal::encode(&Command::FinalizeVersion { version });
         let proposed = self.raft.write(command).with_leader(term);
@@ -301,6 +305,7 @@ impl Core {
         if let Err(reason) = self.check_joining_server(id, &member).await {
             return ChangeResponse::Rejected { reason };
         }
+
         let new = ChangeMembers::AddNodes(BTreeMap::from([(id, member)]));
         let this_term = Precondition::CommittedLeaderId {
             committed_leader_id: term,
@@ -345,6 +350,7 @@ impl Core {
                 Err(_) => tokio::time::sleep(JOIN_CHECK_RETRY_INTERVAL).await,
             }
         };
+
         let current_version = self.cluster_version();
         let Description {
             least_level,
@@ -358,12 +364,14 @@ impl Core {
                  version {greatest_level}: upgrade that server to the release that the other servers run"
             ));
         }
+
         if current_version < least_level {
             return Err(format!(
                 "the cluster version is {current_version}, but trireme {program} on {member} requires at least \
                  cluster version {least_level}: upgrade the other servers to an intermediate release first"
             ));
         }
+
         match &self.cluster {
             Some(local_cluster) if !cluster.is_empty() && *local_cluster != cluster => {
                 Err(format!("server {member} belongs to another cluster"))
@@ -390,16 +398,19 @@ mod tests {
         assert_eq!(update_pending(None, 1, Some(1), after(0)), None);
         assert_eq!(update_pending(None, 1, None, after(1)), None);
         assert_eq!(update_pending(None, 1, Some(2), after(2)), pending(2, 2));
+
         // If a member is unreachable (`None`), for example during a restart, the pending version and its start time are
         // kept.
         assert_eq!(
             update_pending(pending(2, 2), 1, None, after(3)),
             pending(2, 2)
         );
+
         // Rolling one member back to an older release cancels the pending version. Upgrading it again restarts the
         // waiting period.
         assert_eq!(update_pending(pending(2, 2), 1, Some(1), after(4)), None);
         assert_eq!(update_pending(None, 1, Some(2), after(5)), pending(2, 5));
+
         // If all members support version 3 while version 2 is still pending, version 2 is finalized first.
         assert_eq!(
             update_pending(pending(2, 5), 1, Some(3), after(6)),

@@ -152,11 +152,13 @@ impl Core {
         if status.leader != Some(self.id) {
             return None;
         }
+
         if status.members.len() == 1 {
             self.alarms.set(Alarm::Divergence, false);
             self.health.set_undecided_divergence(false);
             return None;
         }
+
         let own = start.and_then(|start| self.next_slice(start).ok());
         let slice = own.as_ref().map(|(slice, _)| slice.clone());
         FaultPoint::DelayComparison.delay().await;
@@ -172,6 +174,7 @@ impl Core {
                 self.quarantine_member(*id, reason).await;
             }
         }
+
         let (slice, own_hash) = own?;
         let hashes = replies.iter().filter_map(|(id, it)| Some((*id, it.hash?)));
         let hashes = hashes.chain([(self.id, own_hash)]).collect();
@@ -226,6 +229,7 @@ impl Core {
             // The index and this revision are published without a suspension point in between, on this thread.
             progress.revision = self.etcd.state().revision as u64;
         }
+
         let reply = self.read_range(
             space,
             &RangeRequest {
@@ -238,6 +242,7 @@ impl Core {
                 ..RangeRequest::default()
             },
         )?;
+
         let end = match reply.kvs.last().filter(|_| reply.more) {
             Some(last) => [&last.key[..], &[0]].concat().into(),
             None => Bytes::from_static(END_OF_KEYS),

@@ -279,12 +279,14 @@ impl Core {
             };
             let term = vote.leader_id.term;
             let is_leader = state == ServerState::Leader;
+
             // openraft needs its periodic tick only to send heartbeats, so followers save the wakeups.
             let sends_heartbeats = is_leader || leader == Some(self.id);
             self.raft.runtime_config().tick(sends_heartbeats);
             if last_vote.replace(vote) != Some(vote) {
                 campaigns.start_round();
             }
+
             let mut wait = Duration::ZERO;
             if !is_leader {
                 // The only voter needs no timeout, unless it has already started an election since it was opened.
@@ -307,6 +309,7 @@ impl Core {
             } else if campaigns.won_term != Some(term) {
                 self.record_win(&mut campaigns, term);
             }
+
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,

@@ -52,6 +52,7 @@ pub fn restore_store(
         let message = format!("{} already contains a Raft store", directory.display());
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     }
+
     let mut batch = Vec::new();
     let mut bytes = 0;
     for pair in state {
@@ -67,6 +68,7 @@ pub fn restore_store(
             bytes = 0;
         }
     }
+
     engine.write(batch)?;
     let first = LogId::new(CommittedLeaderId::new(1), 1);
     reset_to_single_member(
@@ -168,6 +170,7 @@ fn reset_to_single_member(
             break;
         }
     }
+
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, member)]))
         .map_err(io::Error::other)?;
     let state: AppliedState = (Some(last), StoredMembership::new(Some(last), membership));

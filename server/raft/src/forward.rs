@@ -85,6 +85,7 @@ impl ForwardWorker {
             let Some(Some(queued)) = stop.run_until_cancelled(queued).await else {
                 break;
             };
+
             let mut rest = queued.into_iter().peekable();
             while let Some(first) = rest.next() {
                 let leader = first.leader.clone();

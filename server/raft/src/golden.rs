@@ -175,6 +175,7 @@ fn consensus() -> Vec<Sample> {
         entries,
         leader_commit: Some(log_id(299, 998)),
     };
+
     let transfer = TransferLeaderRequest::<Types>::new(vote(true), 2, Some(log_id(300, 1002)));
     let transferred = |response: TransferLeaderResponse<Types>| response;
     let appended = |response: StreamAppendResult<Types>| response;
@@ -325,6 +326,7 @@ fn version_2_samples() -> Vec<Sample> {
             reencode: |bytes| Ok(T::decode(bytes).unwrap().encode_to_vec().into()),
         }
     }
+
     let finalize_entry = Entry {
         log_id: log_id(300, 1003),
         payload: EntryPayload::Normal(Proposal::encode(&Command::FinalizeVersion { version: 2 })),
@@ -343,6 +345,7 @@ fn version_2_samples() -> Vec<Sample> {
         level: 2,
         transfer: 0,
     };
+
     let description = Description {
         least_level: 1,
         greatest_level: 2,

@@ -148,11 +148,13 @@ fn evaluate(status: &ReplicaStatus, observations: Observations) -> Health {
     };
     let message = "the store is damaged";
     fail_if(observations.is_damaged, Check::Integrity, Unready, message);
+
     let is_stopped = status.role == Role::Stopped;
     fail_if(is_stopped, Check::Integrity, Unready, "Raft has stopped");
     let is_repairing = status.ids_of_server(status.id).len() > 1;
     let message = "being repaired: refilling the store from the other servers";
     fail_if(is_repairing, Check::Integrity, Unready, message);
+
     let message = "the disk is full: writes are rejected until space is freed";
     fail_if(status.disk_full, Check::Space, Degraded, message);
     // The alarms are sorted, so a stalled disk takes precedence over a slow one.
@@ -173,12 +175,14 @@ fn evaluate(status: &ReplicaStatus, observations: Observations) -> Health {
         };
         fail_if(true, check, severity, message);
     }
+
     // An undecided divergence affects all servers, so only the leader, which raises the alarm, becomes unready.
     let is_undecided = observations.has_undecided_divergence;
     let message = "the data differs between the servers, and this copy may be wrong";
     fail_if(is_undecided, Check::Integrity, Degraded, message);
     let has_no_leader = status.leader.is_none();
     fail_if(has_no_leader, Check::Quorum, Unready, "no leader is known");
+
     let message = match status.role {
         // `trireme status` and the dashboard recognize quorum loss by this text.
         Role::Leader => "a quorum of the servers does not respond",

@@ -319,6 +319,7 @@ impl Link {
                 }
             }
         };
+
         let cancelled = || NotSent("the connection attempt to the peer was cancelled".into());
         let dialed = dialing
             .wait_for(Option::is_some)
@@ -392,6 +393,7 @@ impl Link {
             .await
             .map_err(|e| e.to_string())?;
         let keep_alive = Duration::from_millis(self.timing.keep_alive_ms);
+
         // The TCP and TLS handshakes took two round trips, which gives an estimate for a peer that has none yet.
         let round_trip = self.round_trips.bounded(self.id);
         let round_trip = round_trip.unwrap_or_else(|| start.elapsed() / 2);
@@ -408,6 +410,7 @@ impl Link {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| error.to_string())?;
+
         // Drive the HTTP/2 connection in a background task. The task exits when the connection fails or the last
         // request sender is dropped.
         tokio::spawn(async move {

@@ -238,6 +238,7 @@ impl LogStore {
                 // lock is released. This is safe, because evicted entries can still be read from disk.
                 first.min(end)
             };
+
             let mut decode_error = None;
             self.engine.scan(
                 Column::Log,
@@ -379,6 +380,7 @@ impl RaftLogStorage<Types> for LogStore {
                 value,
             });
         }
+
         self.wait_for_capacity().await;
         let bytes: usize = entries.iter().map(size).sum();
         let last = entries.last().map(|entry| entry.log_id);
@@ -392,6 +394,7 @@ impl RaftLogStorage<Types> for LogStore {
                 self.log_grown.notify_one();
             }
         }
+
         let shared = self.shared.clone();
         let written = self.written.clone();
         let done = move |result: io::Result<()>| {
@@ -449,6 +452,7 @@ impl RaftLogStorage<Types> for LogStore {
                 end: key(log_id.index + 1),
             },
         ];
+
         // There is no need to wait for the purge to become durable. Entries that reappear after a crash are purged
         // again, and a disk failure stops the replica at its next append.
         self.submit(
@@ -459,6 +463,7 @@ impl RaftLogStorage<Types> for LogStore {
                 }
             }),
         );
+
         let mut shared = self.shared();
         shared.log_size.purge(log_id.index);
         shared.purged = shared.purged.max(Some(log_id));

@@ -116,6 +116,7 @@ impl Core {
                 leader: leadership.leader,
             };
         }
+
         let changing = async {
             match message {
                 ChangeMessage::AddLearner { id, member } => {
@@ -223,6 +224,7 @@ impl Core {
         {
             return rejection;
         }
+
         let members = BTreeSet::from([id]);
         let change = if is_voter {
             ChangeMembers::RemoveVoters(members)
@@ -254,11 +256,13 @@ impl Core {
                 reason: format!("cannot transfer leadership to server {to}: it is not a voter"),
             };
         }
+
         if let Err(error) = self.raft.trigger().transfer_leader(to).await {
             return ChangeResponse::Stopped {
                 reason: error.to_string(),
             };
         }
+
         let mut leadership = self.leadership.clone();
         let deadline = Instant::now() + LEADER_TRANSFER_TIMEOUT;
         let moved = leadership.wait_for(|now| now.leader == Some(to));

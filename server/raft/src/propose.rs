@@ -44,6 +44,7 @@ impl Core {
         }
         self.check_cluster_version(command.required_version())
             .await?;
+
         let encoded = Proposal::encode(&command);
         let bytes = encoded.0.len();
         if bytes > MAX_COMMAND_BYTES {
@@ -52,6 +53,7 @@ impl Core {
                 limit: MAX_COMMAND_BYTES,
             });
         }
+
         let deadline = Instant::now() + self.timing.propose();
         loop {
             match self.try_propose(&encoded.0, deadline).await? {
@@ -188,6 +190,7 @@ impl Core {
                 false => self.forward_queue.forward(link, message).await,
             }
         });
+
         let response = tokio::select! {
             () = self.stop.cancelled() => {
                 return Err(ProposeError::Unknown("shutting down".into()));
@@ -237,6 +240,7 @@ impl Core {
                 return ProposeResponse::Unknown { reason };
             }
         };
+
         let written = match written {
             Ok(Ok(written)) => written,
             Ok(Err(_)) => {
@@ -321,6 +325,7 @@ impl Core {
                 core.confirm(Instant::now() + core.timing.read()).await
             }
         };
+
         let batcher = match space {
             KeySpace::Cluster => &self.read_index_batcher,
             KeySpace::Etcd => &self.etcd.read_index_batcher,

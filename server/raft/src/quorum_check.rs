@@ -91,6 +91,7 @@ impl Core {
             if remaining - unresponsive.len() > remaining / 2 {
                 return Ok(());
             }
+
             // Reject the removal only after waiting long enough for the leader to reconnect to a peer that has just
             // restarted.
             if start.elapsed() > self.timing.propose() / 4 {

@@ -60,6 +60,7 @@ impl ReadCache {
                 ..cached.clone()
             });
         }
+
         // The exclusive end of a prefix range replaces the trailing `/` with `0`, the next byte in ASCII.
         let end = key
             .strip_suffix(b"/")

@@ -95,6 +95,7 @@ impl Core {
                 () = tokio::time::sleep(if was_short { URGENT_CHECK_INTERVAL } else { CHECK_INTERVAL }) => {}
                 () = self.space.wait_until_low(), if !was_short => {}
             }
+
             let is_short = self.space.low() || self.quota.is_exceeded();
             short_at = is_short.then(Instant::now).or(short_at);
             let appended = self.log.size_and_purge_index().0;
@@ -104,6 +105,7 @@ impl Core {
             if busy_at > window_start || window_start.elapsed() >= QUIET_PERIOD {
                 (window_start, appended_at_window_start) = (Instant::now(), appended);
             }
+
             let free = self.space.free_bytes();
             if free < MIN_RECLAIM_BYTES {
                 continue;
@@ -116,6 +118,7 @@ impl Core {
                 is_short,
             });
             let conserve = wanted == Tuning::ConserveSpace;
+
             // Repeat the setting when space becomes short, because installing a snapshot resets it.
             let is_outdated = wanted != tuning || (conserve && is_short && !was_short);
             if is_outdated && self.has_room_to_work().await {
@@ -125,6 +128,7 @@ impl Core {
                     tracing::warn!(%error, "failed to change the size of the store's compactions");
                 }
             }
+
             let mut history = self.applied.history.totals();
             history.swept_bytes += self.etcd.state().freed_bytes;
             let swept = history.swept_bytes - last.swept_bytes;
@@ -153,6 +157,7 @@ impl Core {
             if !(compact_state || trim_log) || !self.has_room_to_work().await {
                 continue;
             }
+
             let start = Instant::now();
             if let Err(error) = self.run_pass(compact_state, is_conserving).await {
                 tracing::warn!(%error, "failed to reclaim disk space");

@@ -379,12 +379,14 @@ impl Inner {
             // it before importing the snapshot.
             self.database.drop_cf(&new).map_err(to_io_error)?;
         }
+
         self.database
             .create_cf(
                 &new,
                 &family_options(Column::State, self.write_buffer_bytes),
             )
             .map_err(to_io_error)?;
+
         let options = family_options(Column::State, self.write_buffer_bytes);
         checkpoint.import(
             &self.directory,
@@ -421,6 +423,7 @@ impl Inner {
             self.database.write(batch).map_err(to_io_error)?;
             *name = new;
         }
+
         // Sync after releasing the lock on the column family's name, which every read and write needs.
         self.sync_now()?;
         self.database.drop_cf(&old).map_err(to_io_error)?;

@@ -169,6 +169,7 @@ impl Raft for RaftService {
             };
             std::future::ready(accepted)
         });
+
         let space = self.core.space.clone();
         let syncs = self.core.log.syncs.clone();
         let responses = self.core.raft.stream_append(requests).map(move |response| {

@@ -215,6 +215,7 @@ impl StateMachine {
             revisions.extend(RevisionEvents::group(step.events));
             replies.push(Some(step.reply));
         }
+
         let meta = transition.meta();
         Ok(Outcome {
             replies,

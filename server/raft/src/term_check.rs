@@ -83,6 +83,7 @@ impl Core {
                 .is_ok_and(|all| all.iter().all(|it| *it == Some(term)))
                 .then_some(peers);
         }
+
         let is_confirmed = quorum.peers.is_some() && self.stored_term() == Some(term);
         *locked(&self.etcd.quorum) = Some(quorum);
         (is_confirmed || FaultPoint::IgnoreTermCheck.fires()).then_some(index)

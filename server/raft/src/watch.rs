@@ -97,6 +97,7 @@ impl Watch {
             if self.terminated {
                 return None;
             }
+
             match self.fill() {
                 Ok(Fetched::FromMemory) => continue,
                 Ok(Fetched::FromStore) => {
@@ -111,6 +112,7 @@ impl Watch {
                     return Some(Err(error));
                 }
             }
+
             let woken = self.watcher.wake.notified();
             if tokio::time::timeout(self.progress, woken).await.is_err() {
                 // No event arrived within the progress interval, so send an empty batch as a progress notification.

@@ -230,6 +230,7 @@ async fn deletes_free_space_when_all_disks_are_full() {
         trireme_skip::skip("mounting requires root");
         return;
     }
+
     fleet.form_three().await;
     let replica = fleet.at(2);
     let create = |n| replica.propose(put(format!("/big/{n}"), random_bytes(OBJECT_BYTES)));
@@ -248,6 +249,7 @@ async fn deletes_free_space_when_all_disks_are_full() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     println!("full after {stored} objects");
     for n in 0..=stored {
         match replica.propose(delete(format!("/big/{n}"))).await {
@@ -255,6 +257,7 @@ async fn deletes_free_space_when_all_disks_are_full() {
             Err(error) => panic!("failed to delete object {n} of {stored}: {error}"),
         }
     }
+
     for id in [1, 2, 3] {
         let is_free = async || {
             let disk = rustix::fs::statvfs(fleet.path(id)).unwrap();
@@ -262,6 +265,7 @@ async fn deletes_free_space_when_all_disks_are_full() {
         };
         eventually("the space of the deleted objects is free", is_free).await;
     }
+
     eventually("writes succeed again", async || create(0).await.is_ok()).await;
     assert_eq!(replica.range(&prefix("/big/")).unwrap().kvs.len(), 1);
     fleet.converged().await;
@@ -286,6 +290,7 @@ fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
         };
         engine.write(vec![put])
     };
+
     let persist = |engine: &RocksEngine| {
         let (sender, receiver) = std::sync::mpsc::channel();
         engine.persist(vec![], Box::new(move |result| sender.send(result).unwrap()));
@@ -295,11 +300,13 @@ fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     write(&engine, 0).unwrap();
     persist(&engine).unwrap();
     fill(&store, 0);
+
     let failed = (1..100_000).find(|number| write(&engine, *number).is_err());
     let failed = failed.expect("a write should fail");
     write(&engine, failed).unwrap_err();
     persist(&engine).unwrap_err();
     std::fs::remove_file(store.join("ballast")).unwrap();
+
     // Writes must keep failing after space is freed, because a successful write after a failed write would leave a gap
     // in the data.
     write(&engine, failed + 1).unwrap_err();

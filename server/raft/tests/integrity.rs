@@ -130,6 +130,7 @@ async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
             }
         }
     }
+
     assert!(rejections > 20, "{rejections}");
     assert_eq!(prefixes > 0, !clean_shutdown);
     close(replica, original).await;
@@ -186,6 +187,7 @@ async fn a_store_of_another_owner_is_rejected() {
     let after = replica.propose(create("/after", "")).await;
     after.unwrap();
     close(replica, store.path()).await;
+
     let metadata_path = store.path().join("store.json");
     let text = std::fs::read_to_string(&metadata_path).unwrap();
     // Rename the checksum field, so that an edited file is not reported as damaged.
@@ -214,6 +216,7 @@ async fn a_store_of_another_owner_is_rejected() {
         std::fs::write(&metadata_path, &text).unwrap();
         assert!(contents(store.path()) == before, "{expected}");
     }
+
     // Opening must also fail if the store's directory is empty, or if RocksDB's `CURRENT` file is missing.
     let empty = TempDir::new().unwrap();
     let error = open(empty.path(), 1).await.err().unwrap().to_string();

@@ -353,6 +353,7 @@ fn damage_found_by_a_snapshot_is_reported() {
             damage_while_running(part, |it| std::fs::remove_file(it).unwrap()),
         );
     }
+
     // A manifest that ends at a record boundary has valid checksums.
     for lost in 0..5 {
         let damage = |it: &Path| {

@@ -44,6 +44,7 @@ async fn restart_loses_nothing() {
         let all = fleet.at(1).range(&prefix("/r")).unwrap();
         assert_eq!(all.kvs.len(), 50 * (round + 1));
     }
+
     // Keep writing until the replica has taken a snapshot and purged the log entries before it.
     let purging = async {
         while fleet.at(1).status().purged_index == 0 {
@@ -84,6 +85,7 @@ async fn the_log_is_bounded_by_its_bytes() {
         ..Timing::default()
     });
     start_single(&mut fleet).await;
+
     let large = vec![b'v'; 100_000];
     for n in 0..30 {
         fleet
@@ -92,6 +94,7 @@ async fn the_log_is_bounded_by_its_bytes() {
             .await
             .unwrap();
     }
+
     let purging = async {
         for n in 0.. {
             let status = fleet.at(1).status();
@@ -110,6 +113,7 @@ async fn the_log_is_bounded_by_its_bytes() {
     tokio::time::timeout(TIMEOUT, purging)
         .await
         .expect("timed out waiting for a log purge");
+
     let before = fleet.at(1).digest().unwrap();
     fleet.kill(1).await;
     fleet.start(1).await;
@@ -136,11 +140,13 @@ async fn overwritten_values_free_their_disk_space() {
         ..Timing::default()
     });
     start_single(&mut fleet).await;
+
     let large = vec![b'v'; 1 << 20];
     for n in 0..WRITTEN >> 20 {
         let key = format!("/k{}", n % 4);
         fleet.at(1).propose(put(key, large.clone())).await.unwrap();
     }
+
     let revision = fleet.at(1).revision();
     let compact = Command::Compact { revision };
     fleet.at(1).propose(compact).await.unwrap();
@@ -159,6 +165,7 @@ async fn overwritten_values_free_their_disk_space() {
             size(&fleet.path(1)) >> 20
         )
     });
+
     let before = fleet.at(1).digest().unwrap();
     fleet.kill(1).await;
     fleet.start(1).await;
@@ -175,11 +182,13 @@ async fn compaction_makes_old_revisions_unreadable() {
     for n in 1..100 {
         replica.propose(put("/a", format!("{n}"))).await.unwrap();
     }
+
     let reply = replica
         .propose(Command::Compact { revision: 60 })
         .await
         .unwrap();
     assert_eq!(reply, Reply::Compacted { revision: 60 });
+
     let at = |revision| RangeRequest {
         start: Bytes::from_static(b"/a"),
         revision: Some(revision),
@@ -206,6 +215,7 @@ async fn compaction_makes_old_revisions_unreadable() {
             .watch(Bytes::from_static(b"/"), Bytes::from_static(b"0"), 59)
             .is_err()
     );
+
     let mut watch = replica
         .watch(Bytes::from_static(b"/"), Bytes::from_static(b"0"), 60)
         .unwrap();
@@ -317,6 +327,7 @@ async fn a_full_disk_rejects_writes_and_recovers() {
         Err(ProposeError::DiskFull(reason)) => assert!(reason.contains("64 MiB"), "{reason}"),
         other => panic!("{other:?}"),
     }
+
     replica.read_barrier().await.unwrap();
     assert_eq!(value(&replica, "/a").unwrap(), "1");
     free.store(u64::MAX, Ordering::SeqCst);
@@ -326,6 +337,7 @@ async fn a_full_disk_rejects_writes_and_recovers() {
     .await;
     replica.propose(put("/a", "3")).await.unwrap();
     assert_eq!(value(&replica, "/a").unwrap(), "3");
+
     let huge = put("/a", vec![0; trireme_raft::MAX_COMMAND_BYTES]);
     assert!(matches!(
         replica.propose(huge).await,
@@ -369,6 +381,7 @@ async fn batched_etcd_commands_are_applied_once_and_get_their_own_replies() {
         assert_eq!(replies.len(), size);
         revisions.extend(replies.iter().map(|it| it.revision));
     }
+
     revisions.sort_unstable();
     assert_eq!(revisions, Vec::from_iter(2..=821));
     fleet.kill(1).await;

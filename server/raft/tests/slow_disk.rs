@@ -125,6 +125,7 @@ async fn start_three() -> (Fleet, BTreeMap<u64, Arc<Faults>>) {
             api_address: String::new(),
         };
         fleet.members.insert(id, member.clone());
+
         let faults = Arc::new(Faults::default());
         disks.insert(id, faults.clone());
         let engine = RocksEngine::open(&fleet.path(id), &Owner::new(id)).unwrap();
@@ -135,6 +136,7 @@ async fn start_three() -> (Fleet, BTreeMap<u64, Arc<Faults>>) {
             ..ReplicaConfig::single(id, fleet.path(id))
         };
         fleet.run(config, listener).await;
+
         let leader = fleet.at(1);
         if id == 1 {
             leader.initialize(fleet.members.clone()).await.unwrap();

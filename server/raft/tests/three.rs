@@ -63,11 +63,13 @@ async fn a_member_is_reachable_at_its_new_address() {
         fleet.kill(moving).await;
         fleet.leader().await;
         let old = fleet.members.remove(&moving).unwrap();
+
         // Bind the server's old address, so that the restarted server has to listen on a different one.
         let _occupied = tokio::net::TcpListener::bind(&old.peer_address)
             .await
             .unwrap();
         fleet.start(moving).await;
+
         let member = fleet.members[&moving].clone();
         assert_ne!(member, old);
         let other = fleet
@@ -87,6 +89,7 @@ async fn a_member_is_reachable_at_its_new_address() {
             .await
             .unwrap();
         fleet.converged().await;
+
         // The status is published shortly after the entries have been applied.
         wait_until(fleet.at(moving), "the new address is known", |status| {
             status.members[&moving] == member
@@ -164,12 +167,14 @@ async fn members_are_added_and_removed() {
     };
     let mut fleet = Fleet::of_three(timing).await;
     fleet.at(1).propose(put("/a", "1")).await.unwrap();
+
     let leader = fleet.leader().await;
     let other = (1..=3).find(|id| *id != leader).unwrap();
     // Request the leader transfer on a follower, which must forward the request to the leader.
     fleet.at(other).transfer_leader(other).await.unwrap();
     assert_eq!(fleet.leader().await, other);
     fleet.start(4).await;
+
     let member = fleet.members[&4].clone();
     fleet
         .at(leader)
@@ -188,16 +193,19 @@ async fn members_are_added_and_removed() {
     assert_eq!(fleet.at(2).member(4), Some(member));
     fleet.at(4).remove(other).await.unwrap();
     fleet.kill(other).await;
+
     let now = fleet.leader().await;
     assert_ne!(now, other);
     fleet.at(4).propose(put("/a", "2")).await.unwrap();
     assert_eq!(value(fleet.at(4), "/a").unwrap(), "2");
     assert!(!fleet.at(4).status().members.contains_key(&other));
+
     let error = fleet.at(now).remove(99).await.unwrap_err();
     assert!(
         error.to_string().contains("99 is not a cluster member"),
         "{error}"
     );
+
     // Stop the leader and immediately request a membership change. The request must wait for a new leader and then
     // succeed.
     fleet.kill(now).await;
@@ -300,6 +308,7 @@ async fn a_watch_has_no_gaps_or_duplicates() {
         };
         written = reply.revision;
     }
+
     // An empty store is at revision 1, so the 120 writes bring it to revision 121.
     assert_eq!(written, 121);
     let seen = tokio::time::timeout(TIMEOUT, watching)
@@ -309,6 +318,7 @@ async fn a_watch_has_no_gaps_or_duplicates() {
     let revisions: Vec<u64> = seen.iter().map(|batch| batch.revision).collect();
     let expected: Vec<u64> = (2..=121).filter(|n| (n - 2) % 4 != 3).collect();
     assert_eq!(revisions, expected);
+
     // A watch resumed from the middle on another replica returns the same events.
     let rest = collect(fleet.at(b), 50, 121).await;
     assert_eq!(
@@ -335,6 +345,7 @@ async fn a_server_without_quorum_fails_fast() {
     for id in (1..=3).filter(|id| *id != left) {
         fleet.kill(id).await;
     }
+
     let start = tokio::time::Instant::now();
     fleet.at(left).propose(put("/a", "1")).await.unwrap_err();
     assert!(start.elapsed() >= limit / 2, "{:?}", start.elapsed());
@@ -346,6 +357,7 @@ async fn a_server_without_quorum_fails_fast() {
     tokio::time::timeout(limit, lost)
         .await
         .expect("the server should detect the loss of quorum");
+
     let start = tokio::time::Instant::now();
     fleet.at(left).propose(put("/a", "1")).await.unwrap_err();
     fleet.at(left).read_barrier().await.unwrap_err();
@@ -353,6 +365,7 @@ async fn a_server_without_quorum_fails_fast() {
     for id in (1..=3).filter(|id| *id != left) {
         fleet.start(id).await;
     }
+
     fleet.leader().await;
     fleet.at(left).propose(put("/a", "2")).await.unwrap();
     assert!(!fleet.at(left).has_lost_quorum());

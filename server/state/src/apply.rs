@@ -264,6 +264,7 @@ fn validate(txn: &Txn) -> Result<(), String> {
             ));
         }
     }
+
     let compared = txn.compare.iter().map(|compare| match compare {
         Compare::ModRevision { key, .. } | Compare::Exists { key } => key,
     });
@@ -285,6 +286,7 @@ fn validate(txn: &Txn) -> Result<(), String> {
             ));
         }
     }
+
     for operations in [&txn.success, &txn.failure] {
         let mut written = std::collections::BTreeSet::new();
         for operation in operations {

@@ -284,6 +284,7 @@ mod tests {
                 "{cut}"
             );
         }
+
         let mut long = golden.to_vec();
         long.push(0);
         assert_eq!(Command::decode(long.into()), Err(CodecError::Long(1)));

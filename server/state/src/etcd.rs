@@ -177,6 +177,7 @@ impl Store<'_> {
         if has(pb::alarm::Type::Corrupt) && !matches!(request, Request::Alarm(_)) {
             return Err(Error::CORRUPT);
         }
+
         let empty = |()| Vec::new();
         let body = match request {
             Request::Range(request) => self.range(request)?.encode_to_vec(),

@@ -46,6 +46,7 @@ pub fn events(
             oldest: meta.compacted,
         });
     }
+
     let mut page = EventPage {
         revisions: Vec::new(),
         through: after.min(meta.revision),
@@ -54,6 +55,7 @@ pub fn events(
     if after >= meta.revision {
         return Ok(page);
     }
+
     let mut scanned = 0;
     let mut bytes = 0;
     for pair in view
@@ -83,6 +85,7 @@ pub fn events(
             return Ok(page);
         }
     }
+
     if scanned < limit {
         // The scan ended before reaching `limit`, so there are no later changes and the page extends to the latest
         // revision. This also covers an empty store, which is at revision 1 but has no stored changes for it.

@@ -33,6 +33,7 @@ pub(crate) fn write(
             .encode(),
         );
     }
+
     let (kind, record) = match value {
         Some(value) => {
             let (create_revision, version) = previous
@@ -54,6 +55,7 @@ pub(crate) fn write(
             (EventKind::Delete, record)
         }
     };
+
     let change = Change {
         kind,
         key: key.clone(),

@@ -25,12 +25,14 @@ pub fn range(view: &dyn View, request: &RangeRequest) -> Result<RangeReply, Rang
             newest: meta.revision,
         });
     }
+
     if revision < meta.compacted {
         return Err(RangeError::Compacted {
             requested: revision,
             oldest: meta.compacted,
         });
     }
+
     let mut reply = RangeReply {
         revision: meta.revision,
         ..RangeReply::default()
@@ -73,6 +75,7 @@ pub fn range(view: &dyn View, request: &RangeRequest) -> Result<RangeReply, Rang
             }
         }
     }
+
     if request.keys_only {
         for kv in &mut reply.kvs {
             kv.value = Bytes::new();

@@ -111,6 +111,7 @@ fn leases_and_nested_transactions_do_not_bypass_roles() {
     ] {
         assert_eq!(run(view, Some("root"), request).code, 0);
     }
+
     let txn = |operation: pb::Operation| pb::TxnRequest {
         failure: vec![operation.into()],
         ..Default::default()

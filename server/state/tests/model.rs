@@ -198,10 +198,12 @@ fn operations_see_those_before_them() {
             Operation::Delete { key: "b".into() },
         ],
     });
+
     let Reply::Txn(reply) = apply(&view, &command).unwrap().reply else {
         panic!()
     };
     assert!(!reply.succeeded);
+
     // An empty store is at revision 1, so the first write is at revision 2.
     assert_eq!(reply.revision, 2);
     let OperationResult::Get { found: None } = &reply.results[0] else {

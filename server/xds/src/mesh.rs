@@ -256,6 +256,7 @@ impl MeshSource {
                 "the server has not finished loading the cluster's objects; retry later".to_owned(),
             ));
         }
+
         let workload = state.mesh.workload(node);
         let workload = workload.map_err(|error| SourceError::Node(error.to_string()))?;
         if !is_authenticated_as(&state.mesh, &workload, principal.as_ref()) {
@@ -264,6 +265,7 @@ impl MeshSource {
                 workload.key()
             )));
         }
+
         let scope_version = state.mesh.scope(&workload).version;
         Ok(Arc::new(ConnectedWorkload {
             shared: self.shared.clone(),
@@ -385,6 +387,7 @@ impl Generated {
             })
         };
         self.applied = state.generation;
+
         let affected = affected.unwrap_or_else(|| {
             // The workload's own pod changed, or the stream is too far behind. Reload the workload's labels and
             // locality.
@@ -405,16 +408,19 @@ impl Generated {
         {
             self.previous_clusters = before;
         }
+
         if affected.types.contains(Types::LISTENERS)
             && let Some(before) = self.listeners.take()
         {
             self.previous_listeners = before;
         }
+
         for kind in [Kind::Route, Kind::Endpoint, Kind::Secret] {
             if affected.types.contains(Types::of(kind)) {
                 self.logs.entry(kind).or_default().record_all();
             }
         }
+
         let endpoints = self.logs.entry(Kind::Endpoint).or_default();
         for name in &affected.endpoints {
             endpoints.record(name.as_str().into());

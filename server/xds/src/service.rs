@@ -217,6 +217,7 @@ impl<W: Wire> OpenStream<W> {
                 let response = W::response(response, &self.ads.server_name);
                 return Some((Ok(response), self));
             }
+
             let connected = self.connected.as_ref();
             let lifetime = connected.and_then(|it| it.workload.certificate_lifetime());
             // The Trireme proxy renews its certificate after half of the certificate's lifetime. Disconnect a client
@@ -231,6 +232,7 @@ impl<W: Wire> OpenStream<W> {
                     None => std::future::pending().await,
                 }
             };
+
             let failure = tokio::select! {
                 request = self.requests.message() => match request {
                     Ok(Some(request)) => self.handle_request(&request).err(),
@@ -291,6 +293,7 @@ impl<W: Wire> OpenStream<W> {
             )
         })?;
         (self.ads.admit)(&self.extensions, node)?;
+
         let workload = self
             .ads
             .source
@@ -307,6 +310,7 @@ impl<W: Wire> OpenStream<W> {
             kinds: Vec::new(),
         });
         self.expires += Duration::from_secs(registered.id() % MAX_STREAM_AGE_JITTER_SECS);
+
         let changes = workload.changes();
         self.connected = Some(Connected {
             node: node.clone(),

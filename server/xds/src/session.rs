@@ -188,12 +188,14 @@ impl Session {
             subscription.mark_compared(view, &change);
             return None;
         }
+
         let resources = if state_of_the_world && kind.is_complete() {
             subscription.full_state(view, &change)
         } else {
             change.changed.clone()
         };
         subscription.mark_sent(nonce, view, &change);
+
         let version = subscription.digest();
         self.last_nonce = nonce;
         if kind == Kind::Cluster {
@@ -207,6 +209,7 @@ impl Session {
                 self.endpoints.resend(name);
             }
         }
+
         Some(Response {
             kind,
             nonce,

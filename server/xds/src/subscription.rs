@@ -169,6 +169,7 @@ impl Subscription {
             self.due.insert(name.clone());
             self.names.insert(name);
         }
+
         for name in unsubscribe {
             if name == "*" {
                 self.stale |= self.wildcard;
@@ -388,6 +389,7 @@ impl Subscription {
                 ClientResource::Present(resource.version, cluster),
             );
         }
+
         for name in &change.removed {
             if self.names.contains(name) {
                 self.track(name.clone(), ClientResource::Absent);
@@ -395,6 +397,7 @@ impl Subscription {
                 self.untrack(name);
             }
         }
+
         self.sent_names = change
             .changed
             .iter()

@@ -228,6 +228,7 @@ proptest! {
         for client in &mut clients {
             client.connect();
         }
+
         for event in events {
             match event {
                 Event::Service { number, addresses } => {
@@ -251,6 +252,7 @@ proptest! {
                 Event::Reconnect => clients.iter_mut().for_each(Client::reconnect),
             }
         }
+
         for client in &mut clients {
             drain(client, &workload);
             for kind in [Kind::Cluster, Kind::Listener, Kind::Route, Kind::Endpoint] {

@@ -44,6 +44,7 @@ impl Fixture {
             Some((order.identity.clone().into(), Vec::new()))
         }));
         source.complete();
+
         let fixture = Fixture { source, may_read };
         let key = json!({"tls.crt": "QQ==", "tls.key": "Qg=="});
         for name in [
@@ -54,18 +55,21 @@ impl Fixture {
         ] {
             fixture.put(kinds::SECRET, name, json!({"data": key}));
         }
+
         let authority = json!({"data": {"ca-cert.pem": "QQ==", "ca-key.pem": "Qg=="}});
         fixture.put(kinds::SECRET, "istio-system/istio-ca-secret", authority);
         let server = json!({"port": {"number": 443, "name": "https", "protocol": "HTTPS"}, "hosts": ["a.test"],
             "tls": {"mode": "SIMPLE", "credentialName": "server"}});
         let spec = json!({"selector": {"app": "gate"}, "servers": [server]});
         fixture.put(kinds::GATEWAY, "istio-system/gate", json!({"spec": spec}));
+
         let spec = json!({"clusterIP": "10.43.0.9", "selector": {"app": "gate"}, "ports": [{"port": 443}]});
         fixture.put(
             kinds::SERVICE,
             "istio-system/istio-ingressgateway",
             json!({"spec": spec}),
         );
+
         let spec = json!({"tls": [{"hosts": ["b.test"], "secretName": "ingress"}]});
         fixture.put(kinds::INGRESS, "bank/web", json!({"spec": spec}));
         let spec = json!({"host": "istio-ingressgateway", "workloadSelector": {"matchLabels": {"app": "gate"}},

@@ -252,6 +252,7 @@ fn nack_is_recorded_and_not_resent() {
         client.drain(&mut world);
         let before = client.status(Kind::Route).version;
         world.set_route_text("r0", "a", "bad");
+
         let response = client.next(&mut world).expect("expected a route response");
         client.receive(&response, Some("virtual_hosts[0]: no"));
         assert!(client.next(&mut world).is_none(), "{protocol:?}");
@@ -262,6 +263,7 @@ fn nack_is_recorded_and_not_resent() {
             status.version, before,
             "the active version should be the last one ACKed"
         );
+
         // The client rejects the new route, so its old route stays in use. The cluster that the old route points to
         // must not be removed.
         world.set_route_text("r0", "b", "bad too");
@@ -269,6 +271,7 @@ fn nack_is_recorded_and_not_resent() {
         for response in client.exchange(&mut world, |kind| (kind == Kind::Route).then_some("no")) {
             assert!(response.removed.is_empty(), "{response:?}");
         }
+
         assert!(client.resources(Kind::Cluster).contains_key("a"));
         world.set_route("r0", "b");
         client.drain(&mut world);
@@ -351,6 +354,7 @@ fn missing_resource_is_reported_once() {
     session
         .on_delta(&request(&["a", "absent"], &[], ""))
         .expect("the request should be valid");
+
     let sent = world
         .next(&mut session)
         .expect("expected a response for both names");
@@ -360,6 +364,7 @@ fn missing_resource_is_reported_once() {
         .on_delta(&request(&[], &[], &sent.nonce.to_string()))
         .expect("the request should be valid");
     assert!(world.next(&mut session).is_none());
+
     // If the client subscribes to a name again, the resource must be resent.
     session
         .on_delta(&request(&["a"], &[], ""))
@@ -377,6 +382,7 @@ fn missing_resource_is_reported_once() {
         "nothing should be sent after unsubscribing"
     );
     world.set_endpoints("absent", 1);
+
     let sent = world
         .next(&mut session)
         .expect("expected the newly created resource");
@@ -396,20 +402,24 @@ fn supports_explicit_and_legacy_wildcards() {
         },
         ..DiscoveryRequest::default()
     };
+
     // In xDS, an initial cluster request with an empty list of names subscribes to all clusters (the legacy wildcard).
     let mut session = Session::new(Protocol::StateOfTheWorld);
     session
         .on_request(&request(&[], 0))
         .expect("the request should be valid");
+
     let sent = world
         .next(&mut session)
         .expect("expected a response with all clusters");
     assert_eq!(names(&sent), ["a", "b"]);
+
     // Once the client has subscribed to a cluster by name, an empty list of names no longer means all clusters. It then
     // subscribes to nothing.
     session
         .on_request(&request(&["b"], sent.nonce))
         .expect("the request should be valid");
+
     let sent = world
         .next(&mut session)
         .expect("expected a response with cluster b");
@@ -420,6 +430,7 @@ fn supports_explicit_and_legacy_wildcards() {
     assert!(world.next(&mut session).is_none());
     world.set_cluster("b", 7);
     assert!(world.next(&mut session).is_none());
+
     // An explicit `*` subscription also works when it is combined with the name of a resource that does not exist.
     session
         .on_request(&request(&["*", "absent"], sent.nonce))
@@ -443,11 +454,13 @@ fn stale_nonces_are_ignored() {
     session
         .on_request(&request(&["a"], ""))
         .expect("the request should be valid");
+
     let first = world.next(&mut session).expect("expected a response for a");
     session
         .on_request(&request(&["a"], &first.nonce.to_string()))
         .expect("the request should be valid");
     world.set_endpoints("a", 2);
+
     let second = world.next(&mut session).expect("expected an update for a");
     // A request with a stale nonce must neither ACK the second response nor change the subscription.
     session
@@ -584,6 +597,7 @@ fn run_events(protocol: Protocol, events: &[Event]) -> (Client, World) {
             Event::Reconnect => client.reconnect(),
         }
     }
+
     // The server does not resend a version that the client has NACKed, so change every route to give it a new version.
     for route in 0..4 {
         world.touch_route(&format!("r{route}"));

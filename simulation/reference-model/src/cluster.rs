@@ -306,6 +306,7 @@ impl World {
                 self.crash_in_flight(&intents[position..]);
                 break;
             }
+
             let before = self.revision;
             let written = if self.deterministic {
                 scenario::describe(intent, self.subject(intent))
@@ -407,6 +408,7 @@ impl World {
         let seed = self.random(u64::MAX);
         let plan = self.controllers[index].reconcile(&self.view, &key, seed);
         self.decisions += 1;
+
         // Reconcile a second time with the same input, and check that the controller plans the same writes. Skip this
         // check if it planned no writes, because that case is very common.
         if !plan.is_empty() {
@@ -417,6 +419,7 @@ impl World {
                 "reconcile is not deterministic"
             );
         }
+
         self.view.record_recommendations(&key, &plan.recommended);
         let rejected = self.rejected;
         let writes = self.writes;
@@ -425,11 +428,13 @@ impl World {
         if let Some(after) = plan.requeue_after {
             self.timers.insert((index, key.clone()), self.now + after);
         }
+
         let forbidden = self.forbidden.take();
         if forbidden.is_some() || self.writes > writes {
             let name = self.controllers[index].name();
             self.view.record_failure(name, &key, forbidden.clone());
         }
+
         if !plan.is_empty() {
             self.blocked_until.insert((index, key.clone()), reached);
         }
@@ -446,6 +451,7 @@ impl World {
         let seed = self.random(u64::MAX);
         let plan = scheduler::plan(&self.view, seed);
         self.decisions += 1;
+
         let mut failed_wave = None;
         let mut intents: Vec<&Intent> = plan.intents.iter().collect();
         intents.sort_by_key(|intent| intent.wave);
@@ -457,6 +463,7 @@ impl World {
             if blocked || self.crash_after == Some(0) {
                 break;
             }
+
             let bound = match &intent.action {
                 Action::Bind {
                     namespace,
@@ -479,6 +486,7 @@ impl World {
                 }
                 continue;
             }
+
             failed_wave = Some(intent.wave);
             if let Some(key) = bound {
                 self.rejected += 1;
@@ -488,6 +496,7 @@ impl World {
                 self.schedule_due = true;
             }
         }
+
         self.schedule_at = plan.requeue_after.map(|after| self.now + after);
         // If the scheduler stopped early and asked to be requeued at once, run it again immediately.
         self.schedule_due |= plan
@@ -541,6 +550,7 @@ impl World {
             self.restart();
             return true;
         }
+
         if !self.in_flight_writes.is_empty() && self.random(32) == 0 {
             return self.deliver_late_write();
         }
@@ -552,6 +562,7 @@ impl World {
             .collect();
         let seen = self.view_revision();
         self.blocked_until.retain(|_, revision| *revision > seen);
+
         let now = self.now;
         let due: Vec<(usize, ObjectKey)> = self
             .timers
@@ -563,6 +574,7 @@ impl World {
             self.timers.remove(&key);
             self.queue.insert(key);
         }
+
         self.schedule_due |= self.schedule_at.take_if(|at| *at <= now).is_some();
         let ready: Vec<(usize, ObjectKey)> = self
             .queue

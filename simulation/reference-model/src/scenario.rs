@@ -215,6 +215,7 @@ impl Scenario {
                     other => format!("refused: {other:?}"),
                 }));
             }
+
             self.world.settle();
             outcome = Some(self.drain_writes());
             // Stop parsing the step. The command on this line has used all remaining lines as its YAML body.

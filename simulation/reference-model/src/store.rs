@@ -112,6 +112,7 @@ impl NaiveStore {
                 check_equal("a compacted revision", &found, &Err(compacted))?;
                 continue;
             }
+
             let found: State = found
                 .map_err(|error| error.to_string())?
                 .kvs
@@ -132,11 +133,13 @@ impl NaiveStore {
                 let value = one.kvs.first().map(|kv| &kv.value);
                 check_equal("a single-key read", &value, &Some(&entry.0))?;
             }
+
             let page = range(view, &all(revision, 2)).map_err(|error| error.to_string())?;
             let rest = state.len().saturating_sub(2);
             check_equal("the length of a page", &page.kvs.len(), &state.len().min(2))?;
             check_equal("`more` of a page", &page.more, &(rest > 0))?;
             check_equal("`remaining` of a page", &page.remaining, &(rest as u64))?;
+
             // Test both extremes of the byte limit. A limit of `usize::MAX` returns all keys. A limit of 1 returns one
             // key, because the first key is always returned regardless of its size.
             for (limit_bytes, expected_len) in [(usize::MAX, state.len()), (1, state.len().min(1))]
@@ -197,6 +200,7 @@ impl NaiveStore {
                 let then = &self.revisions[revision_events.revision as usize];
                 check_equal("the state after events", &state, then)?;
             }
+
             if page.through >= page.newest {
                 break;
             }

@@ -125,6 +125,7 @@ impl Scenario {
                 })
                 .collect();
         }
+
         if written["faults"].is_null() {
             self.faults = faults(manifests);
         }
@@ -145,6 +146,7 @@ impl Scenario {
             });
             self.expectations = recover.chain(stay_ready).collect();
         }
+
         if written["duration"].is_null() {
             let ends = self.faults.iter().map(|it| {
                 it.at.map_or(RANDOM_DURATION_MS, |at| at.0) + it.length.unwrap_or_default().0

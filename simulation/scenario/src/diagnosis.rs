@@ -55,6 +55,7 @@ pub fn diagnose(
         .filter(|it| !it.1.passed)
         .map(|it| it.0)
         .collect();
+
     let mut pending: Vec<_> = failed.iter().filter_map(|it| it.service.clone()).collect();
     let mut services = BTreeSet::new();
     let mut serving = BTreeSet::new();
@@ -73,12 +74,14 @@ pub fn diagnose(
         }
         services.insert(service);
     }
+
     for service in &services {
         diagnosis.reachability(service);
         diagnosis.routes(service);
         diagnosis.circuit_breakers(service);
         diagnosis.outlier_detection(service);
     }
+
     for workload in manifests.workloads() {
         let needed = failed
             .iter()
@@ -89,6 +92,7 @@ pub fn diagnose(
             diagnosis.replicas(&workload, needed);
         }
     }
+
     if diagnosis.findings.is_empty() {
         serving
             .iter()
@@ -192,6 +196,7 @@ impl<'a> Diagnosis<'a> {
                 "Correct it, or add the workload to the input.",
             );
         }
+
         let selects = |labels: &Value| workloads.iter().any(|it| it.has_labels(labels));
         let requests = self
             .timeline
@@ -229,6 +234,7 @@ impl<'a> Diagnosis<'a> {
                 {
                     continue;
                 }
+
                 if let Some(attempts @ 1..) = route["retries"]["attempts"].as_u64()
                     && peak >= STORM_AMPLIFICATION
                 {
@@ -245,6 +251,7 @@ impl<'a> Diagnosis<'a> {
                         suggestion,
                     );
                 }
+
                 if let (Some(timeout), 1..) = (route["timeout"].as_str(), timeouts) {
                     let explanation = format!(
                         "{timeouts} requests to {service} reached the timeout of {timeout}."
@@ -296,6 +303,7 @@ impl<'a> Diagnosis<'a> {
         else {
             return;
         };
+
         let retry = "Add a VirtualService with retries and a perTryTimeout, and a DestinationRule with outlierDetection. Clients must be in the mesh.";
         let exposed = format!(
             "During the {fault}, requests still went to {} of the {hosts} pods of {service}.",
@@ -313,6 +321,7 @@ impl<'a> Diagnosis<'a> {
             }
             return;
         };
+
         let percent = settings
             .get("maxEjectionPercent")
             .and_then(Value::as_u64)
@@ -408,6 +417,7 @@ impl<'a> Diagnosis<'a> {
                 ),
             }
         }
+
         if let Some(message) = self
             .timeline
             .unschedulable
@@ -507,6 +517,7 @@ impl<'a> Diagnosis<'a> {
                 "Add replicas, or shorten the calls that the application waits for.",
             );
         }
+
         if application.error_rate.0 > 0.0 {
             let explanation = format!(
                 "The scenario makes {} of this application's requests fail.",

@@ -100,6 +100,7 @@ impl Scenario {
                 });
             }
         }
+
         planned.sort_by_key(|it| it.at);
         planned
             .into_iter()

@@ -134,6 +134,7 @@ impl Source {
                         "this is a Helm chart; pipe the output of `helm template` to `-f -`".into(),
                     ));
                 }
+
                 if version.is_empty() || kind.is_empty() {
                     return Err(error("apiVersion and kind are required".into()));
                 }
@@ -141,6 +142,7 @@ impl Source {
                 {
                     return Err(error(format!("{version} has no kind {kind:?}")));
                 }
+
                 if let Some(kind) = kinds
                     .find_kind(version, kind)
                     .filter(|_| SIMULATED_KINDS.contains(&kind))
@@ -153,6 +155,7 @@ impl Source {
                     )
                     .map_err(|it| error(it.message))?;
                 }
+
                 sources.push(Source {
                     location: location.clone(),
                     object,
@@ -210,6 +213,7 @@ impl Manifests {
         sources
             .into_iter()
             .try_for_each(|it| manifests.add(&it.location, it.object))?;
+
         let used = manifests
             .in_order()
             .map(|it| meta::namespace(&it.object))
@@ -253,18 +257,21 @@ impl Manifests {
             true => {}
             false => meta::clear_namespace(&mut object),
         }
+
         // Only the configuration of the mesh and the scheduler is read.
         if name == "ConfigMap"
             && !["istio-system", "kube-system"].contains(&meta::namespace(&object))
         {
             return Ok(());
         }
+
         if name == "PersistentVolumeClaim" {
             self.use_local_storage(&mut object);
         } else if let Some(Value::Array(claims)) = object.pointer_mut("/spec/volumeClaimTemplates")
         {
             claims.iter_mut().for_each(|it| self.use_local_storage(it));
         }
+
         let pod_spec = if name == "Pod" {
             "/spec"
         } else {
@@ -276,12 +283,14 @@ impl Manifests {
         if name == "Service" {
             defaults::apply(kind, &mut object);
         }
+
         let id = self.id(&object);
         if self.objects.values().map(BTreeMap::len).sum::<usize>() >= MAX_OBJECTS {
             return error(format!(
                 "the input exceeds the limit of {MAX_OBJECTS} simulated objects"
             ));
         }
+
         if WORKLOAD_KINDS.contains(&&*name)
             && self
                 .workload(&id)
@@ -289,6 +298,7 @@ impl Manifests {
         {
             return error(format!("two workloads of different kinds are named {id}"));
         }
+
         // As with `kubectl apply`, the last definition of an object wins.
         self.objects.entry(name).or_default().insert(
             id,

@@ -230,6 +230,7 @@ impl fmt::Display for Report {
                 ),
             }?;
         }
+
         self.problems()
             .try_for_each(|it| writeln!(f, "FAIL  {it}"))?;
         for Finding {
@@ -245,6 +246,7 @@ impl fmt::Display for Report {
                 "\n{object}: {field} ({location})\n  {explanation}\n  {suggestion}"
             )?;
         }
+
         if self.live.is_some() {
             for (title, run) in self.runs() {
                 writeln!(f, "\n{title}:")?;
@@ -265,6 +267,7 @@ impl fmt::Display for Report {
                 .iter()
                 .try_for_each(|it| writeln!(f, "  {}. At {}: {it}", it.number, it.at))?;
         }
+
         self.notes
             .iter()
             .try_for_each(|it| writeln!(f, "Note: {it}"))

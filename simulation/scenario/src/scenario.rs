@@ -126,6 +126,7 @@ impl Scenario {
                 .map_or(&*message, |it| it.0);
             error(cause.location().map_or(1, |it| it.line()), message.into())
         })?;
+
         let (written, duplicates) =
             trireme_model::schema::parse_yaml(bytes).map_err(|it| error(1, it.message))?;
         if let Some(duplicate) = duplicates.into_iter().next() {
@@ -134,6 +135,7 @@ impl Scenario {
                 duplicate,
             ));
         }
+
         if !written.is_object() {
             return Err(error(1, "the scenario is empty".into()));
         }
@@ -151,6 +153,7 @@ impl Scenario {
                 .notes
                 .insert("The cluster's own nodes replace those of the scenario.".into());
         }
+
         scenario.fill_defaults(&written, manifests);
         scenario.validate(manifests).map_err(located)?;
         Ok(scenario)

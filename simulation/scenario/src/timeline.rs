@@ -186,6 +186,7 @@ impl MeshSampler {
         let (Some(name), Some(host), 1..) = (known.find(|it| *it == name), host, value) else {
             return;
         };
+
         let count = second
             .mesh
             .entry(manifests.id_of_host(host, ""))

@@ -85,12 +85,14 @@ impl Scenario {
                     "must be a quantity such as 8 or 32Gi",
                 )?;
             }
+
             let is_resource = |(key, amount): (&String, &String)| {
                 (key.contains('/') || key.starts_with("hugepages-"))
                     && name::qualified(key).is_empty()
                     && Quantity::parse(amount).is_ok_and(|it| it.milli() >= 0)
             };
             at.ensure(group.resources.iter().all(is_resource), "resources", "must give quantities of extended resources or huge pages, such as nvidia.com/gpu: 2")?;
+
             let is_label = |(key, value): (&String, &String)| {
                 name::qualified(key).is_empty() && name::label_value(value).is_empty()
             };
@@ -141,6 +143,7 @@ impl Scenario {
                 &format!("{count} {what} exceed the limit of {limit}"),
             )?;
         }
+
         root.ensure(
             (Millis(1000)..=MAX_DURATION).contains(&self.duration),
             "duration",
@@ -151,6 +154,7 @@ impl Scenario {
             "expectations",
             "at least one is required",
         )?;
+
         let workloads: Vec<_> = manifests.workloads().map(|it| it.id).collect();
         let mut call_counts = BTreeMap::new();
         for (id, application) in &self.applications {
@@ -159,6 +163,7 @@ impl Scenario {
             validate_application(&at, application)?;
             self.count_calls(manifests, &mut vec![id.clone()], &mut call_counts)?;
         }
+
         let mut loaded = Vec::new();
         for (at, load) in each("load", &self.load) {
             loaded.push(
@@ -184,6 +189,7 @@ impl Scenario {
                 "there is no such ServiceAccount",
             )?;
         }
+
         each("faults", &self.faults)
             .try_for_each(|(at, it)| self.validate_fault(&at, it, manifests))?;
         each("expectations", &self.expectations).try_for_each(|(at, it)| {
@@ -225,6 +231,7 @@ impl Scenario {
                 most = most.max(self.count_calls(manifests, stack, known)?);
                 stack.pop();
             }
+
             total += 1 + most;
             at.ensure(
                 total <= MAX_CALLS_PER_REQUEST,
@@ -275,6 +282,7 @@ impl Scenario {
             )?;
             at.ensure(value != Some(0), field, "must be positive")?;
         }
+
         at.ensure(
             kind != FaultType::Latency || fault.delay.is_some(),
             "delay",
@@ -285,6 +293,7 @@ impl Scenario {
             "status",
             "must be from 400 to 599",
         )?;
+
         let what = match kind {
             FaultType::ZoneLoss => "zone",
             FaultType::Latency | FaultType::Errors => "workload behind a Service",

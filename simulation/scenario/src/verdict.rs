@@ -75,6 +75,7 @@ impl Expectation {
         } else {
             seconds.len()
         };
+
         let windows = || {
             seconds
                 .windows(window_s.max(1))
@@ -169,6 +170,7 @@ impl fmt::Display for Expectation {
                 if count == 1 { "replica" } else { "replicas" }
             ),
         }?;
+
         if self.from.0 > 0 {
             write!(f, " from {}", self.from)
         } else {

@@ -60,6 +60,7 @@ pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: Cancellati
     {
         return;
     }
+
     let server = Rc::new(Server {
         calls: model
             .calls
@@ -73,6 +74,7 @@ pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: Cancellati
         workload,
         model,
     });
+
     let mut listener = server.sandbox.listen(APPLICATION);
     let mut connections = JoinSet::new();
     let closing = CancellationToken::new();
@@ -88,6 +90,7 @@ pub async fn serve(sandbox: Rc<Sandbox>, workload: String, terminate: Cancellati
             Some(accepted) = listener.recv() => drop(connections.spawn_local(server.clone().serve_connection(accepted, closing.clone()))),
         }
     }
+
     drop(listener);
     closing.cancel();
     connections.join_all().await;
@@ -153,6 +156,7 @@ impl Server {
                 return StatusCode::SERVICE_UNAVAILABLE;
             }
         }
+
         self.waiting.update(|it| it + 1);
         let _slot = self.slots.acquire().await;
         self.waiting.update(|it| it - 1);
@@ -160,6 +164,7 @@ impl Server {
         if rand::random_bool(self.model.error_rate.0 / 100.0) {
             return StatusCode::INTERNAL_SERVER_ERROR;
         }
+
         for upstream in &self.calls {
             let status = upstream
                 .get(&self.sandbox, self.model.timeout.duration())
@@ -237,6 +242,7 @@ impl Upstream {
         {
             idle = None;
         }
+
         let mut stream = match idle {
             Some(stream) => stream,
             None => {
@@ -250,6 +256,7 @@ impl Upstream {
         };
         let mut head = Vec::with_capacity(HEAD_BYTES);
         stream.read_buf(&mut head).await.ok()?;
+
         let head = String::from_utf8_lossy(&head);
         if head.ends_with("\r\n\r\n")
             && head.contains("server: envoy")

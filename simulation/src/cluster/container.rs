@@ -103,6 +103,7 @@ async fn run(sandbox: Rc<Sandbox>, name: String, terminate: CancellationToken) -
         terminate.run_until_cancelled(work).await?;
         return main?.complete();
     }
+
     if name == PROXY_CONTAINER {
         sidecar::run(sandbox, terminate).await;
     } else if let Some(index) = load {

@@ -75,6 +75,7 @@ impl RunningPods {
         node.world
             .record
             .note(&node.name, format_args!("starts {}", new.name));
+
         let old = self
             .0
             .borrow_mut()
@@ -90,6 +91,7 @@ impl RunningPods {
                 .record
                 .violation(format_args!("a pod never runs twice: {error}"));
         }
+
         let task = node.world.mirror.as_ref().and_then(|mirror| {
             let mut mirror = mirror.borrow_mut();
             let task = mirror.model.record_start(&serde_json::json!(pod));
@@ -154,11 +156,13 @@ impl StoreClients {
             .map_err(anyhow::Error::msg)?;
         self.last_revision
             .store(verdict::newest_config_map(record), Ordering::Relaxed);
+
         let steps = 0..SETTLE_MS + 4 * server::HISTORY.as_millis() as u64;
         steps
             .take_while(|_| record.lock().watchers.is_empty())
             .try_for_each(|_| sim.step())
             .map_err(anyhow::Error::msg)?;
+
         let (writes, watchers) = {
             let recorded = record.lock();
             (recorded.writes, recorded.watchers.len())
@@ -168,6 +172,7 @@ impl StoreClients {
                 "the clients make progress: {writes} writes, {watchers} finished watches"
             ));
         }
+
         let disk = machines.disk(1).context("machine 1 has no disk")?;
         verdict::check(record, &verdict::stored(&disk)?);
         Ok(())

@@ -118,6 +118,7 @@ impl Mirror {
         if is_recorded_event || self.hidden.contains(&id) {
             return None;
         }
+
         let old = self.model.objects.remove(&id).unwrap_or_default();
         if event.kind == EventKind::Put {
             if id.0 == *kinds::POD && old["spec"]["nodeName"] != object["spec"]["nodeName"] {

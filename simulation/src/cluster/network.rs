@@ -173,6 +173,7 @@ impl Sandbox {
             .get(to.ip())
             .ok_or(ErrorKind::NetworkUnreachable)?
             .0;
+
         let mut stream = TcpStream::connect(SocketAddr::new(node, OVERLAY_PORT)).await?;
         let peer = network
             .sandbox(*to.ip())

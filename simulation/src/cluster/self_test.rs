@@ -48,6 +48,7 @@ pub fn run(
             )
         }
     };
+
     let job = Job {
         manifests,
         scenario,

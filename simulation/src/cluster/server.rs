@@ -137,6 +137,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         Peers::with_dialer(tls.clone(), dialer.clone()),
     ));
     tokio::spawn(heartbeats.clone().run_relay());
+
     let mut api = server::api_config(server, replica.clone())?;
     let source = MeshSource::new();
     api.extra_grpc = api
@@ -150,6 +151,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         true,
         vec![Component::IngressGateway, Component::EgressGateway],
     );
+
     let identity = trireme_daemon::Identity {
         id: server.machine,
         name: member.name.clone(),
@@ -165,6 +167,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
         restored: false,
         ipv6: String::new(),
     };
+
     let inputs = AssemblyInputs {
         name: member.name,
         api,
@@ -215,6 +218,7 @@ async fn serve(server: &Server, world: Rc<World>) -> Result<Arc<Replica>> {
             }
         });
     }
+
     let led = replica.clone();
     spawn_local(async move { assembly::supervise_leader_tasks(&led, &api, &leader, &never).await });
     Ok(replica)

@@ -91,6 +91,7 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
         workload_name: ambient::workload_name(&pod.metadata).into(),
         generator: String::new(),
     };
+
     let shared = Shared::new(
         Default::default(),
         rand::random(),
@@ -104,6 +105,7 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
         shared: shared.clone(),
     });
     sandbox.proxy.replace(Rc::downgrade(&instance));
+
     let net: Rc<dyn Net> = Rc::new(PodNet(sandbox));
     trireme_proxy::spawn_background(&shared, &net);
     let options = xds::Options {
@@ -114,6 +116,7 @@ pub async fn run(sandbox: Rc<Sandbox>, terminate: CancellationToken) {
         node: trireme_proxy_xds::node::node(&id, &metadata, "simulation", None),
     };
     tokio::task::spawn_local(xds::run(shared.clone(), net.clone(), options));
+
     let drain = Drain::new();
     let stop = async {
         terminate.cancelled().await;

@@ -53,11 +53,13 @@ pub async fn run(
     for name in NODES.iter().take(workload.nodes as usize) {
         user.add_node(name, workload.cores).await?;
     }
+
     user.wait(1, 0).await?;
     mirror.borrow_mut().hide_built_in_objects();
     for object in &workload.objects {
         user.create(object.clone()).await?;
     }
+
     user.wait(SETUP_S, 0).await?;
     mirror.borrow_mut().invariant = Some((workload.invariant)());
     mirror.borrow_mut().check(&world.record);
@@ -78,6 +80,7 @@ pub async fn run(
     for action in &workload.cleanup {
         user.attempt(action.clone()).await?;
     }
+
     user.expect(workload, |model| {
         match workload
             .cleaned_kinds

@@ -99,6 +99,7 @@ pub fn node_drain(random: &mut ChaCha8Rng) -> Workload {
         let uncordon_action = UserAction::Patch(kinds::NODE, node, uncordon);
         workload.actions.push((uncordon_action, Pause::steps(0)));
     }
+
     workload.invariant = invariant(move |world| {
         if world.get(kinds::DEPLOYMENT, "default", "web").is_none() {
             return Ok(());
@@ -138,6 +139,7 @@ pub fn preemption(random: &mut ChaCha8Rng) -> Workload {
         let pause = Pause::steps(random.random_range(0..=40));
         workload.actions.push((UserAction::Create(pod), pause));
     }
+
     workload.invariant = invariant(|world| {
         if world.get(kinds::DEPLOYMENT, "default", "guarded").is_none() {
             return Ok(());
@@ -171,6 +173,7 @@ pub fn resource_quota(random: &mut ChaCha8Rng) -> Workload {
     });
     let mut workload = workload("ResourceQuota", vec![quota]);
     workload.controllers = &["resourcequota-controller", "replicaset-controller"];
+
     let raised_quota = json!({"spec": {"hard": {"pods": "8", "requests.cpu": "800m"}}});
     workload.actions = vec![
         (
@@ -230,6 +233,7 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
             }}],
         },
     });
+
     let objects = vec![deployment("web", min_replicas, "100m"), autoscaler];
     let mut workload = workload("HorizontalPodAutoscaler", objects);
     workload.controllers = &["horizontal-pod-autoscaler", "deployment-controller"];
@@ -241,6 +245,7 @@ pub fn autoscaling_workload(random: &mut ChaCha8Rng) -> Workload {
         // Finally, set the CPU usage to the autoscaler's target, so that the replica count stays stable.
         (UserAction::SetCpuUsage("web", 50), Pause::seconds(0)),
     ];
+
     let mut before = min_replicas;
     let mut highest = min_replicas;
     workload.invariant = invariant(move |world| {
@@ -275,6 +280,7 @@ pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
     let mut web = deployment("web", replicas, "100m");
     web["spec"]["strategy"] =
         json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+
     let mut workload = workload("Deployment rolling update", vec![web]);
     for number in 2..=6 {
         let patch = json!({"spec": {"template": {"metadata": {"annotations": {"release": number.to_string()}}}}});
@@ -283,6 +289,7 @@ pub fn rolling_update(random: &mut ChaCha8Rng) -> Workload {
             Pause::steps(random.random_range(0..=100)),
         ));
     }
+
     workload.invariant =
         invariant(
             move |world| match world.get(kinds::DEPLOYMENT, "default", "web") {

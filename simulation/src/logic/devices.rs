@@ -128,6 +128,7 @@ pub fn device_claims(random: &mut ChaCha8Rng) -> Workload {
         let spec = json!({"driver": "example.com", "nodeName": node, "pool": pool, "devices": slice_devices(json!([]))});
         object("ResourceSlice", node, spec)
     }));
+
     let broken = slice_devices(json!([{"key": "broken", "effect": "NoExecute"}]));
     let mut short_pause = || Pause::steps(random.random_range(0..=60));
     Workload {

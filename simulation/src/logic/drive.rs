@@ -264,6 +264,7 @@ pub(super) fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut 
     for (action, pause) in &workload.actions {
         results.log(&format!("  {action:?}, then {pause:?}"));
     }
+
     let baseline = run(workload, &faults, None, results);
     let crashes = if results.every_crash {
         u64::MAX
@@ -272,6 +273,7 @@ pub(super) fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut 
     } else {
         CRASHES
     };
+
     let stride = (baseline.writes / crashes).max(1);
     let mut write = random.random_range(1..=stride);
     while write <= baseline.writes && !results.should_stop() {

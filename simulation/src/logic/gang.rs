@@ -60,6 +60,7 @@ pub fn gang_scheduling(random: &mut ChaCha8Rng) -> Workload {
         UserAction::Create(pod(name, "1", extra_spec))
     });
     let deleted = PODS.map(|name| UserAction::Delete(kinds::POD, name));
+
     // The unrelated pod `large` occupies one of the two nodes. Until it is deleted, only two of the PodGroup's three
     // pods fit, so none of them may be bound.
     let freed = UserAction::Delete(kinds::POD, "large");

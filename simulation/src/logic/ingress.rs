@@ -128,6 +128,7 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
     for node in ["n1", "n2", "n3"] {
         add_node(world, node, CORES);
     }
+
     for action in actions() {
         action.perform(world)?;
         for _ in 0..random.random_range(0..=30) {
@@ -140,11 +141,13 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
         let written = random.random_range(0..=2);
         world.execute_external_plan(&plan(&before, world.now), written);
     }
+
     world.run_for(20, |_| {});
     for _ in 0..MAX_RECONCILES {
         let due = plan(&mesh(world)?, world.now);
         world.execute_external_plan(&due, usize::MAX);
     }
+
     check_statuses(world)?;
     let more = plan(&mesh(world)?, world.now);
     match more.is_empty() {

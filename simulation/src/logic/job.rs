@@ -131,6 +131,7 @@ pub fn completions_and_backoff(random: &mut ChaCha8Rng) -> Workload {
         before = progress.verdict;
         found.map_err(|it| it.to_string())
     });
+
     // Compute the expected total number of failed pods. In an Indexed Job, each completion index fails `failures`
     // times.
     let all = i64::from(failures) * if is_indexed { completions } else { 1 };
@@ -203,6 +204,7 @@ pub fn suspend_and_resume(random: &mut ChaCha8Rng) -> Workload {
         ),
         (spec(json!({"parallelism": 1})), pause(random)),
     ]);
+
     let limits = Limits {
         completions: Some(completions),
         parallelism: 3,
@@ -244,6 +246,7 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
             }}},
         },
     });
+
     let suspend = json!({"spec": {"suspend": true}});
     let mut seen_jobs = BTreeMap::new();
     // With the `Replace` policy, a Job that runs for longer than a minute is replaced by the next one before it

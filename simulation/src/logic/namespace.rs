@@ -175,6 +175,7 @@ fn check_final_state(world: &World) -> Result<String, String> {
             0,
         ),
     ];
+
     let mismatches = found
         .iter()
         .filter(|(_, found, expected)| found != expected);
@@ -284,6 +285,7 @@ pub fn expiring_from(random: &mut ChaCha8Rng, start: Timestamp) -> Workload {
             "expiration": token_expiry,
         },
     });
+
     let signed = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "cluster-info", "namespace": "kube-public"},
         "data": {"kubeconfig": "here it is"},

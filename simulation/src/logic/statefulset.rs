@@ -104,6 +104,7 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
         };
         workload.actions.push((action, pause));
     }
+
     workload.invariant = invariant(|world| {
         let mut found = at_most_one(&observe::running(world, "db-"));
         // Check the pod ordering only while the StatefulSet exists. Once it is deleted, all of its pods are deleted at
@@ -113,6 +114,7 @@ pub fn ordered_updates(random: &mut ChaCha8Rng) -> Workload {
         }
         found.map_err(|it| it.to_string())
     });
+
     let expected = pods((0..replicas).map(|index| (index, newest)));
     workload.final_state =
         Box::new(move |world| expect_state(observe::state(world, SET), &expected));
@@ -135,6 +137,7 @@ pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
         let steps = random.random_range(0..=150);
         workload.actions.push((change(spec), Pause::steps(steps)));
     }
+
     let mut before = None;
     workload.invariant = invariant(move |world| {
         let now = observe::members(world, SET);
@@ -149,6 +152,7 @@ pub fn partitioned_rollout(random: &mut ChaCha8Rng) -> Workload {
         unchanged_below_partition(start + unchanged_count, before, &now)
             .map_err(|it| it.to_string())
     });
+
     let unchanged_count = partitions[1];
     let images = (0..replicas)
         .map(move |index| (start + index, if index < unchanged_count { 1 } else { 2 }));
@@ -171,6 +175,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
         "taint-eviction-controller",
     ];
     workload.late_writes = true;
+
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=100));
     let is_removed = random.random_bool(0.5);
     let taint = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
@@ -193,6 +198,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
             steps(random),
         ),
     ];
+
     let expected = pods((0..3).map(|index| (index, 3)));
     workload.final_state =
         Box::new(move |world| expect_state(observe::state(world, SET), &expected));
@@ -228,6 +234,7 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
             "volumeBindingMode": "WaitForFirstConsumer",
         }),
     );
+
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=120));
     workload.actions = vec![
         (
@@ -249,6 +256,7 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
         let once = at_most_one(&observe::running(world, "db-")).map_err(|it| it.to_string());
         found.and(once)
     });
+
     let expected = pods((0..2).map(|index| (index, 1)));
     workload.final_state = Box::new(move |world| {
         let claims = world.all(kinds::PERSISTENT_VOLUME_CLAIM);

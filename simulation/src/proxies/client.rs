@@ -95,6 +95,7 @@ pub async fn run(mut client: Client) -> Exit {
                 false => "",
             },
         };
+
         let cancel_after = match random.random_bool(0.1) {
             true => Some(Duration::from_millis(random.random_range(1..=150))),
             false => None,
@@ -123,6 +124,7 @@ pub async fn run(mut client: Client) -> Exit {
         if !matches!(outcome, RequestOutcome::Responded { .. }) || random.random_bool(0.2) {
             pooled = None;
         }
+
         client.record.ended(Request {
             id,
             proxy: client.proxy,
@@ -223,6 +225,7 @@ async fn send_http1(
     {
         return (RequestOutcome::Closed, None, true);
     }
+
     let head = match connection.head().await {
         Ok(Some(head)) => head,
         Ok(None) => return (RequestOutcome::Closed, None, true),
@@ -240,12 +243,14 @@ async fn send_http1(
     let Some(status) = status else {
         return (RequestOutcome::Surplus, None, true);
     };
+
     let Ok(body) = connection.body(&head).await else {
         return (RequestOutcome::Truncated, configuration, true);
     };
     if connection.surplus() > 0 {
         return (RequestOutcome::Surplus, configuration, true);
     }
+
     let close = head.get("connection") == Some("close");
     (
         RequestOutcome::Responded { status, body },
@@ -268,6 +273,7 @@ async fn send_http2(
     let Ok(request) = request else {
         return (RequestOutcome::Surplus, None);
     };
+
     let response = match sender.send_request(request).await {
         Ok(response) => response,
         // Response headers that are still queued are lost when their stream is reset.

@@ -145,6 +145,7 @@ impl World<'_> {
                 json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } }),
             );
         }
+
         let options = json!({ "defaultConfig": { "proxyMetadata": { "SECRET_TTL": format!("{}s", CERTIFICATE_TTL_MS / 1_000) } } });
         self.put(mesh_object(
             "ConfigMap",
@@ -157,6 +158,7 @@ impl World<'_> {
             true => "PERMISSIVE",
             false => "STRICT",
         }));
+
         let [a, b, c, first] = SERVICE_ADDRESS;
         for (name, d) in ACCOUNTS.into_iter().zip(first..) {
             self.put(object("ServiceAccount", "v1", name, json!({})));
@@ -171,6 +173,7 @@ impl World<'_> {
                 json!({ "host": objects::host(name), "trafficPolicy": short_connections }),
             ));
         }
+
         for slot in 0..SLOTS {
             let pod = self.new_pod(slot, ACCOUNTS[slot % ACCOUNTS.len()]);
             self.pods.borrow_mut().push(pod);
@@ -182,6 +185,7 @@ impl World<'_> {
             self.sim
                 .host(slot_name(slot), move || pods.borrow()[slot].clone().run());
         }
+
         let addresses = self.pods.borrow().iter().map(|pod| pod.address).collect();
         self.sim
             .client("stranger", sidecar::plaintext_client(addresses));
@@ -321,6 +325,7 @@ impl World<'_> {
         if self.monitor.permissive.get() {
             self.switch_to_strict()?;
         }
+
         let rotation_at = self.random.random_range(0..FAULTS);
         // In some runs, the new CA starts to sign certificates before all proxies trust it. Calls may then fail, but no
         // other property may be violated.
@@ -335,6 +340,7 @@ impl World<'_> {
             }
             self.fault()?;
         }
+
         self.run(CONVERGENCE_TIMEOUT_MS)?;
         self.monitor.fault_free.set(true);
         self.put(in_use(&new));
@@ -342,6 +348,7 @@ impl World<'_> {
         self.run(CERTIFICATE_TTL_MS + STAGE_MS)?;
         self.delete(old);
         self.wait_for_writes()?;
+
         let before = self.monitor.succeeded.get();
         self.run(STAGE_MS)?;
         ensure!(
@@ -382,6 +389,7 @@ pub fn run(
     if let Err(error) = world.run_scenario() {
         record.violation(error);
     }
+
     verdict::check_consensus(&record.servers());
     let faults = record.lock().faults;
     let servers = std::mem::take(&mut *record.servers().lock());

@@ -159,6 +159,7 @@ impl Objects {
             let labels = json!({ "app": "upstream", "color": color_of(number) });
             all.extend(pod(&name_of(number), *address, labels));
         }
+
         for (number, address) in proxies.iter().enumerate() {
             let labels = match objects.plan.roles[number] {
                 NodeType::Sidecar => json!({ "app": "client" }),
@@ -166,6 +167,7 @@ impl Objects {
             };
             all.extend(pod(&format!("proxy-{}", number + 1), *address, labels));
         }
+
         let gateway = istio(
             "Gateway",
             "gate",
@@ -243,6 +245,7 @@ impl Objects {
             }
             json!({ "consistentHash": hash })
         };
+
         let balancing = match self.plan.balancing {
             _ if self.invalid == Some(Invalid::Cluster) && service == MAIN => {
                 hash(json!({ "ringHash": { "minimumRingSize": OVERSIZED_RING } }))
@@ -282,11 +285,13 @@ impl Objects {
             http["h2UpgradePolicy"] = json!("UPGRADE");
             http["http2KeepAlive"] = json!({ "interval": "0.500s", "timeout": "0.500s" });
         }
+
         if let Some(budget) = limits.budget {
             policy["retryBudget"] = json!({
                 "percent": budget.percent, "minRetryConcurrency": budget.min_concurrency,
             });
         }
+
         let subsets: Vec<Value> = match service {
             SWITCH => colors
                 .iter()
@@ -315,6 +320,7 @@ impl Objects {
             hosts: all.filter(is_target).map(name_of).collect(),
             invalid: false,
         };
+
         let mut destination = json!({ "host": host(service) });
         if service == SWITCH {
             destination["subset"] = json!(self.color);
@@ -334,12 +340,14 @@ impl Objects {
                 "retryIgnorePreviousHosts": true,
             });
         }
+
         let mut routes = vec![route.clone()];
         if invalid {
             route["match"] = json!([{ "method": { "regex": "[A-Z]+" } }]);
             route["headers"] = json!({ "request": { "set": { "x-odd": UNKNOWN_FORMAT } } });
             routes.insert(0, route);
         }
+
         let object = istio(
             "VirtualService",
             service,

@@ -107,6 +107,7 @@ impl Plan {
             retries: random.random_range(1..=3),
             budget,
         };
+
         let clients = random.random_range(6..=12);
         let role = |random: &mut ChaCha8Rng| match random.random_bool(0.7) {
             true => NodeType::Sidecar,

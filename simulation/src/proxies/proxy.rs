@@ -105,6 +105,7 @@ pub async fn run(proxy: Proxy) -> Exit {
         Rc::new(SimulatedNet { ports, worker })
     };
     trireme_proxy::spawn_background(&shared, &net(0));
+
     let options = xds::Options {
         servers: proxy.servers,
         ca_file: None,
@@ -113,6 +114,7 @@ pub async fn run(proxy: Proxy) -> Exit {
         node: proxy.node,
     };
     tokio::task::spawn_local(xds::run(shared.clone(), net(0), options));
+
     let instance = Instance {
         number,
         began_ms,
@@ -120,11 +122,13 @@ pub async fn run(proxy: Proxy) -> Exit {
         shared: shared.clone(),
     };
     proxy.running.lock().insert(proxy.id, instance);
+
     let mut workers = tokio::task::JoinSet::new();
     for number in 0..proxy.workers {
         let worker = Worker::new(shared.clone(), net(number), Drain::new());
         workers.spawn_local(async move { worker.run(std::future::pending()).await });
     }
+
     while let Some(ended) = workers.join_next().await {
         ended?;
     }

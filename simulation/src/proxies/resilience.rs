@@ -150,6 +150,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     for (name, case) in breaker::cases() {
         scenarios.start(name, async move |it| breaker::run(it, case).await);
     }
+
     let counts = scenarios.finish()?;
     let recorded = std::mem::take(&mut *record.servers().lock());
     Ok(Outcome {

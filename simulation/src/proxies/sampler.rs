@@ -238,6 +238,7 @@ pub fn sample(
     if let (Some(_), None, Some(state)) = (configured, endpoints, state) {
         addresses.extend(state.members.iter().map(|host| host.address));
     }
+
     let mut hosts = Vec::new();
     for address in addresses {
         let member =
@@ -252,6 +253,7 @@ pub fn sample(
             }),
         });
     }
+
     hosts.sort_by(|one, other| one.name.cmp(&other.name));
     let usage = state.map(|state| breaker_usage(state)).unwrap_or_default();
     Sample {

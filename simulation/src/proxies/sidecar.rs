@@ -153,6 +153,7 @@ impl Pod {
             .map(|it| format!("{}:{API_PORT}", machine::name(it)))
             .collect();
         servers.rotate_left((self.seed % SERVERS) as usize);
+
         let node = node_of(&self.name, self.account, NodeType::Sidecar, self.address);
         let options = xds::Options {
             servers,
@@ -162,6 +163,7 @@ impl Pod {
             node,
         };
         spawn_local(xds::run(shared.clone(), net.clone(), options));
+
         let worker = Worker::new(shared.clone(), net, Drain::new());
         spawn_local(async move { worker.run(std::future::pending()).await });
         let holder = identity(self.account);

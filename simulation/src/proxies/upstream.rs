@@ -181,6 +181,7 @@ async fn serve_http1(upstream: Upstream, stream: TcpStream) -> std::io::Result<(
         let Some(PlannedResponse { status, body, end }) = planned else {
             return Ok(());
         };
+
         let full = format!(
             "HTTP/1.1 {status} Test\r\ncontent-length: {}\r\ncontent-type: text/plain\r\n\r\n{body}",
             body.len()
@@ -189,6 +190,7 @@ async fn serve_http1(upstream: Upstream, stream: TcpStream) -> std::io::Result<(
             reader.stream.write_all(full.as_bytes()).await?;
             continue;
         }
+
         let half = full.len() - body.len() / 2;
         reader.stream.write_all(&full.as_bytes()[..half]).await?;
         if end == BodyEnd::Stall {

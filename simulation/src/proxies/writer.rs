@@ -207,11 +207,13 @@ impl WriterState {
                 ..version.clone()
             });
         }
+
         let (collection_path, object_path) = paths(kind, &pending.object);
         if pending.delete {
             self.delete(&object_path).await;
             return None;
         }
+
         let last_revision = self.writer.writes.lock().written.get(key).copied();
         let mut object = pending.object.clone();
         let (method, path) = match &last_revision {
@@ -222,6 +224,7 @@ impl WriterState {
         if let Some(revision) = last_revision {
             meta::set_resource_version(&mut object, &revision.to_string());
         }
+
         let began_ms = now_ms();
         loop {
             let Some((code, response)) = self.send(method, &path, Some(&object)).await else {
@@ -238,6 +241,7 @@ impl WriterState {
                     return None;
                 }
             };
+
             let mismatch = match pending.status {
                 true => first_mismatch(&pending.object["status"], &actual["status"], "status"),
                 false => first_mismatch(&pending.object, &actual, kind.kind()),
@@ -245,6 +249,7 @@ impl WriterState {
             if let Some(mismatch) = mismatch {
                 record.violation(format_args!("{method} {path} returned {code}: {mismatch}"));
             }
+
             let revision = meta::resource_version(&actual);
             let Ok(revision) = revision.parse::<u64>() else {
                 record.violation(format_args!(
@@ -313,12 +318,14 @@ impl WriterState {
             }
             Err(failure) => format!("{failure:?}"),
         };
+
         let server = name(self.server);
         self.writer.record.note(
             HOST,
             format_args!("{method} {path} on {server} failed: {reason}"),
         );
         self.server = 1 + self.server % SERVERS;
+
         let pause_ms = self
             .random
             .random_range(RETRY_BACKOFF_MS / 2..=RETRY_BACKOFF_MS);

@@ -96,6 +96,7 @@ impl World {
             self.sim
                 .set_link_bandwidth(&host, other, Some(LINK_BYTES_PER_S));
         }
+
         self.schedule(u64::MAX, Remedy::RestoreLinks(follower));
         for _ in 0..MAX_RESETS {
             self.run_for(RESET_INTERVAL_MS)?;

@@ -36,6 +36,7 @@ pub async fn run(cluster: &Cluster, replica: &Replica) -> Infallible {
         if !cluster.clients_enabled.get() {
             continue;
         }
+
         let epoch = determinism::elapsed_ns() / KEY_ROTATION_NS;
         let key = format!("{RAW_PREFIX}{epoch}-{}", rand::random_range(0..KEYS));
         let Some((expected, revision)) = observed.remove(&key) else {
@@ -48,6 +49,7 @@ pub async fn run(cluster: &Cluster, replica: &Replica) -> Infallible {
             continue;
         };
         value += 1;
+
         let new = Some(value);
         let action = Action::CompareAndSwap { expected, new };
         record.invoke(id, &key, action);

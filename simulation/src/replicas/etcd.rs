@@ -102,6 +102,7 @@ impl World {
             futures_util::future::try_join_all(workers.into_iter().map(spawn_local)).await?;
             Ok(())
         });
+
         let wait_for_all = |world: &mut World| {
             let before = history.borrow().progress;
             world.wait(PROGRESS_MS, "an etcd workload made no progress", |_| {

@@ -170,6 +170,7 @@ impl Plan {
             Some(Bug::ComparisonSkipped) => timing.compare_ms = NEVER_MS,
             _ => {}
         }
+
         let skew_ppm = *[0, 1_000, 200_000].choose(random).unwrap_or(&0);
         let clock_rates_ppm = (0..servers)
             .map(|_| random.random_range(1_000_000 - skew_ppm..=1_000_000 + skew_ppm))

@@ -154,6 +154,7 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
             Err(reason) => return Err(reason.into()),
         }
     };
+
     let disk = installed(cluster, machine)?.disk;
     cluster.machines.started(machine, replica.clone());
     replica.require_recipient(cluster.directory(machine).is_refilling);
@@ -169,6 +170,7 @@ async fn serve(cluster: &Rc<Cluster>, machine: u64) -> anyhow::Result<String> {
         let members = (1..=cluster.plan.servers).map(|machine| (machine, member(machine)));
         replica.initialize(members.collect()).await?;
     }
+
     let serving = async {
         rejoin(cluster, machine, &replica).await;
         if cluster.serves_etcd {
@@ -255,6 +257,7 @@ async fn replace_store(
             Err(reason) => return Ok(Err(reason)),
         };
     }
+
     let id = match plan.bug {
         Some(Bug::OldIdReused) => old_id,
         _ => new_server_id(),
@@ -265,6 +268,7 @@ async fn replace_store(
         is_damaged: false,
         is_refilling: true,
     };
+
     let mut recorded = cluster.record.lock();
     recorded.replaced += 1;
     recorded.note(&name(machine), "deletes its store");

@@ -157,6 +157,7 @@ impl Driver {
                     "runAsNonRoot": true, "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]},
                 },
             });
+
             let pod = json!({
                 "apiVersion": "v1", "kind": "Pod",
                 // In a region of its own, the pod is equally far from all zones.
@@ -169,6 +170,7 @@ impl Driver {
                     "activeDeadlineSeconds": (scenario.duration.duration() + self.start_timeout()).as_secs(),
                 },
             });
+
             let pod = self
                 .create(kinds::POD, "scenario-load", pod)
                 .await
@@ -216,6 +218,7 @@ impl Driver {
                 it.replicas().saturating_sub(ready[&it.id]),
             )
         });
+
         let is_ready = |name| {
             recorder
                 .pods

@@ -48,6 +48,7 @@ impl Experiment {
             ),
             _ => (kinds::POD_CHAOS, json!({"action": "pod-failure"})),
         };
+
         let selector = &workload.object["spec"]["selector"];
         (spec["mode"], spec["value"]) = (json!("fixed"), json!(fault.pods.to_string()));
         spec["selector"] = json!({"labelSelectors": selector["matchLabels"], "expressionSelectors": selector["matchExpressions"], "podPhaseSelectors": ["Running"]});

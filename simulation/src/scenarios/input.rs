@@ -141,6 +141,7 @@ pub async fn snapshot(rest: &Rest, all_namespaces: bool) -> Result<Manifests> {
             }
         }
     }
+
     let mut manifests = Manifests::new(sources, Some(&rest.namespace))
         .with_context(|| format!("failed to read namespace {}", rest.namespace))?;
     manifests.notes.extend(notes);

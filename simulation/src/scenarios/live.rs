@@ -42,6 +42,7 @@ pub fn prepare(
     }: &mut Job,
 ) -> Result<()> {
     let name = &manifests.namespace;
+
     let is_enabled = manifests
         .find("Namespace", name)
         .is_some_and(|it| trireme_chaos::is_enabled(&it.object));
@@ -84,12 +85,14 @@ pub async fn run(rest: Rest, job: Job, report: &mut Report) -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     progress("Waiting for the workloads and the load generators");
+
     let result = tokio::select! {
         result = live.observe(&faults) => result,
         _ = interrupt.recv() => Err(anyhow!("interrupted")),
         _ = terminate.recv() => Err(anyhow!("terminated")),
     };
     progress("");
+
     let timeline = std::mem::take(&mut recorder.borrow_mut().timeline);
     let created = live.driver.created.borrow().clone();
     let _ = timeout(
@@ -108,12 +111,14 @@ pub async fn run(rest: Rest, job: Job, report: &mut Report) -> Result<()> {
             meta::name(object)
         ));
     }
+
     if timeline.seconds.is_empty() {
         return result;
     }
     if faults.iter().any(|it| it.fault_type.affects_nodes()) {
         report.notes.push("The live run cut off and stopped this namespace's pods on the lost nodes. The nodes kept running, so those pods were not replaced.".into());
     }
+
     let run = Run::new(report.simulated.seed, faults, timeline);
     report.add_live(
         &job.manifests,
@@ -165,6 +170,7 @@ impl Live {
             "failed to read the log of pod {pod}: {}",
             response.status()
         );
+
         let mut body = response.into_body();
         let mut text = String::new();
         while let Some(Ok(frame)) = body.frame().await {
@@ -205,6 +211,7 @@ impl Live {
             })
             .map(|it| meta::name(it).to_owned())
             .collect();
+
         let scrapes = futures_util::stream::iter(names).for_each_concurrent(
             MAX_CONCURRENT_SCRAPES,
             |pod| async move {
@@ -248,6 +255,7 @@ impl Live {
                 trireme_chaos::is_enabled(&object),
                 "chaos experiments were stopped in namespace {namespace}"
             );
+
             let created = self.driver.created.borrow().clone();
             for (kind, object, since) in created.iter().filter(|it| it.0 != kinds::POD) {
                 let Ok(current) = client.get(kind, namespace, meta::name(object)).await else {

@@ -222,6 +222,7 @@ impl Recorder {
                     .and_modify(|it| *it = ready.min(*it));
             }
         }
+
         if exists {
             self.pods.insert(meta::uid(&pod.object).into(), pod);
         }

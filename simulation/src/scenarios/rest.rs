@@ -39,6 +39,7 @@ impl Rest {
                     .as_slice(),
             ),
         }?;
+
         let access =
             match config.is_empty() && flags.kubeconfig.is_none() && flags.context.is_none() {
                 true => kubeconfig::in_cluster()?

@@ -100,6 +100,7 @@ pub fn sweep(job: &Job, mut seeds: Range<u64>, only: Option<&[usize]>) -> Result
             .all(|it| (1..=count).contains(it)),
         "invalid --only-faults: the scenario has {count} fault(s)"
     );
+
     let plan = |seed| {
         (
             seed,

@@ -133,6 +133,7 @@ impl Network {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
+
         let pipe = &mut connection.pipes[side];
         pipe.bytes += bytes.len();
         pipe.fin_sent |= last;
@@ -145,11 +146,13 @@ impl Network {
             segment.last |= last;
             return;
         }
+
         pipe.in_flight.push_back(Segment {
             bytes: BytesMut::from(bytes),
             last,
         });
         pipe.sent_ns = now_ns;
+
         let after_ns = match transmission_ns {
             Some(duration_ns) => pipe.arrives_ns.max(now_ns + self.propagation_ns) + duration_ns,
             None => pipe.arrives_ns,

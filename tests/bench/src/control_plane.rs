@@ -86,6 +86,7 @@ impl ControlPlane {
                     .arg("--token-file")
                     .arg(data(0).join("token"));
             }
+
             let log = directory.join(format!("server-{number}.log"));
             command.stderr(File::create(&log)?);
             servers.push(Process::start(command, &format!("server s{number}"))?);
@@ -96,6 +97,7 @@ impl ControlPlane {
                 }
             }
         }
+
         let access = Credentials::read(&data(0).join("kubeconfig"))?;
         let tls = access.tls()?;
         let client = Client::new(ClientConfig::new(addresses.clone(), tls.clone(), "bench"))?;

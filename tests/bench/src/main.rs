@@ -59,6 +59,7 @@ fn main() -> anyhow::Result<()> {
         // stay in the original namespaces.
         mesh::isolate()?;
     }
+
     let threads = match &arguments.what {
         Benchmark::Agents(_)
         | Benchmark::Mesh(_)

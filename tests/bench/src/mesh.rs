@@ -230,12 +230,14 @@ async fn measure_at_scale(
         sidecar.ready().await?;
         fresh.push(measure::Memory::measure(&mut sidecar).await?);
     }
+
     let scoped = measure::route_changes(plane, objects, sidecars, options.changes).await?;
     eprintln!("bench: {scoped}");
     let mut after = 0;
     for sidecar in &*sidecars {
         after = after.max(sidecar.process.resident_bytes()?);
     }
+
     objects.remove_sidecar().await?;
     plane.settle().await?;
     let unscoped = measure::route_changes(plane, objects, sidecars, UNSCOPED_CHANGES).await?;

@@ -102,6 +102,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         None => std::env::current_exe()?.with_file_name("trireme-proxy"),
     };
     secure::write_certificates(directory.path())?;
+
     let mut peers = Vec::new();
     for system in &options.systems {
         let peer = Peer::start(*system, directory.path(), &proxy, &envoy, PROXY_CORE)
@@ -109,6 +110,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         eprintln!("bench: started {system} with PID {}", peer.process.id());
         peers.push(peer);
     }
+
     let mut rows = Vec::new();
     for peer in &peers {
         rows.push(Row {
@@ -123,11 +125,13 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
             added_us: Vec::new(),
         });
     }
+
     for (row, peer) in rows.iter_mut().zip(&peers) {
         let held = load::hold(peer.address(Protocol::Http1), HELD_CONNECTIONS).await?;
         row.with_connections_bytes = peer.process.resident_bytes()?;
         drop(held);
     }
+
     for round in 0..options.rounds {
         for (at, protocol) in options.protocols.iter().enumerate() {
             for (row, peer) in rows.iter_mut().zip(&peers) {
@@ -145,6 +149,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
                 row.rounds[at].1.push(measured);
             }
         }
+
         let direct = load::latency(
             upstream.http1,
             LATENCY_RATE,

@@ -73,6 +73,7 @@ async fn measure(options: &Options) -> anyhow::Result<Report> {
         let plane = plane.with_context(|| format!("--{name} {}", program.display()))?;
         sides.push(Load::new(plane, options.listed).await?);
     }
+
     let mut report = Report::default();
     for round in 0..options.rounds {
         // Alternate which binary is measured first in a round, because each measurement is affected by the previous
@@ -93,6 +94,7 @@ async fn measure(options: &Options) -> anyhow::Result<Report> {
                 }
             }
         }
+
         for side in order {
             let (time, cpu) = sides[side].list().await?;
             let name = |metric: &str| format!("list of {} as JSON: {metric}", options.listed);
@@ -113,6 +115,7 @@ async fn measure(options: &Options) -> anyhow::Result<Report> {
         }
         eprintln!("bench: round {} of {}", round + 1, options.rounds);
     }
+
     for (side, name) in sides.iter_mut().zip(SIDES) {
         let begin = Instant::now();
         side.grow(options.objects).await?;
@@ -147,6 +150,7 @@ async fn idle(options: &Options, sides: &[Load], report: &mut Report) -> anyhow:
         let begin = Instant::now();
         let before = used()?;
         tokio::time::sleep(IDLE_WINDOW).await;
+
         let seconds = begin.elapsed().as_secs_f64();
         let after = used()?;
         for side in 0..sides.len() {

@@ -64,6 +64,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Line>> {
             names.join(", ")
         );
     }
+
     let mut lines = Vec::new();
     for workload in &workloads::ALL {
         let name = workload.name.to_owned();
@@ -102,6 +103,7 @@ async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<BindR
         .tempdir_in(&options.directory)?;
     let mut ports = release::free_ports()?;
     ports.truncate(usize::from(options.servers));
+
     let program = mesh::sibling_binary("trireme")?;
     let plane = ControlPlane::start(&program, data.path(), Ipv4Addr::LOCALHOST, &ports).await?;
     let cluster = Cluster::new(plane.client.clone(), workload);
@@ -111,17 +113,20 @@ async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<BindR
         workload.name, options.nodes, workload.before, workload.measured
     );
     plane.settle().await?;
+
     let begin = Instant::now();
     let spent = plane.cpu_nanos()?;
     cluster.enable_scheduler().await?;
     let preemptor_task = cluster.spawn_preemptors();
     cluster.wait_until_all_bound().await?;
+
     let seconds = begin.elapsed().as_secs_f64();
     let spent = plane.cpu_nanos()? - spent;
     match preemptor_task.is_finished() {
         true => preemptor_task.await??,
         false => preemptor_task.abort(),
     }
+
     let pods = workload.measured as f64;
     Ok(BindResult {
         per_second: pods / seconds,

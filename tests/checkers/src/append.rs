@@ -76,11 +76,13 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
             Step::Read(list) => reads.push((operation, list)),
         }
     }
+
     let longest: &[u64] = reads
         .iter()
         .map(|(_, list)| list.as_slice())
         .max_by_key(|list| list.len())
         .unwrap_or_default();
+
     // Maps each value to its index in the longest list that any read returned.
     let mut indexes = BTreeMap::new();
     // The latest invocation time among the appends of the values checked so far, and the value that this append added.
@@ -104,6 +106,7 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
             latest = Some((append.invoked, value));
         }
     }
+
     for (read, list) in &reads {
         let differs = (0..list.len()).find(|place| list.get(*place) != longest.get(*place));
         if let Some(place) = differs {
@@ -120,6 +123,7 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
             return Err(Violation::Invented { value: *value });
         }
     }
+
     let acknowledged = appends.iter().filter_map(|(value, (append, outcome))| {
         (*outcome == Outcome::Done).then_some((append.returned, *value))
     });
@@ -140,11 +144,13 @@ fn check_read_lengths(
         .map(|(read, list)| (read.returned, list.len()))
         .collect();
     ended.sort_unstable();
+
     let mut started: Vec<(usize, usize)> = reads
         .iter()
         .map(|(read, list)| (read.invoked, list.len()))
         .collect();
     started.sort_unstable();
+
     let mut ended = ended.iter().peekable();
     let mut acknowledged = acknowledged.iter().peekable();
     let mut before = 0;
@@ -231,6 +237,7 @@ mod tests {
             verdict(&[read(&[1, 2, 1], 4, 5)]),
             Violation::Duplicate { value: 1 }
         );
+
         let unknown = [
             append(3, 4, usize::MAX, Outcome::Unknown),
             append(4, 5, usize::MAX, Outcome::Unknown),

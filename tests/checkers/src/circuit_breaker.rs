@@ -71,6 +71,7 @@ pub fn check(limit: Limit, decisions: &[Decision]) -> Result<u64, Violation> {
             }
         }
     }
+
     refilled
         .then_some(rejections)
         .ok_or(Violation::NotExercised)

@@ -185,6 +185,7 @@ pub fn check_route_versions(
                 reason,
             })
         };
+
         let Some(version) = by_number.get(&number) else {
             return invalid_version("never existed");
         };
@@ -197,6 +198,7 @@ pub fn check_route_versions(
         if version.began_ms > arrival.at_ms {
             return invalid_version("was written later");
         }
+
         if !version.hosts.contains(&arrival.host) {
             return Some(Violation::WrongHost {
                 request,
@@ -204,10 +206,12 @@ pub fn check_route_versions(
                 host: arrival.host.clone(),
             });
         }
+
         if let Err(violation) = one(request, number) {
             return Some(violation);
         }
     }
+
     for request in requests {
         if let Some(number) = request.configuration
             && let Err(violation) = one(request.id, number)

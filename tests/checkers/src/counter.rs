@@ -77,12 +77,14 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
             reads.push((operation.invoked, operation.returned, found));
         }
     }
+
     reads.sort_unstable();
     let mut ended: Vec<(usize, u64)> = reads
         .iter()
         .map(|(_, returned, found)| (*returned, *found))
         .collect();
     ended.sort_unstable();
+
     let mut ended = ended.iter().peekable();
     let mut before = 0;
     for (invoked, returned, found) in reads {
@@ -138,6 +140,7 @@ mod tests {
         for found in [1, 3, 9, 11] {
             assert_eq!(verdict(&[read(found, 6, 7)]), Ok(()), "{found}");
         }
+
         assert_eq!(
             verdict(&[read(0, 6, 7)]),
             Err(Violation::Lost { found: 0, least: 1 })

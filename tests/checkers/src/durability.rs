@@ -34,6 +34,7 @@ pub fn check(acknowledged: &[Write], stored: &[Write]) -> Result<(), Violation> 
             });
         }
     }
+
     for write in acknowledged {
         match by_revision_and_key.get(&(write.revision, write.key.as_str())) {
             None => {

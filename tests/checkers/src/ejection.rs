@@ -330,6 +330,7 @@ impl Model<'_> {
         if !within_limit || !settings.enforced.contains(&reason) || ejected.contains(&host) {
             return Ok(());
         }
+
         if !step.ejected.contains(&host) {
             let at_ms = step.to_ms;
             return Err(Violation::NotEjected {
@@ -338,12 +339,14 @@ impl Model<'_> {
                 at_ms,
             });
         }
+
         let base_ms = settings.base_ejection_ms;
         let max_ms = settings.max_ejection_ms;
         let state = &mut self.hosts[host];
         if state.multiplier * base_ms < max_ms + base_ms {
             state.multiplier += 1;
         }
+
         let duration_ms = (state.multiplier * base_ms).min(max_ms);
         state.ejection = Some(Ejection {
             reason,

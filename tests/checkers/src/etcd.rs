@@ -94,6 +94,7 @@ pub fn check(observations: impl IntoIterator<Item = Observation>) -> Result<(), 
             }
         }
     }
+
     for (from, delivered) in watched {
         let expected: Vec<i64> = changes
             .range(from..)
@@ -131,6 +132,7 @@ mod tests {
                 until_ms: from_ms + 10,
             })
         };
+
         let expired = |seen_ms| Expired {
             valid_until_ms: 9,
             seen_ms,

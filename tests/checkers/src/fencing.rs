@@ -57,6 +57,7 @@ pub fn check(tenures: &[Tenure], guarded: &[Guarded]) -> Result<(), Violation> {
             });
         }
     }
+
     let mut in_order: Vec<&Tenure> = tenures.iter().collect();
     in_order.sort_by_key(|tenure| (tenure.from_ms, tenure.until_ms));
     for pair in in_order.windows(2) {
@@ -75,6 +76,7 @@ pub fn check(tenures: &[Tenure], guarded: &[Guarded]) -> Result<(), Violation> {
             });
         }
     }
+
     let mut by_revision: Vec<&Guarded> = guarded.iter().collect();
     by_revision.sort_by_key(|write| write.revision);
     let mut newest = 0;

@@ -242,6 +242,7 @@ mod tests {
                 client
             }
         );
+
         let mut nothing = History::default();
         nothing.finish(1, "x", Outcome::Done);
         assert_eq!(
@@ -251,6 +252,7 @@ mod tests {
                 client
             }
         );
+
         let mut other = History::default();
         other.invoke(1, "x", Action::Read);
         other.finish(1, "y", Outcome::Read(None));
@@ -261,6 +263,7 @@ mod tests {
                 client
             }
         );
+
         let mut odd = History::default();
         odd.invoke(1, "x", Action::Read);
         odd.finish(1, "x", Outcome::Done);

@@ -89,12 +89,14 @@ pub fn within_limits(progress: &Progress, limits: &Limits) -> Result<(), Violati
             limit: parallelism,
         });
     }
+
     if let Some(completions) = completions.filter(|it| succeeded > *it) {
         return Err(Violation::TooManyCompletions {
             succeeded,
             completions,
         });
     }
+
     // When a pod failure exceeds the backoff limit, the Job's other running pods fail too. Up to `parallelism` failures
     // beyond the limit are therefore allowed.
     if failed > back_off + parallelism {

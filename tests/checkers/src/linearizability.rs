@@ -179,12 +179,14 @@ impl Search {
                 _ => completed.push(*operation),
             }
         }
+
         let mut setters: BTreeMap<Value, Vec<u32>> = BTreeMap::new();
         for (index, class) in (0u32..).zip(&classes) {
             if let Action::Write(new) | Action::CompareAndSwap { new, .. } = class.action {
                 setters.entry(new).or_default().push(index);
             }
         }
+
         Search {
             completed,
             classes,
@@ -208,6 +210,7 @@ impl Search {
             },
             used: Used::new(),
         };
+
         // The stack of the depth-first search. Each level holds the search states that remain to be tried at that
         // depth.
         let mut stack = vec![vec![start]];
@@ -274,6 +277,7 @@ impl Search {
                 earliest_return = earliest_return.min(operation.returned);
             }
         }
+
         let operation = |index: &u32| &self.completed[*index as usize];
         candidates.retain(|index| operation(index).invoked < earliest_return);
         candidates.sort_by_key(|index| operation(index).returned);
@@ -283,10 +287,12 @@ impl Search {
             self.deepest_values.clear();
             self.deepest_stuck = candidates.iter().map(|i| *operation(i)).collect();
         }
+
         if depth == self.deepest {
             self.deepest_values.insert(frontier.value);
         }
         let mut next = Vec::new();
+
         // If the current value already explains an operation's response and the operation does not change the value,
         // linearize that operation immediately. If the search fails after this choice, it would also fail after any
         // other choice.
@@ -304,6 +310,7 @@ impl Search {
             self.linearize(from, *index, earliest_return, &mut next);
             return next;
         }
+
         for index in candidates {
             self.linearize(from, index, earliest_return, &mut next);
         }
@@ -380,6 +387,7 @@ impl Search {
             return vec![used.clone()];
         }
         let mut paths = Vec::new();
+
         // Search backwards from `target` along compare-and-swap operations. Each entry holds a value that the register
         // must have, the operations that lead from that value to `target`, and the values along that path. A path must
         // not visit a value twice.

@@ -32,6 +32,7 @@ fn execution(
         Invoked(Action),
         Effective(Outcome),
     }
+
     let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let mut history = History::default();
     let mut states = vec![State::Idle; clients as usize];
@@ -119,6 +120,7 @@ fn brute_force(operations: &[Operation], done: u64, value: Value) -> bool {
             earliest_return = earliest_return.min(operation.returned);
         }
     }
+
     if !left {
         return true;
     }
@@ -181,6 +183,7 @@ fn agrees_with_brute_force_on_corrupted_executions() {
                 step => step,
             };
         }
+
         let operations = operations(&history);
         let truth = brute_force(&operations, 0, None);
         assert_eq!(
@@ -195,6 +198,7 @@ fn agrees_with_brute_force_on_corrupted_executions() {
             bad += 1;
         }
     }
+
     // The comparison with brute force is meaningful only if many histories are valid and many are invalid.
     assert!(
         good > 500 && bad > 500,
@@ -234,6 +238,7 @@ fn one_wrong_response_among_a_thousand_operations_is_found() {
                 .find(|event| matches!(event.step, Step::Return(Outcome::Read(_))))
                 .unwrap();
             wrong.step = Step::Return(Outcome::Read(old.or(Some(99))));
+
             let operations = operations(&history);
             let mut search = Search::new(&operations, None);
             let verdict = search.run();
@@ -270,6 +275,7 @@ fn keys_are_checked_separately_and_the_violation_names_the_stuck_operations() {
     history.finish(2, "y", Outcome::Done);
     history.invoke(1, "y", Action::Read);
     history.finish(1, "y", Outcome::Read(Some(2)));
+
     let initial = BTreeMap::from([("z".to_string(), 7)]);
     assert_eq!(check(&history, &initial), Ok(()));
     history.invoke(1, "z", Action::Read);

@@ -122,6 +122,7 @@ pub fn check(listing: &Listing, writes: &[Write], compacted: u64) -> Result<(), 
                 limit: listing.limit,
             });
         }
+
         let mut last = String::new();
         if let Some((revision, key)) = before {
             if page.after_expiry && revision >= compacted {
@@ -145,6 +146,7 @@ pub fn check(listing: &Listing, writes: &[Write], compacted: u64) -> Result<(), 
             }
             last = key;
         }
+
         let first = last.clone();
         for (key, _) in &page.items {
             if *key <= last {
@@ -156,6 +158,7 @@ pub fn check(listing: &Listing, writes: &[Write], compacted: u64) -> Result<(), 
             }
             last.clone_from(key);
         }
+
         let mut expected = state_at(writes, &listing.prefix, page.revision);
         expected.retain(|key, _| *key > first.as_str() && (!page.more || *key <= last.as_str()));
         let items = page.items.iter();
@@ -266,6 +269,7 @@ mod tests {
             one(page(2, &[("a/y", 2), ("a/x", 1)], false)),
             Violation::Order { .. }
         ));
+
         let first = page(4, &[("a/x", 1), ("a/y", 2)], true);
         let pages = |second| verdict(2, vec![first.clone(), second], 0).unwrap_err();
         assert!(matches!(

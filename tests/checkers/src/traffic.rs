@@ -335,6 +335,7 @@ impl<'a> Timeline<'a> {
             // so the selection cannot be checked.
             return Ok(());
         }
+
         let host = arrival.host.clone();
         let known = |sample: &Sample| sample.hosts.iter().any(|one| one.name == host);
         if let Some(since_ms) = self.since(samples, |sample| !known(sample)) {
@@ -346,6 +347,7 @@ impl<'a> Timeline<'a> {
                 since_ms,
             });
         }
+
         let unavailable = |sample: &Sample| known(sample) && !self.available(sample, &host);
         if let Some(since_ms) = self.since(samples, unavailable) {
             return Err(Violation::SentToEjectedHost {
@@ -375,6 +377,7 @@ impl<'a> Timeline<'a> {
                 allowed,
             });
         }
+
         let mut tried: BTreeSet<&str> = BTreeSet::new();
         for arrival in arrivals {
             if tried.contains(arrival.host.as_str()) {
@@ -445,6 +448,7 @@ impl<'a> Timeline<'a> {
                     cluster: missing.clone(),
                 });
             }
+
             max_active = max_active.max(sample.counts.requests + sample.counts.pending);
             let share = u64::from(max_active) * self.bounds.retry_budget_percent / 100;
             self.check_limits(sample, u32::try_from(share).unwrap_or(u32::MAX))?;
@@ -466,11 +470,13 @@ impl<'a> Timeline<'a> {
                     });
                 }
             }
+
             // Do not compare samples across a restart or a configuration change. A host that was removed and added
             // again within one step has the same name but is a new host.
             if (before.instance, before.configuration) != (sample.instance, sample.configuration) {
                 continue;
             }
+
             let ejected = count(sample);
             let hosts = sample.hosts.len() as u64;
             let percent = self.bounds.max_ejection_percent;
@@ -484,6 +490,7 @@ impl<'a> Timeline<'a> {
                     percent,
                 });
             }
+
             let swept = before.next_sweep_ns != sample.next_sweep_ns;
             for (old, new) in before.hosts.iter().zip(&sample.hosts) {
                 if old.ejected && !new.ejected && !swept {
@@ -583,6 +590,7 @@ pub fn check(traffic: &Traffic, bounds: &BTreeMap<String, Bounds>) -> Vec<Violat
             });
         timeline.samples.push(sample);
     }
+
     let mut by_request: BTreeMap<u64, Vec<&Arrival>> = BTreeMap::new();
     for arrival in &traffic.arrivals {
         by_request.entry(arrival.request).or_default().push(arrival);

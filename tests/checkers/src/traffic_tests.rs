@@ -103,6 +103,7 @@ fn each_request_gets_one_response() {
             [Violation::NotOneResponse { id: 2, ending }]
         );
     }
+
     let cut = Arrival {
         truncated: true,
         ..arrival(550, 2, 1, "a")
@@ -166,6 +167,7 @@ fn pending_requests_extend_the_selection_window() {
             waiting(1300, "bc", 0),
         ]
     };
+
     // Host `a` was removed at 1000 ms, but a request had been pending since before then and until 1300 ms. That request
     // may still arrive at `a` up to one network transit time later.
     assert_eq!(
@@ -176,6 +178,7 @@ fn pending_requests_extend_the_selection_window() {
         violations(samples(0), vec![arrival(1400, 1, 1, "a")], vec![])[..],
         [Violation::SentToRemovedHost { .. }]
     ));
+
     // Even if the samples always show pending requests, one request can wait for at most `wait_ms`. A later arrival at
     // the removed host is therefore a violation.
     let always = vec![waiting(0, "abc", 1), waiting(1000, "bc", 1)];
@@ -203,6 +206,7 @@ fn outages_explain_missing_responses() {
             };
             check(&traffic, &bounds())
         };
+
     let outage = |proxy, from_ms, to_ms| {
         vec![Outage {
             proxy,
@@ -281,6 +285,7 @@ fn an_ejection_ends_with_the_first_sweep_after_its_time() {
         )[..],
         [Violation::EjectionOverdue { due_ms: 100, .. }]
     ));
+
     let restarted = Sample {
         instance: 2,
         ..sample(111, "ab", 111)
@@ -345,6 +350,7 @@ fn limits_hold() {
             ..
         }]
     ));
+
     let retries = BreakerCounts {
         retries: 2,
         ..BreakerCounts::default()
@@ -375,12 +381,14 @@ fn retries_avoid_previous_hosts_and_are_limited() {
         violations(samples(), to(&[(1, "a"), (2, "a")]), vec![])[..],
         [Violation::SameHost { attempt: 2, .. }]
     ));
+
     // The second attempt never arrived and may have gone to host `b`. Host `c` was then still untried, so the third
     // attempt must not return to host `a`.
     assert!(matches!(
         violations(samples(), to(&[(1, "a"), (3, "a")]), vec![])[..],
         [Violation::SameHost { .. }]
     ));
+
     let ejected = vec![sample(0, "abC", 1)];
     assert_eq!(violations(ejected, to(&[(1, "a"), (3, "a")]), vec![]), []);
     assert!(matches!(

@@ -164,6 +164,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
             expected.insert((write.revision, write.key.as_str()), write);
         }
     }
+
     // The revision up to which all events have been delivered, across all sessions.
     let mut delivered: Option<u64> = None;
     for session in &watcher.sessions {
@@ -187,6 +188,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
                 delivered,
             });
         }
+
         let mut received: BTreeMap<(u64, &str), ()> = BTreeMap::new();
         let mut newest = session.after;
         let mut complete = session.after;
@@ -267,11 +269,13 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
                 }
             }
         }
+
         // The events of a revision are delivered together, so the latest revision is complete if all of its keys have
         // arrived.
         if gap(&received, complete, newest, newest).is_none() {
             complete = newest;
         }
+
         if session.expired && complete >= compacted {
             return Err(Violation::ExpiredEarly {
                 watcher: name(),
@@ -281,6 +285,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
         }
         delivered = Some(delivered.map_or(complete, |before| before.max(complete)));
     }
+
     if let Some(View { revision, state }) = &watcher.view {
         check_view(watcher, *revision, state, writes)?;
     }
@@ -391,6 +396,7 @@ mod tests {
             one(vec![event(1, "a/x", 1), Observation::Progress(0)]),
             Violation::ProgressBack { .. }
         ));
+
         // The watch delivers only one of the two events of revision 4, and then an event of revision 5. The missing
         // event must be reported as a gap.
         assert!(matches!(

@@ -233,11 +233,13 @@ impl Cluster {
                 leftovers.push(format!("process {}", entry.file_name().to_string_lossy()));
             }
         }
+
         for line in std::fs::read_to_string("/proc/self/mountinfo")?.lines() {
             if line.contains(&data) {
                 leftovers.push(format!("mount {line}"));
             }
         }
+
         let id = state["id"].as_str().context("up.json has no id")?;
         for entry in std::fs::read_dir("/run/netns")?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -245,6 +247,7 @@ impl Cluster {
                 leftovers.push(format!("namespace {name}"));
             }
         }
+
         let bridge = state["bridge"].as_str().context("up.json has no bridge")?;
         for entry in std::fs::read_dir("/sys/class/net")?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -255,6 +258,7 @@ impl Cluster {
                 leftovers.push(format!("link {name}"));
             }
         }
+
         let tables = Command::new("nft").args(["list", "tables"]).output()?;
         let tables = String::from_utf8_lossy(&tables.stdout).into_owned();
         if tables
@@ -263,6 +267,7 @@ impl Cluster {
         {
             leftovers.push(format!("nft tables {tables}"));
         }
+
         // With cgroup v2, `/sys/fs/cgroup` is the only hierarchy. With cgroup v1, it contains one hierarchy per
         // controller.
         let cgroups = Path::new("/sys/fs/cgroup");
@@ -278,6 +283,7 @@ impl Cluster {
                 }
             }
         }
+
         // Another cluster may already have reused this cluster's ID. Host resources whose names are derived from the ID
         // then belong to the other cluster, so only processes and mounts count as leftovers.
         let record = std::fs::read_to_string(format!("/run/trireme/{id}.json"));

@@ -36,11 +36,13 @@ impl ExternalHost {
         let namespace = PathBuf::from(format!("/run/netns/trireme-outside-{number}"));
         let address = Ipv4Addr::new(10, 87, number, 2);
         let gateway = Ipv4Addr::new(10, 87, number, 1);
+
         // Remove the bridge and network namespace that an earlier, killed test run may have left behind.
         topology::delete_link(&bridge)?;
         topology::delete_namespace(&namespace)?;
         topology::create_bridge(&bridge, cidr(gateway)?)?;
         topology::create_namespace(&namespace)?;
+
         let host_fixture = Self {
             namespace,
             bridge,
@@ -56,6 +58,7 @@ impl ExternalHost {
             cidr(address)?,
             Some(gateway),
         )?;
+
         let (listener, socket) = run_in(&host_fixture.namespace, || -> std::io::Result<_> {
             Ok((
                 TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?,
@@ -63,6 +66,7 @@ impl ExternalHost {
             ))
         })??;
         let requests = host_fixture.requests.clone();
+
         // The HTTP and DNS server threads run until the test process exits. Their sockets keep the network namespace
         // alive until then.
         thread::spawn(move || serve_http(&listener, &requests));

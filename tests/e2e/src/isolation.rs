@@ -48,6 +48,7 @@ fn enter_namespaces() -> Result<()> {
     bind(CGROUP_ROOT, "/run/groups")?;
     fresh("sysfs", "/sys")?;
     bind("/run/groups", CGROUP_ROOT)?;
+
     let up = Command::new("ip")
         .args(["link", "set", "lo", "up"])
         .status()?;

@@ -105,6 +105,7 @@ impl Rack {
         for folder in ["changes/root", "work", "root", "stored"] {
             fs::create_dir_all(home.join(folder))?;
         }
+
         for hidden in HIDDEN {
             // Hide the host path from the machine by creating an overlayfs whiteout for it.
             mknod(&changes.join(hidden), SFlag::S_IFCHR, Mode::empty(), 0)?;
@@ -125,6 +126,7 @@ impl Rack {
             home,
             running: None,
         });
+
         let _ = fs::remove_dir_all(root.join(WANTS));
         // Disable automatic man-db updates. Otherwise, man-db rebuilds its index after every package installation,
         // which takes seconds.
@@ -136,18 +138,21 @@ impl Rack {
             "../groups.service",
             units.join("basic.target.wants/groups.service"),
         )?;
+
         let _ = fs::remove_file(units.join("default.target"));
         symlink(
             "/lib/systemd/system/multi-user.target",
             units.join("default.target"),
         )?;
         fs::write(root.join("etc/hostname"), format!("{name}\n"))?;
+
         let id = fs::read_to_string("/proc/sys/kernel/random/uuid")?.replace('-', "");
         fs::write(root.join("etc/machine-id"), id)?;
         for file in files {
             let copy = file.file_name().context("path has no file name")?;
             fs::copy(file, root.join("root").join(copy))?;
         }
+
         // Each /24 has its own bridge, on which the test's network namespace is the router.
         let subnet = address.rsplit_once('.').context("not an IPv4 address")?.0;
         let bridge = format!("rack{subnet}");
@@ -171,11 +176,13 @@ impl Rack {
                 &["addr", "add", &format!("{gateway}/24"), "dev", &bridge],
             )?;
         }
+
         run("ip", &["netns", "add", name])?;
         let port = format!("to-{name}");
         let inside = ["type", "veth", "peer", "name", "eth0", "netns", name];
         run("ip", &[&["link", "add", &port][..], &inside].concat())?;
         run("ip", &["link", "set", &port, "master", &bridge, "up"])?;
+
         let cidr = format!("{address}/24");
         for args in [
             &["link", "set", "lo", "up"][..],
@@ -226,6 +233,7 @@ impl Rack {
             .stderr(log)
             .spawn()
             .context("failed to start systemd-nspawn (package systemd-container)")?;
+
         let nspawn_pid = nspawn.id();
         machine.running = Some(Running { nspawn, init: None });
         let (init, _) = eventually(&format!("{name} has booted"), BOOT_TIMEOUT, || {

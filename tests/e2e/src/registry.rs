@@ -40,12 +40,14 @@ impl Registry {
                 file.display()
             ));
         }
+
         let config_path = scratch.path().join("config.yml");
         std::fs::write(&config_path, config)?;
         let bridge = format!("trmreg{number}");
         let namespace = PathBuf::from(format!("/run/netns/trireme-registry-{number}"));
         let address = Ipv4Addr::new(10, 88, number, 2);
         let gateway = Ipv4Addr::new(10, 88, number, 1);
+
         // Remove the bridge and network namespace that an earlier, killed test run may have left behind.
         topology::delete_link(&bridge)?;
         topology::delete_namespace(&namespace)?;
@@ -59,6 +61,7 @@ impl Registry {
             cidr(address)?,
             Some(gateway),
         )?;
+
         let log = std::fs::File::create(scratch.path().join("log"))?;
         let mut command = Command::new("docker-registry");
         command
@@ -67,6 +70,7 @@ impl Registry {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
+
         let process = trireme_network::spawn_in_netns(&mut command, &namespace)?;
         let registry = Self {
             process,
@@ -129,6 +133,7 @@ impl Registry {
                 std::os::unix::fs::symlink("busybox", link)?;
             }
         }
+
         // The statically linked busybox crashes when it uses glibc's DNS resolver. For name lookups, include the small,
         // dynamically linked `getent` and its libraries.
         for file in [
@@ -142,6 +147,7 @@ impl Registry {
             }
             std::fs::copy(file, &target).with_context(|| format!("failed to copy {file}"))?;
         }
+
         std::fs::write(root.join("etc/version"), format!("{tag}\n"))?;
         std::fs::write(root.join("etc/passwd"), "root:x:0:0::/:/bin/sh\n")?;
         let image = format!("{}:{tag}", layout.display());
@@ -162,6 +168,7 @@ impl Registry {
                 &format!("VERSION={tag}"),
             ],
         )?;
+
         let target = format!("docker://{}/{repository}:{tag}", self.host());
         let source = format!("oci:{image}");
         let mut arguments = vec!["copy", "--insecure-policy", "--dest-tls-verify=false"];
@@ -169,6 +176,7 @@ impl Registry {
         if let Some(credentials) = &credentials {
             arguments.extend(["--dest-creds", credentials]);
         }
+
         arguments.extend([source.as_str(), target.as_str()]);
         run("skopeo", &arguments)?;
         Ok(format!("{}/{repository}:{tag}", self.host()))

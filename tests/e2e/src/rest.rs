@@ -122,17 +122,20 @@ impl Rest {
             // An empty `Expect` header makes curl send the body without waiting for `100 Continue`.
             command.args(["--header", "Expect:", "--data-binary", "@-"]);
         }
+
         let mut child = command.spawn().context("failed to run curl")?;
         let mut input = child.stdin.take().context("curl has no stdin pipe")?;
         // Ignore write errors. A server that rejects the request stops reading the body, and its response gives the
         // reason for the rejection.
         let _ = input.write_all(body);
         drop(input);
+
         let output = child.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
             bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
         }
+
         let (text, code) = text
             .rsplit_once('\n')
             .context("curl printed no status code")?;

@@ -41,6 +41,7 @@ impl Servers {
         let addresses = servers.map(|server| Ok(format!("{}:6443", text(&server["address"])?)));
         let names = names.collect::<Result<_>>()?;
         let addresses = addresses.collect::<Result<_>>()?;
+
         // The client's connections are driven by tasks on this runtime.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)

@@ -62,6 +62,7 @@ impl Writer {
                 .take()
                 .context("the child process has no stdout pipe")?,
         );
+
         let writes: Arc<Mutex<Vec<Acknowledged>>> = Arc::default();
         let reader = std::thread::spawn({
             let writes = writes.clone();
@@ -282,6 +283,7 @@ fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
                 .context("no watch session is open")?;
             session.observations.push(observation);
         }
+
         let curl = locked(shared).curl.take();
         if let Some(mut curl) = curl {
             // curl may have exited already.

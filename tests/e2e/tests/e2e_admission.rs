@@ -109,6 +109,7 @@ fn handle_review(config: Arc<ServerConfig>, stream: TcpStream) -> Result<()> {
             length = value.trim().parse()?;
         }
     }
+
     let mut body = vec![0; length];
     stream.read_exact(&mut body)?;
     let review: Value = serde_json::from_slice(&body)?;
@@ -117,6 +118,7 @@ fn handle_review(config: Arc<ServerConfig>, stream: TcpStream) -> Result<()> {
         _ => validation_response(&review["request"]["object"]),
     };
     response["uid"] = review["request"]["uid"].clone();
+
     let reply = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
     let reply = reply.to_string();
     let stream = stream.get_mut();
@@ -198,11 +200,13 @@ endpoints: [{{addresses: ['{address}']}}]
 ports: [{{name: https, port: {port}}}]
 "
     ))?;
+
     let client = json!({"service": {"namespace": "default", "name": "hook", "path": "/change"}});
     let kind = "MutatingWebhookConfiguration";
     new.apply(&webhook.configuration(kind, "/change", &client))?;
     let listed = new.ok(&["get", "mutatingwebhookconfigurations"])?;
     ensure!(listed.contains("WEBHOOKS"), "{listed}");
+
     let output = run(old, "web")?;
     ensure!(output.status.success(), "{output:?}");
     let pod = new.json(&["get", "pod", "web"])?;
@@ -263,6 +267,7 @@ metadata: {name: few}
 spec: {policyName: few, validationActions: [Deny]}
 ",
     )?;
+
     let expected =
         "ValidatingAdmissionPolicy 'few' with binding 'few' denied request: at most 3, not 5";
     for server in SERVERS {
@@ -288,6 +293,7 @@ spec: {policyName: few, validationActions: [Deny]}
         })?;
         println!("enforced on {server} after {elapsed:?}");
     }
+
     let arguments = [
         "create",
         "deployment",

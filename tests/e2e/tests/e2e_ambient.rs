@@ -224,6 +224,7 @@ fn start(mesh: &Mesh) -> Result<()> {
             .all(|node| !mesh.data_of(node).join("mesh").exists()),
         "a node proxy was started before any pod was enrolled"
     );
+
     let mut items = vec![
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": {LABEL: "ambient"}}}),
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "sidecars", "labels": {"istio-injection": "enabled"}}}),
@@ -242,6 +243,7 @@ fn start(mesh: &Mesh) -> Result<()> {
     }));
     items.extend(manifests(WITH_SIDECAR, "node-1", |_| {}));
     items.extend(manifests(LATE, "node-2", |_| {}));
+
     let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
     let applied = mesh
         .kubectl
@@ -277,6 +279,7 @@ fn start(mesh: &Mesh) -> Result<()> {
             "{pod}"
         );
     }
+
     // Create the `CUT_OFF` workload well after the NetworkPolicy that restricts it, so that the policy is already in
     // effect when the pod starts.
     let list =
@@ -347,6 +350,7 @@ fn telemetry(mesh: &Mesh) -> Result<()> {
             Ok(())
         })?;
     }
+
     let mut tap = mesh.trireme("mesh tap -n shop deploy/web --count 1")?;
     let mut tap = tap.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let captured = wait_for("the tap captures a request", || {
@@ -354,6 +358,7 @@ fn telemetry(mesh: &Mesh) -> Result<()> {
         tap.try_wait()?.context("the tap is still waiting")
     });
     tap.kill()?;
+
     let stdout = String::from_utf8(tap.wait_with_output()?.stdout)?;
     captured?;
     ensure!(
@@ -413,6 +418,7 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
     let outsider = mesh.pod(OUTSIDER)?;
     let late = mesh.pod(LATE)?;
     let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
+
     // Use IP addresses instead of names, because DNS is served by the stopped node agent.
     let both_ways = || {
         let call = |from, to: &Value| {
@@ -427,6 +433,7 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
         Ok(())
     })?;
     mesh.kill_proxy("node-2")?;
+
     let codes = both_ways()?;
     ensure!(
         codes == [502; 2],
@@ -458,10 +465,12 @@ fn unenrollment(mesh: &Mesh) -> Result<()> {
     for app in [OUTSIDER, WITH_SIDECAR, LATE] {
         mesh.expect_plaintext(app, WEB)?;
     }
+
     mesh.kubectl(&format!("label namespace shop {LABEL}=ambient"))?;
     mesh.expect_call(WITH_SIDECAR, WEB, "and is denied again", |it| {
         it.status == 403
     })?;
+
     // Check that no container was restarted. This shows that the liveness probes kept reaching the applications during
     // the whole test.
     for app in [WEB, LATE] {
@@ -551,6 +560,7 @@ fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Re
         }
         Ok(())
     };
+
     let first = tokens(mesh)?;
     all_are(true, &first)?;
     let before = certificates(mesh)?;
@@ -570,6 +580,7 @@ fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Re
             Ok(())
         },
     )?;
+
     // The call must now fail. The servers' clocks were advanced but the proxies' clocks were not, so the proxies
     // consider the newly issued certificates not valid for another half day.
     mesh.expect_call(CALLER, WEB, "and fails", |it| it.status == 503)
@@ -596,6 +607,7 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
     )?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl("-n istio-system annotate secret istio-ca-secret mesh.trireme.io/rotate=now")?;
+
     let caller = mesh.pod(CALLER)?;
     let mut failures = Vec::new();
     eventually("only the new root is trusted", 4 * TIMEOUT, || {
@@ -630,6 +642,7 @@ fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
         "{FAKETIME} is missing; install it with `scripts/setup.sh test`"
     );
     let clock = tempfile::NamedTempFile::new()?;
+
     // Sets the clock offset in the file that libfaketime reads. The file is overwritten in place with a fixed-length
     // value, so that a concurrent reader sees either the old or the new offset.
     let set_clock = |offset: &[u8; 5]| clock.as_file().write_all_at(offset, 0);
@@ -643,6 +656,7 @@ fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
         ],
     )?;
+
     let kubectl = cluster.kubectl("1.37")?;
     let mesh = Mesh { cluster, kubectl };
     let all = || {

@@ -47,6 +47,7 @@ fn busy_pod_is_measured_and_autoscaled() -> Result<()> {
         "--registries",
         mirrors,
     ];
+
     let cluster = Cluster::up(&up)?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
@@ -103,6 +104,7 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ] {
         ensure!(page.contains(series), "{series} is missing from {page}");
     }
+
     kubectl.ok(&["create", "serviceaccount", "scraper"])?;
     let token = kubectl.ok(&["create", "token", "scraper"])?;
     let admin = Rest::of_kubeconfig(kubectl.kubeconfig(), cluster.scratch())?;
@@ -114,11 +116,13 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         ),
         ..admin.with(Credential::Token(token.trim().to_owned()))
     };
+
     // Check that the request is denied before the RBAC role is granted. Use a different endpoint from the one that is
     // scraped later, because the node caches authorization denials. A denial on the same endpoint would persist after
     // the role is granted.
     let denied = agent.send("GET", "/stats/summary", "", b"")?;
     ensure!(denied.code == 403, "{} {}", denied.code, denied.text);
+
     let role = [
         "create",
         "clusterrole",
@@ -127,6 +131,7 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "--resource=nodes/metrics",
     ];
     kubectl.ok(&role)?;
+
     let account = "--serviceaccount=default:scraper";
     let binding = [
         "create",
@@ -136,6 +141,7 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         account,
     ];
     kubectl.ok(&binding)?;
+
     let page = agent.send("GET", "/metrics/cadvisor", "", b"")?;
     let series = "container_network_receive_bytes_total{container=\"\"";
     ensure!(

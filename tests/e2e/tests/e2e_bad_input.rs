@@ -111,6 +111,7 @@ fn collections(rest: &Rest) -> Result<Vec<String>> {
             paths.push(format!("/apis/{version}"));
         }
     }
+
     let mut collections = Vec::new();
     for (path, list) in paths.iter().zip(rest.get_all(&paths)?) {
         for resource in list["resources"]
@@ -363,6 +364,7 @@ fn kubectl_cases(
             Ok(first_line(&text))
         })?;
     }
+
     let by_arguments: [(&str, &[&str], &str); 4] = [
         (
             "missing object",
@@ -465,6 +467,7 @@ fn raw_cases(table: &mut CaseResults, rest: &Rest, stale: &str) -> Result<()> {
         change(&mut object);
         object.to_string()
     };
+
     let config_map = |name: &str, value: &str| -> String {
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"key": value}})
             .to_string()
@@ -531,6 +534,7 @@ fn raw_cases(table: &mut CaseResults, rest: &Rest, stale: &str) -> Result<()> {
             )
         })?;
     }
+
     // A patch that is itself small enough can still push a ConfigMap over its limit.
     let half = json!({"data": {"other": "y".repeat(HALF_BYTES)}}).to_string();
     let response = rest.send("PATCH", &existing_path, MERGE, half.as_bytes())?;
@@ -539,6 +543,7 @@ fn raw_cases(table: &mut CaseResults, rest: &Rest, stale: &str) -> Result<()> {
         "the first patch should be accepted: {}",
         response.text
     );
+
     let other = json!({"data": {"third": "z".repeat(HALF_BYTES)}}).to_string();
     table.case("HTTPS", "object that a patch makes too large", || {
         let response = rest.send("PATCH", &existing_path, MERGE, other.as_bytes())?;
@@ -597,6 +602,7 @@ fn credential_cases(table: &mut CaseResults, cluster: &Cluster, rest: &Rest) -> 
             check(&response, &expected)
         })?;
     }
+
     // Also check server authentication: a client that trusts only an unrelated CA must reject the API server's
     // certificate.
     let other = scratch.join("another-authority.pem");
@@ -648,6 +654,7 @@ fn expired_version_cases(
         ensure!(response.code == 410, "status is still {}", response.code);
         Ok(())
     })?;
+
     let expected = expected_error(410, "Expired", "too old resource version: ");
     table.case("HTTPS", "exact list of an expired version", || {
         check(&rest.send("GET", &exact, "", b"")?, &expected)
@@ -704,6 +711,7 @@ fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
         ", env: [{name: A, valueFrom: {configMapKeyRef: {name: missing, key: a}}}]",
         "",
     );
+
     // This pod's image pull fails because no registry listens on port 9. Registry authentication errors are tested in
     // `e2e_pods` instead.
     let needs_image = pod("of-image", "", "").replace("trireme.local/hello", "127.0.0.1:9/none:v1");
@@ -715,6 +723,7 @@ fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
     ] {
         kubectl.apply(manifest)?;
     }
+
     let waits = [
         (
             "of-config-map",
@@ -764,6 +773,7 @@ fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
             },
         )?;
     }
+
     kubectl.ok(&["create", "configmap", "missing", "--from-literal=a=b"])?;
     kubectl.ok(&[
         "create",

@@ -187,6 +187,7 @@ fn check_all_resources(kubectl: &Kubectl) -> Result<()> {
     ready("statefulsets", "readyReplicas", 2)?;
     ready("deployments", "readyReplicas", 1)?;
     ready("daemonsets", "numberReady", 2)?;
+
     let claims = kubectl.json(&["get", "pvc"])?;
     let bound = |claim: &serde_json::Value| claim["status"]["phase"] == "Bound";
     let claims = claims["items"].as_array().context("claims")?;
@@ -200,6 +201,7 @@ fn check_all_resources(kubectl: &Kubectl) -> Result<()> {
     ];
     let seen = kubectl.ok(&seen)?;
     ensure!(seen.contains("etc"), "{seen}");
+
     let night = [
         "create",
         "job",
@@ -207,6 +209,7 @@ fn check_all_resources(kubectl: &Kubectl) -> Result<()> {
         "--from=cronjob/shop-shop-nightly",
     ];
     kubectl.ok(&night)?;
+
     let done = [
         "wait",
         "--for=condition=complete",
@@ -214,6 +217,7 @@ fn check_all_resources(kubectl: &Kubectl) -> Result<()> {
         "--timeout=60s",
     ];
     kubectl.ok(&done)?;
+
     let stdout = kubectl.ok(&["logs", "job/tonight"])?;
     ensure!(stdout.contains("welcome"), "{stdout}");
     kubectl.ok(&["delete", "job", "tonight"])?;

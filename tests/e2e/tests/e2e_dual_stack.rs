@@ -163,6 +163,7 @@ fn check_new_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     ];
     kubectl.apply(&new.concat())?;
     wait_until_ready(kubectl)?;
+
     let found = kubectl.json(&["get", "pod", "web"])?;
     let addresses = found["status"]["podIPs"]
         .as_array()
@@ -174,12 +175,14 @@ fn check_new_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     let both = addresses.len() == 2 && addresses[1].starts_with("fd42:");
     ensure!(both, "{addresses:?}");
     ensure!(found["status"]["podIP"] == addresses[0], "{found}");
+
     let inside = |words: &[&str]| kubectl.ok(&[&["exec", "web", "--"][..], words].concat());
     let env_addresses = inside(&["sh", "-c", "echo $ADDRESSES"])?;
     ensure!(
         env_addresses.trim() == addresses.join(","),
         "{env_addresses}"
     );
+
     let hosts = inside(&["cat", "/etc/hosts"])?;
     for address in addresses {
         ensure!(hosts.contains(&format!("{address}\tweb\n")), "{hosts}");

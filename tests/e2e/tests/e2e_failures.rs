@@ -77,6 +77,7 @@ fn check_new_tokens(cluster: &Cluster) -> Result<()> {
             ..client.clone()
         })
     };
+
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let pid = Pid::from_raw(cluster.pid_of(follower)?);
     for number in 0..5 {
@@ -87,12 +88,14 @@ fn check_new_tokens(cluster: &Cluster) -> Result<()> {
             response.json()
         };
         kill(pid, Signal::SIGSTOP)?;
+
         let created = make(
             accounts,
             &format!("{{\"metadata\": {{\"name\": \"new-{number}\"}}}}"),
         )
         .and_then(|_| make(&format!("{accounts}/new-{number}/token"), "{\"spec\": {}}"));
         kill(pid, Signal::SIGCONT)?;
+
         let token = created?["status"]["token"].clone();
         let token = Credential::Token(
             token
@@ -101,6 +104,7 @@ fn check_new_tokens(cluster: &Cluster) -> Result<()> {
                 .to_owned(),
         );
         let response = at(follower, &admin.with(token))?.send("GET", accounts, "", b"")?;
+
         // Expect 403, because the service account has no permissions. A 401 would mean that the follower failed to
         // authenticate the new token.
         ensure!(response.code == 403, "{} {}", response.code, response.text);
@@ -146,6 +150,7 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let path = cluster.log_file(&leader);
     let before = std::fs::read_to_string(&path)?.len();
     kill(Pid::from_raw(cluster.pid_of(dead)?), Signal::SIGKILL)?;
+
     let logged = || -> Result<usize> {
         let log = std::fs::read_to_string(&path)?;
         let lines = log[before..]
@@ -157,11 +162,13 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         ensure!(logged()? == 1, "logged {} times", logged()?);
         Ok(())
     })?;
+
     let log_size_before = std::fs::metadata(&path)?.len();
     let started_at = Instant::now();
     for number in 0..OUTAGE_WRITES {
         kubectl.ok(&["create", "configmap", &format!("without-{number}")])?;
     }
+
     let logged_bytes = std::fs::metadata(&path)?.len() - log_size_before;
     println!(
         "with a dead server: {logged_bytes} bytes of log in {:?}",
@@ -362,6 +369,7 @@ impl Watch {
                 }
             }
         });
+
         let watch = Self {
             child,
             received,
@@ -398,6 +406,7 @@ impl Watch {
             .join()
             .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
         waited?;
+
         let names = self
             .received
             .lock()
@@ -409,6 +418,7 @@ impl Watch {
         for (name, count) in &counts {
             ensure!(*count == 1, "the watch delivered {name} {count} times");
         }
+
         for name in acknowledged {
             ensure!(
                 counts.contains_key(&**name),
@@ -468,12 +478,14 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
                 .context("namespace path has no name")?,
         )
         .output()?;
+
     let link = machine["link"].as_str().context("machine has no link")?;
     trireme_network::topology::delete_link(link)?;
     for pid in String::from_utf8_lossy(&pids.stdout).lines() {
         // The process may have exited since it was listed.
         let _ = kill(Pid::from_raw(pid.trim().parse()?), Signal::SIGKILL);
     }
+
     let lost = Instant::now();
     let (_, elapsed) = eventually("the pods are rescheduled", RESCHEDULE_TIMEOUT, || {
         let pods = kubectl.json(&["get", "pods", "-l", "app=hello"])?;
@@ -495,6 +507,7 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         lost.elapsed() <= RESCHEDULE_TIMEOUT + Duration::from_secs(1),
         "rescheduling took too long"
     );
+
     let node = kubectl.json(&["get", "node", "node-2"])?;
     let taints = node["spec"]["taints"].to_string();
     ensure!(
@@ -565,6 +578,7 @@ spec:
     metadata: {labels: {app: one}}
     spec: {containers: [{name: main, image: trireme.local/hello}]}
 ";
+
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2"])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     kubectl.apply(ONE)?;
@@ -592,6 +606,7 @@ spec:
         );
         Ok(())
     };
+
     let files = std::path::Path::new(
         machine["data"]
             .as_str()
@@ -603,6 +618,7 @@ spec:
     ensure!(files.exists(), "{}", files.display());
     link("down")?;
     std::thread::sleep(PARTITION_DURATION);
+
     // While its node is unreachable, the StatefulSet pod must be marked as terminating but must not be replaced,
     // because it may still be running.
     let meanwhile = pod()?;
@@ -611,12 +627,14 @@ spec:
             && meanwhile["metadata"]["deletionTimestamp"].is_string(),
         "{meanwhile}"
     );
+
     let description = kubectl.ok(&["describe", "node", node])?;
     ensure!(
         description.contains("node.kubernetes.io/unreachable"),
         "{description}"
     );
     link("up")?;
+
     let (_, elapsed) = wait_for_other_pod(uid)?;
     println!("node reconnected: its pod was replaced after {elapsed:?}");
     eventually(

@@ -83,6 +83,7 @@ fn check_all(rack: &mut Rack, registry: &Registry, image: &str, scratch: &Path) 
         );
         rack.run(name, &install)?;
     }
+
     let [(first, address), (second, _)] = MACHINES;
     rack.run(first, UFW)?;
     rack.run(second, FIREWALLD)?;
@@ -98,6 +99,7 @@ fn check_all(rack: &mut Rack, registry: &Registry, image: &str, scratch: &Path) 
         );
         rack.run(name, &node)?;
     }
+
     let kubeconfig = scratch.join("kubeconfig");
     let text = rack.run(first, "cat /var/lib/trireme/server/kubeconfig")?;
     std::fs::write(&kubeconfig, text)?;
@@ -121,6 +123,7 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
 "
         ))?;
     }
+
     let fetch = |from: &str, address: &str, port: u16| {
         // Resolve the name with `getent` first. The statically linked `wget` in the test image would crash if it called
         // glibc's DNS resolver.
@@ -155,6 +158,7 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
             || reach(name),
         )?;
     }
+
     // Reload both firewalls, which discards the rules that the node agents added. The agents must add the rules again,
     // so that the pods regain connectivity.
     rack.run(first, "ufw reload")?;

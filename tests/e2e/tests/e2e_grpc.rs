@@ -94,6 +94,7 @@ fn the_installed_python_package_passes_its_tests() -> Result<()> {
         trireme_skip::skip("the Python package is not installed; run scripts/python.sh");
         return Ok(());
     }
+
     let registry = e2e::Registry::start(77, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     let mirrors = serde_json::json!({"mirrors": {registry.host(): {"endpoint": [format!("http://{}", registry.host())]}}});
@@ -110,6 +111,7 @@ fn the_installed_python_package_passes_its_tests() -> Result<()> {
     run(Command::new("cp")
         .args(["-r", "clients/python/tests"])
         .arg(cluster.scratch()))?;
+
     let status = Command::new(pytest)
         .args(["-q", "--tb=short", "--timeout=120", "tests"])
         .current_dir(cluster.scratch())
@@ -150,6 +152,7 @@ fn apply_is_atomic() -> Result<()> {
         r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}"#,
     )?;
     write("first-password", 99_999)?;
+
     let error = apply(&[]).unwrap_err().to_string();
     ensure!(
         error.contains("nothing was applied") && error.contains("a.yaml, document 2: Service"),
@@ -167,6 +170,7 @@ fn apply_is_atomic() -> Result<()> {
         apply(&[])?,
         "namespace/shop unchanged\nsecret/a configured\nservice/a unchanged\n"
     );
+
     // The store has the Service, but not the first password in base64.
     let is_stored = |text| {
         run(Command::new("grep")

@@ -123,6 +123,7 @@ fn a_node_that_reaches_only_one_server_removes_the_failure_tolerance() -> Result
             &format!("add rule ip firewall out ip daddr {address} drop"),
         )?;
     }
+
     cluster.start_machine("node-1", &trireme()?, &args)?;
     eventually("the node limits the failure tolerance", TIMEOUT, || {
         let tolerance = status(&cluster)?["failure_tolerance"].clone();

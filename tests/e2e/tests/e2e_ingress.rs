@@ -343,6 +343,7 @@ fn xds_sends_a_key_only_with_permission(kubectl: &Kubectl, scratch: &Path) -> Re
         ensure!(response.starts_with("HTTP/2 200"), "{output:?}");
         Ok(response.contains("PRIVATE KEY"))
     };
+
     let both = |expected: bool| {
         eventually(&format!("xDS sends the key: {expected}"), TIMEOUT, || {
             ensure!(gets_key("StreamAggregatedResources", 2, 4)? == expected);

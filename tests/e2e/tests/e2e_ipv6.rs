@@ -263,6 +263,7 @@ fn check_machines(cluster: &Cluster) -> Result<()> {
         let only_loopback = stdout.lines().count() == 1 && stdout.contains("127.0.0.1/8");
         ensure!(only_loopback, "{name} has IPv4 addresses: {stdout}");
     }
+
     // Connect directly to `server-2`, which joined the cluster rather than bootstrapping it. Use the kubeconfig and
     // certificate from that server's data directory.
     let kubeconfig = cluster.data().join("server-2/kubeconfig");
@@ -410,10 +411,12 @@ fn check_mesh(kubectl: &Kubectl) -> Result<()> {
             )?;
         }
     }
+
     let own_addresses = pod_ips(kubectl, "inner")?;
     for address in &own_addresses {
         expect_blocked(kubectl, "client", &socket_address(*address, 8080))?;
     }
+
     // Switch to PERMISSIVE mode and repeat the plaintext requests that failed in STRICT mode. If they now succeed, it
     // was the sidecar that rejected them before. The sidecar adds an `x-request-id` header, which shows that it
     // intercepts traffic to each of the pod's addresses.
@@ -455,6 +458,7 @@ fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "--clusterip=10.43.0.9",
     ])?;
     ensure!(error.contains("IPv4 is not configured"), "{error}");
+
     // Start a server with a conflicting configuration on a new data directory that contains only a copy of
     // `server.json`. No other files are needed, because the server exits before it would read them.
     let data = cluster.scratch().join("changed");

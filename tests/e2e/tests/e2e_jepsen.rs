@@ -142,6 +142,7 @@ fn plant_missing_fsync(machines: &Machines) -> Result<()> {
     let source = cluster.scratch().join("no_fsync.c");
     let library = source.with_extension("so");
     std::fs::write(&source, SOURCE)?;
+
     let mut compiler = Command::new("cc");
     compiler
         .args(["-shared", "-fPIC", "-o"])
@@ -150,6 +151,7 @@ fn plant_missing_fsync(machines: &Machines) -> Result<()> {
         compiler.status()?.success(),
         "failed to compile the library"
     );
+
     let environment = [(
         "LD_PRELOAD",
         library.to_str().context("the path is not UTF-8")?,
@@ -159,6 +161,7 @@ fn plant_missing_fsync(machines: &Machines) -> Result<()> {
         let pid = cluster.start_machine_with(server, &machines.program, &args, &environment)?;
         machines.members.wait_until_serving(pid)?;
     }
+
     // Make the files that the servers created at startup durable. The power loss then leaves stores that still open,
     // which is the hardest case to detect.
     for server in &machines.servers {

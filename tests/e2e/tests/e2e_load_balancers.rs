@@ -215,6 +215,7 @@ metadata: {name: far}
 spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port: 80, targetPort: 8080, nodePort: 30007}]}
 ",
     )?;
+
     let machine = cluster.machine(node)?;
     // Wait until the node port works. The node programs the rules for the node port and the cluster IP together, so the
     // cluster IP works from then on too. Do not poll the cluster IP itself, because a request that is sent before the
@@ -223,6 +224,7 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
     eventually("the node port serves traffic", TIMEOUT, || {
         http::get(port, "web", "/", &[])
     })?;
+
     let namespace = PathBuf::from(text(&machine, "namespace")?);
     let far = SocketAddr::from(([10, 44, 0, 7], 80));
     let response = run_in(&namespace, || http::get(far, "web", "/", &[]))??;

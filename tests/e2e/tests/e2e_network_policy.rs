@@ -175,6 +175,7 @@ fn reach(kubectl: &Kubectl, web: &str, description: &str, expected: &[(&str, u16
         let ports = stdout.split_whitespace().map(str::parse);
         ports.map(|port| Ok((caller, port?))).collect()
     };
+
     let check = || -> Result<()> {
         let found = thread::scope(|scope| {
             let threads = CALLERS.map(|caller| scope.spawn(move || probe(caller)));
@@ -188,6 +189,7 @@ fn reach(kubectl: &Kubectl, web: &str, description: &str, expected: &[(&str, u16
         );
         Ok(())
     };
+
     let (_, elapsed) = eventually(description, TIMEOUT, check)?;
     eprintln!("{description}: {} ms", elapsed.as_millis());
     Ok(())

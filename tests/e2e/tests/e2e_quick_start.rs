@@ -186,11 +186,13 @@ fn check_proxy_subresource(kubectl: &Kubectl, namespace: &str, pod: &str) -> Res
         let responder = response["pod"].as_str().unwrap_or_default();
         ensure!(responder.starts_with("web-"), "{target}: {response}");
     }
+
     let closed = raw(format!(
         "/api/v1/namespaces/{namespace}/pods/{pod}:81/proxy/"
     ));
     let closed = format!("{closed:?}");
     ensure!(closed.contains("ServiceUnavailable"), "{closed}");
+
     let node = kubectl.ok(&[
         "get",
         "pod",
@@ -267,6 +269,7 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
                 .is_ok_and(|line| line.contains("GET /marker-of-the-tour"))
         })
     });
+
     let target = format!("pod/{pod}");
     let requested = eventually("a request is served", ROLLOUT_TIMEOUT, || {
         get_via_port_forward(kubectl, namespace, &target, ":8080", "/marker-of-the-tour")
@@ -280,6 +283,7 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     child.kill()?;
     child.wait()?;
     logged?;
+
     let found = reader
         .join()
         .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
@@ -287,6 +291,7 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
         found.is_some(),
         "logs -f exited without showing the request"
     );
+
     let tail = kubectl.ok(&["-n", namespace, "logs", pod, "--tail=1"])?;
     ensure!(
         tail.lines().count() == 1,
@@ -308,6 +313,7 @@ fn apply_directory(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     for (name, text) in files {
         std::fs::write(folder.path().join(name), text)?;
     }
+
     let path = folder.path().to_str().context("path is not valid UTF-8")?;
     let first = kubectl.ok(&["-n", namespace, "apply", "-f", path])?;
     ensure!(
@@ -315,11 +321,13 @@ fn apply_directory(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         "expected four created objects: {first}"
     );
     wait_for_rollout(kubectl, namespace, "shop")?;
+
     let again = kubectl.ok(&["-n", namespace, "apply", "-f", path])?;
     ensure!(
         again.matches(" unchanged").count() == 4,
         "expected four unchanged objects: {again}"
     );
+
     // A manifest with a misspelt field must be rejected, and the error message must name that field.
     let typo = DEPLOYMENT.replace("replicas:", "replcias:");
     let wrong = folder.path().join("typo.yaml");

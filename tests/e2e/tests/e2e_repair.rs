@@ -132,6 +132,7 @@ fn servers_without_a_quorum_keep_their_stores_after_a_temporary_io_error() -> Re
         let args = cluster.stop_machine(server, Signal::SIGKILL)?;
         stopped.push((server, args, server_id(&cluster, server)?));
     }
+
     let file = |server: &str| cluster.data().join(server).join("store/store.json");
     // The data directory is a mount of its own, which a rename cannot leave.
     let moved = |server: &str| cluster.data().join(server).join("moved-store.json");
@@ -142,12 +143,14 @@ fn servers_without_a_quorum_keep_their_stores_after_a_temporary_io_error() -> Re
         cluster.start_machine(server, &trireme()?, args)?;
         wait_for_last_message(&cluster, server, &["Input/output error"])?;
     }
+
     for (server, ..) in &stopped {
         std::fs::rename(moved(server), file(server))?;
     }
     eventually("the quorum returns", TIMEOUT, || {
         kubectl.ok(&["get", "configmap", "before", "--request-timeout=5s"])
     })?;
+
     // The first server to open its store restores the quorum, from which the other one may then be refilled.
     let has_old_id =
         |(server, _, id): &(&str, _, u64)| server_id(&cluster, server).ok() == Some(*id);

@@ -92,6 +92,7 @@ fn check_idle_usage(cluster: &Cluster) -> Result<()> {
             break;
         }
     }
+
     for server in &servers {
         let name = server.name;
         let percent = server.percent;
@@ -101,6 +102,7 @@ fn check_idle_usage(cluster: &Cluster) -> Result<()> {
             resident as f64 / 1e6
         );
     }
+
     for server in servers {
         let name = server.name;
         let percent = server.percent;
@@ -177,6 +179,7 @@ async fn pod_starts(cluster: &Cluster) -> Result<Vec<Duration>> {
             resource_version: meta::resource_version(&created).to_owned(),
             ..WatchOptions::default()
         };
+
         let mut watch = client.watch(kinds::POD, &options).await?;
         loop {
             let event = watch.next().await.context("the watch closed")??;
@@ -186,6 +189,7 @@ async fn pod_starts(cluster: &Cluster) -> Result<Vec<Duration>> {
                 break;
             }
         }
+
         times.push(begin.elapsed());
         client
             .delete(kinds::POD, "default", &name, &DeleteOptions::default())

@@ -149,6 +149,7 @@ spec:
         ensure!(owner == ["1000", "2000"], "{listed}");
         Ok(())
     })?;
+
     let (volume, directory) = volume_of(kubectl, "cache-scratch")?;
     kubectl.ok(&["delete", "pod", "cache"])?;
     wait_for_volume_deletion(kubectl, &volume, &directory)

@@ -44,6 +44,7 @@ fn host_resources(id: &str) -> Result<Vec<String>> {
     scan("/run/trireme", &[format!("{id}.json")]);
     scan("/sys/fs/cgroup/trireme", &[format!("{id}-")]);
     scan("/sys/fs/cgroup/memory/trireme", &[format!("{id}-")]);
+
     let tables = Command::new("nft").args(["list", "tables"]).output()?;
     let table = format!("table ip trireme_{id}");
     let tables = text(&tables);

@@ -99,6 +99,7 @@ spec:
 "
     ))?;
     wait_for_job(kubectl, "each")?;
+
     let logs = kubectl.ok(&["logs", "-l", "job-name=each", "--tail=-1"])?;
     let log_lines: BTreeSet<&str> = logs.lines().collect();
     let all = ["0 of each-0", "1 of each-1", "2 of each-2", "3 of each-3"];
@@ -109,6 +110,7 @@ spec:
         "{table}"
     );
     kubectl.ok(&["wait", "--for=condition=failed", "job/bad", TIMEOUT_FLAG])?;
+
     let described = kubectl.ok(&["describe", "job", "bad"])?;
     ensure!(described.contains("BackoffLimitExceeded"), "{described}");
     kubectl.ok(&["delete", "job", "each", "bad"])?;
@@ -144,6 +146,7 @@ spec:
 "
     ))?;
     wait_for_rollout(kubectl, "daemonset/agent")?;
+
     let placements = || -> Result<BTreeSet<String>> {
         let pods = kubectl.json(&["get", "pods", "-l", "app=agent"])?;
         let pods = pods["items"].as_array().context("response has no items")?;
@@ -162,6 +165,7 @@ spec:
     kubectl.ok(&["rollout", "undo", "daemonset/agent"])?;
     wait_for_rollout(kubectl, "daemonset/agent")?;
     ensure!(placements()? == on_both("one"), "{:?}", placements()?);
+
     let history = kubectl.ok(&["rollout", "history", "daemonset/agent"])?;
     ensure!(history.contains('3') && !history.contains('1'), "{history}");
     kubectl.ok(&["delete", "daemonset", "agent"])?;
@@ -197,6 +201,7 @@ spec:
 "
     ))?;
     wait_for_rollout(kubectl, "statefulset/db")?;
+
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "--no-headers"])?;
     ensure!(claims.matches(" Bound ").count() == 2, "{claims}");
     // Check that one StatefulSet pod can resolve the stable DNS name of another, regardless of that pod's current IP
@@ -216,6 +221,7 @@ spec:
     kubectl.ok(&["wait", "--for=delete", "pod/db-1", TIMEOUT_FLAG])?;
     kubectl.ok(&["delete", "statefulset/db", "service/db"])?;
     wait_for_pods_deleted(kubectl, "app=db")?;
+
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "-o", "name"])?;
     ensure!(
         claims.lines().count() == 2,
@@ -242,6 +248,7 @@ spec:
 "
     ))?;
     wait_for_rollout(kubectl, "deployment/web")?;
+
     let budget = ["create", "poddisruptionbudget", "web", "--selector=app=web"];
     kubectl.ok(&[&budget[..], &["--min-available=2"]].concat())?;
     eventually(
@@ -254,6 +261,7 @@ spec:
             Ok(())
         },
     )?;
+
     let drain = |limit: &'static str| ["drain", "node-1", "--ignore-daemonsets", "--force", limit];
     let error = kubectl.fails(&drain("--timeout=3s"))?;
     ensure!(
@@ -263,6 +271,7 @@ spec:
     kubectl.ok(&["delete", "poddisruptionbudget", "web"])?;
     kubectl.ok(&drain(TIMEOUT_FLAG))?;
     wait_for_rollout(kubectl, "deployment/web")?;
+
     let pods = kubectl.ok(&["get", "pods", "-l", "app=web", "-o", "wide"])?;
     ensure!(!pods.contains("node-1"), "{pods}");
     kubectl.ok(&["uncordon", "node-1"])?;
@@ -285,6 +294,7 @@ metadata: {name: all, namespace: small}
 spec: {hard: {pods: '1', requests.memory: 40Mi}}
 ",
     )?;
+
     let image = format!("--image={image}");
     let run = |name: &'static str| {
         [
@@ -303,6 +313,7 @@ spec: {hard: {pods: '1', requests.memory: 40Mi}}
         TIMEOUT,
         || kubectl.ok(&run("one")),
     )?;
+
     let error = kubectl.fails(&run("two"))?;
     ensure!(error.contains("exceeded quota: all"), "{error}");
     let pod = kubectl.json(&["-n", "small", "get", "pod", "one"])?;
@@ -334,6 +345,7 @@ metadata: {{name: huge}}
 spec: {{containers: [{{name: main, image: {image}, resources: {{requests: {{cpu: '1000'}}}}}}]}}
 "
     );
+
     let file = cluster.scratch().join("huge.yaml");
     std::fs::write(&file, &huge)?;
     let file = file.to_str().context("path is not valid UTF-8")?;
@@ -346,6 +358,7 @@ spec: {{containers: [{{name: main, image: {image}, resources: {{requests: {{cpu:
     );
     kubectl.fails(&["get", "pod", "huge"])?;
     kubectl.apply(&huge)?;
+
     let output_text = explain(&["pod/huge"])?;
     ensure!(
         output_text.contains("default/huge is pending:") && output_text.contains(reason),
@@ -370,6 +383,7 @@ spec:
 "
         )
     };
+
     let group = "apiVersion: scheduling.k8s.io/v1alpha2
 kind: PodGroup
 metadata: {name: pair}
@@ -377,6 +391,7 @@ spec: {schedulingPolicy: {gang: {minCount: 2}}}
 ---
 ";
     kubectl.apply(&format!("{group}{}", member("left")))?;
+
     let file = cluster.scratch().join("scheduler.yaml");
     let from = format!("--from-file={}", file.display());
     let create = [
@@ -390,6 +405,7 @@ spec: {schedulingPolicy: {gang: {minCount: 2}}}
     let profile =
         "profiles: [{schedulerName: packed, plugins: {filter: {enabled: [{name: VolumeZone}]}}}]";
     std::fs::write(&file, format!("{head}{profile}"))?;
+
     let error = kubectl.fails(&create)?;
     ensure!(error.contains("VolumeZone"), "{error}");
     std::fs::write(
@@ -397,6 +413,7 @@ spec: {schedulingPolicy: {gang: {minCount: 2}}}
         format!("{head}profiles: [{{schedulerName: packed}}]"),
     )?;
     kubectl.ok(&create)?;
+
     let wait_for_phase = |expected: &str| {
         eventually(&format!("the group is {expected}"), TIMEOUT, || {
             let args = ["get", "podgroups.scheduling.k8s.io", "pair", "--no-headers"];

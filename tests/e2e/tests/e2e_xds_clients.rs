@@ -240,12 +240,14 @@ impl Fixture {
             manifest.push_str("---");
             manifest.push_str(&deployment(version));
         }
+
         kubectl.apply(&manifest)?;
         kubectl.apply(&ROUTING.replace("ADDRESS", &address.to_string()))?;
         kubectl.apply(&virtual_service("web", "web.example", "web", "gate", 25))?;
         kubectl.apply(MTLS_MANIFEST)?;
         kubectl.apply(&envoy_service("envoy", "default", address))?;
         kubectl.apply(&envoy_service("impostor", "other", address))?;
+
         let echo = "echo.members.svc.cluster.local";
         kubectl.apply(&virtual_service("echo", echo, echo, "mesh", 25))?;
         let token = cluster.scratch().join("token");
@@ -529,6 +531,7 @@ impl Fixture {
             "{} is missing; run scripts/peers.sh to download it",
             python.display()
         );
+
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/grpc_member.py");
         let script = script.display().to_string();
         let mut upstreams = Vec::new();
@@ -537,6 +540,7 @@ impl Fixture {
             let arguments = [&script, "serve", &port, version];
             upstreams.push(self.spawn(&python, &arguments, &format!("grpc-{version}.log"))?);
         }
+
         let ca = self.cluster.scratch().join("ca.crt");
         let kubeconfig = std::fs::read_to_string(self.kubectl.kubeconfig())?;
         let kubeconfig: Value = serde_yaml_ng::from_str(&kubeconfig)?;
@@ -544,6 +548,7 @@ impl Fixture {
         let encoded = encoded.context("kubeconfig has no CA")?;
         let decoded = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded)?;
         std::fs::write(&ca, decoded)?;
+
         let bootstrap = self.trireme(&[
             "mesh",
             "bootstrap",
@@ -557,6 +562,7 @@ impl Fixture {
             "--ca-file",
             &ca.display().to_string(),
         ])?;
+
         let file = self.cluster.scratch().join("grpc.json");
         std::fs::write(&file, bootstrap)?;
         let call = |count: u32, metadata: &[&str]| -> Result<BTreeMap<String, u32>> {
@@ -583,6 +589,7 @@ impl Fixture {
             );
             Ok(serde_json::from_slice(&output.stdout)?)
         };
+
         let (_, elapsed) = eventually("gRPC calls succeed", TIMEOUT, || call(1, &[]))?;
         println!("grpc: first response after {:.2} s", elapsed.as_secs_f64());
         let jason = call(20, &["end-user=jason"])?;
@@ -590,6 +597,7 @@ impl Fixture {
             jason == BTreeMap::from([("v2".to_owned(), 20)]),
             "jason: {jason:?}"
         );
+
         let all = call(SAMPLE_SIZE, &[])?;
         println!("grpc: {all:?} of {SAMPLE_SIZE}");
         check_share(all.get("v2").copied().unwrap_or(0), 0.25)

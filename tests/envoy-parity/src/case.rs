@@ -374,6 +374,7 @@ pub fn compare(case: &Case, envoy: &Observation, own: &Observation) -> Result<()
         };
         bail!("{}{more}", differences.join("\n      "));
     }
+
     for (name, sample) in &envoy.samples {
         let other = own.samples.get(name).cloned().unwrap_or_default();
         let (statistic, degrees_of_freedom) = statistics::two_samples(sample, &other);
@@ -383,6 +384,7 @@ pub fn compare(case: &Case, envoy: &Observation, own: &Observation) -> Result<()
             "{name}: envoy {sample:?}, trireme {other:?}: chi-squared {statistic:.1} exceeds {limit:.1}"
         );
     }
+
     for (name, (time, tolerance)) in &envoy.times {
         let Some((other, _)) = own.times.get(name) else {
             bail!("{name}: envoy {time:.0} ms, trireme has no measurement");

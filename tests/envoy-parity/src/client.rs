@@ -243,11 +243,13 @@ pub async fn read_body(
             buffer.drain(..2);
         }
     }
+
     if let Some(length) = head.get("content-length") {
         let length: usize = length.parse().context("invalid Content-Length")?;
         fill(stream, buffer, length).await?;
         return Ok(buffer.drain(..length).collect());
     }
+
     if to_end {
         while stream.read_buf(buffer).await? > 0 {}
         return Ok(std::mem::take(buffer));

@@ -271,6 +271,7 @@ async fn serve(at: SocketAddr, source: StaticSource, resources: &Resources) -> R
     ] {
         all.push((kind, pack(kind, list)?));
     }
+
     source.set(all);
     let closing = CancellationToken::new();
     let ads = Ads::new(
@@ -309,6 +310,7 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
             { "lb_endpoints": [{ "endpoint": { "address": address(ads) } }] }] },
     });
     cluster["typed_extension_protocol_options"] = own["typed_extension_protocol_options"].clone();
+
     let by_ads = json!({ "ads": {}, "resource_api_version": "V3" });
     let bootstrap = json!({
         "node": { "id": "router~127.0.0.1~oracle.test~test.svc.cluster.local", "cluster": "oracle" },
@@ -327,6 +329,7 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
             "re2.max_program_size.error_level": 1000,
         } }] },
     });
+
     let path = scratch.join("envoy.json");
     std::fs::write(&path, bootstrap.to_string())?;
     let mut command = with_name_server(&envoy_binary()?, "envoy", scratch)?;

@@ -44,6 +44,7 @@ fn message(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage>
         "google.protobuf.Value" => return value(descriptor, json),
         _ => {}
     }
+
     let mut result = DynamicMessage::new(descriptor.clone());
     let wrapper = descriptor.full_name().starts_with("google.protobuf.")
         && descriptor.full_name().ends_with("Value");
@@ -54,6 +55,7 @@ fn message(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage>
         result.set_field(&field, single(&field.kind(), json)?);
         return Ok(result);
     }
+
     let object = json
         .as_object()
         .with_context(|| format!("{}: expected an object, got {json}", descriptor.full_name()))?;

@@ -198,6 +198,7 @@ async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str)
             headers.push_str(&format!("{name}: {value}\r\n"));
         }
     }
+
     match kind {
         "reset" => {
             // Closing with a linger time of 0 sends a TCP reset.
@@ -226,6 +227,7 @@ async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str)
         }
         _ => {}
     }
+
     let status = kind.split('-').next().unwrap_or(kind);
     let bodiless = matches!(kind, "204" | "304");
     let body = if bodiless {
@@ -238,6 +240,7 @@ async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str)
     } else {
         format!("content-length: {}\r\n", body.len())
     };
+
     let mut text = format!("HTTP/1.1 {status} Scripted\r\nx-host: {host}\r\n{headers}{length}\r\n");
     if !head.line.starts_with("HEAD ") {
         text.push_str(&body);

@@ -73,6 +73,7 @@ fn proxy_matches_envoy() -> Result<()> {
     let name_filter = std::env::var("TRIREME_ORACLE_CASES").unwrap_or_default();
     let mut cases = envoy_parity::cases::all();
     ensure!(cases.len() >= MIN_CASES, "only {} cases", cases.len());
+
     let auth_cases = cases
         .iter()
         .filter(|case| ["tokens", "access"].contains(&case.group));
@@ -82,6 +83,7 @@ fn proxy_matches_envoy() -> Result<()> {
         "only {auth_cases} JWT and RBAC cases"
     );
     cases.retain(|case| full_name(case.group, &case.name).contains(&name_filter));
+
     let sides: &[&'static str] = if envoy_only {
         &["envoy"]
     } else {
@@ -90,6 +92,7 @@ fn proxy_matches_envoy() -> Result<()> {
     let (failed_once, mut outcomes): (Vec<_>, Vec<_>) = round(cases, sides)?
         .into_iter()
         .partition(|outcome| outcome.verdict().0 == FAILED_COLUMN);
+
     // Run the failed cases a second time, without the other cases. A case that depends on timing or randomness may have
     // failed only because of load, which is now lower. A case that shows a real difference between the proxies fails
     // again.
@@ -133,6 +136,7 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
         let scope = scope_for(case, number, "envoy", scratch.path());
         upstreams.push(Upstreams::start(&scope.hosts).await?);
     }
+
     for side in sides {
         let places: Vec<CaseScope> = cases
             .iter()
@@ -148,6 +152,7 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
             all.endpoints.extend(trireme.endpoints);
             all.secrets.extend(trireme.secrets);
         }
+
         let proxy = Arc::new(Proxy::start(side, &all, scratch.path()).await?);
         let listeners: Vec<_> = places.iter().map(|scope| scope.listener).collect();
         proxies.insert(*side, (proxy.clone(), listeners));
@@ -162,6 +167,7 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
                 .collect(),
         );
     }
+
     for (proxy, listeners) in proxies.values() {
         proxy.ready(listeners, scratch.path()).await?;
     }
@@ -170,6 +176,7 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
         cases.len(),
         begin.elapsed().as_secs_f64()
     );
+
     let slots = Arc::new(Semaphore::new(CONCURRENCY));
     let mut running = Vec::new();
     for (number, case) in cases.into_iter().enumerate() {
@@ -187,6 +194,7 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
             }
         }));
     }
+
     let mut outcomes = Vec::new();
     for one in running {
         outcomes.push(one.await?);

@@ -124,12 +124,14 @@ impl Worker {
         self.observations.push(Observation::Copies(
             copies.each_ref().map(|it| it.mod_revision),
         ));
+
         // Rounding up keeps operations of the same millisecond concurrent.
         self.observations.push(Observation::List(append::Operation {
             invoked,
             returned: (self.now_ms)() as usize + 1,
             step: append::Step::Read(list),
         }));
+
         let invoked = (self.now_ms)() as usize;
         let value = self.random.random::<u64>();
         let write = |key| {
@@ -175,6 +177,7 @@ impl Worker {
             .header?
             .revision;
         self.observations.push(Observation::Changed(written));
+
         let deletion = call(client.delete(pb::DeleteRangeRequest {
             key,
             ..Default::default()
@@ -199,6 +202,7 @@ impl Worker {
             self.observations
                 .push(Observation::Watched { from, revisions });
         }
+
         // A watch that starts at the compacted revision must still get this deletion.
         if self.random.random_ratio(1, 8) {
             call(client.compact(pb::CompactionRequest {
@@ -261,6 +265,7 @@ impl Worker {
                 token.to_string(),
             ))],
         );
+
         let accepted = call(client.txn(write))
             .await
             .filter(|it| it.succeeded)
@@ -275,6 +280,7 @@ impl Worker {
             until_ms = until_ms.min((self.now_ms)());
             call(client.unlock(pb::UnlockRequest { key })).await;
         }
+
         self.observations.extend((from_ms < until_ms).then(|| {
             Observation::Held(fencing::Tenure {
                 holder: lease.to_string(),

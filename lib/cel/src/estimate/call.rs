@@ -27,6 +27,7 @@ impl CostEstimator<'_> {
             (known.size, known.entry) = (size, entry);
             return costs[0].plus(Range::ONE);
         }
+
         let target = call.target.as_deref();
         let target_cost = target.map_or(Range::ZERO, |target| self.cost(target));
         let arguments = costs.iter().fold(Range::ZERO, |sum, cost| sum.plus(*cost));
@@ -64,6 +65,7 @@ impl CostEstimator<'_> {
             }
             result = result.or_else(|| self.known_size(of));
         }
+
         if let Some(size) = result {
             self.node_mut(of).size = Some(size);
         }

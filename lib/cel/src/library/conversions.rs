@@ -19,6 +19,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
             "type conversion error from 'string' to '{target_type}'"
         ))
     };
+
     let overflow = || EvalError::error("integer overflow");
     Ok(match (call.name.as_str(), value) {
         ("bool", Value::Bool(_))

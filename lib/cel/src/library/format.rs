@@ -70,6 +70,7 @@ pub fn validate_format_string(template: &str, types: &[Type]) -> Result<(), Eval
         clause(verb, 0, &sample, &Meter::new(0))?;
         rest = letters.as_str();
     }
+
     match types.next() {
         Some(_) => Err(EvalError::error(
             "too many arguments supplied to string.format",

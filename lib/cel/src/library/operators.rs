@@ -47,6 +47,7 @@ fn binary<'a>(call: &Call, one: Value<'a>, other: Value<'a>, meter: &Meter) -> E
         "_+_" => return add(call, one, other, meter),
         _ => {}
     }
+
     let ordered: Option<fn(Ordering) -> bool> = match call.name.as_str() {
         "_<_" => Some(Ordering::is_lt),
         "_<=_" => Some(Ordering::is_le),
@@ -79,6 +80,7 @@ fn arithmetic<'a>(call: &Call, one: Value<'a>, other: Value<'a>) -> EvalResult<'
     if let Some(message) = by_zero {
         return Err(EvalError::error(message));
     }
+
     match (call.name.as_str(), one, other) {
         ("_-_", Value::Int(one), Value::Int(other)) => {
             or_overflow(one.checked_sub(other).map(Value::Int))

@@ -96,6 +96,7 @@ impl Version {
         let [major, minor, patch] = parts.as_slice() else {
             return Err(VersionError::MissingComponents);
         };
+
         let read = |text: &str| number(text).ok_or_else(|| VersionError::Number(text.to_owned()));
         let numbers = [read(major)?, read(minor)?, read(patch)?];
         let are_identifiers = |text: &str| {
@@ -110,6 +111,7 @@ impl Version {
         if build.is_some_and(|build| !are_identifiers(build)) {
             return Err(VersionError::BuildMetadata);
         }
+
         let mut parts = Vec::new();
         for part in prerelease
             .into_iter()
@@ -126,6 +128,7 @@ impl Version {
                 return Err(VersionError::LeadingZero(part.to_owned()));
             }
         }
+
         Ok(Version {
             numbers,
             prerelease: parts,

@@ -32,6 +32,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
         };
         return join(&list.all()?, separator, meter);
     }
+
     if texts.len() + numbers.len() != values.len() {
         return no_such_overload(call, &values);
     }
@@ -42,6 +43,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
     if !is_read_only {
         meter.allocate(texts.first().map_or(0, |text| text.len()))?;
     }
+
     match (call.name.as_str(), texts.as_slice(), numbers.as_slice()) {
         ("startsWith", [text, part], []) => Ok(Value::Bool(text.starts_with(part))),
         ("endsWith", [text, part], []) => Ok(Value::Bool(text.ends_with(part))),

@@ -69,6 +69,7 @@ impl ClusterAccess {
         let credentials = Arc::new(Credentials::new(user, cluster, ca_pem.as_deref())?);
         let mut tls = server_verification(entry, ca_pem.as_deref())?;
         tls.client_auth_cert_resolver = credentials.clone();
+
         // Disable TLS session resumption. After the client certificate is replaced, a resumed session would still
         // authenticate with the old certificate.
         tls.resumption = Resumption::disabled();
@@ -226,11 +227,13 @@ fn server_verification(
             "certificate-authority is not set, and this system has no trusted root certificates",
         ),
     };
+
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
     if roots.is_empty() {
         return Err(entry.invalid(if_empty));
     }
+
     let builder = rustls::ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| entry.invalid(error))?;

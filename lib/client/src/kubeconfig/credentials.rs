@@ -69,6 +69,7 @@ impl Credentials {
             let alternative = "use an exec plugin, such as kubelogin for OIDC";
             return Err(entry.unsupported("auth-provider", alternative));
         }
+
         if !user.username.is_empty() || !user.password.is_empty() {
             let alternative = "use a token or a client certificate";
             return Err(entry.unsupported("basic authentication (username, password)", alternative));
@@ -76,6 +77,7 @@ impl Credentials {
         let fields = Fields::new(entry)?;
         let plugin = user.exec.as_ref();
         let plugin = plugin.map(|exec| Plugin::new(entry, exec, cluster, ca_pem));
+
         // As in kubectl, a token or a certificate takes precedence over a plugin.
         let source = match plugin.transpose()? {
             Some(plugin) if fields.is_empty() => Source::Plugin(plugin),
@@ -260,6 +262,7 @@ fn impersonation(entry: &Entry<User>) -> Result<HeaderMap, KubeconfigError> {
             append(suffix, value)?;
         }
     }
+
     for group in &user.as_groups {
         append("group", group)?;
     }
@@ -268,6 +271,7 @@ fn impersonation(entry: &Entry<User>) -> Result<HeaderMap, KubeconfigError> {
             append(&format!("extra-{}", percent_encode(key)), value)?;
         }
     }
+
     if user.as_user.is_empty() && !headers.is_empty() {
         return Err(entry.invalid(
             "as-uid, as-groups and as-user-extra require `as`, the name of the user to impersonate",

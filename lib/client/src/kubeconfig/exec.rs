@@ -86,12 +86,14 @@ impl Plugin {
                 "exec.apiVersion {version:?} is neither {V1} nor {V1BETA1}"
             )));
         }
+
         if exec.command.is_empty() {
             return Err(entry.invalid("exec.command is not set"));
         }
         if exec.env.iter().any(|variable| variable.name.is_empty()) {
             return Err(entry.invalid("exec.env has a variable without a name"));
         }
+
         let mode = match exec.interactive_mode.as_str() {
             "Never" => InteractiveMode::Never,
             "IfAvailable" => InteractiveMode::IfAvailable,
@@ -154,6 +156,7 @@ impl Plugin {
                 self.failed("has interactiveMode Always, but standard input is not a terminal")
             );
         }
+
         let mut info = json!({
             "apiVersion": self.exec.api_version,
             "kind": KIND,
@@ -162,6 +165,7 @@ impl Plugin {
         if let Some(cluster) = &self.cluster {
             info["spec"]["cluster"] = cluster.clone();
         }
+
         let spawned = Command::new(&self.command)
             .args(&self.exec.args)
             .envs(self.exec.env.iter().map(|it| (&it.name, &it.value)))
@@ -179,12 +183,14 @@ impl Plugin {
             }
             _ => self.failed(format!("failed to start: {error}")),
         })?;
+
         let failed = |error| self.failed(format!("failed: {error}"));
         let mut output = Vec::new();
         if let Some(stdout) = child.stdout.take() {
             let mut stdout = stdout.take(MAX_OUTPUT_BYTES + 1);
             stdout.read_to_end(&mut output).await.map_err(failed)?;
         }
+
         if output.len() as u64 > MAX_OUTPUT_BYTES {
             return Err(self.failed(format!("printed more than {MAX_OUTPUT_BYTES} bytes")));
         }

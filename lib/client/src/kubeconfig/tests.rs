@@ -216,6 +216,7 @@ fn unsupported_and_invalid_settings_are_rejected_by_name() {
             "are both set",
         ),
     ];
+
     let users = [
         ("auth-provider: {name: oidc}", "auth-provider"),
         ("username: a, password: b", "basic authentication"),
@@ -230,6 +231,7 @@ fn unsupported_and_invalid_settings_are_rejected_by_name() {
             "exec.interactiveMode",
         ),
     ];
+
     let clusters = clusters.map(|(cluster, expected)| (cluster, "", expected));
     let users = users.map(|(user, expected)| (INSECURE, user, expected));
     for (cluster, user, expected) in clusters.into_iter().chain(users) {

@@ -98,6 +98,7 @@ async fn compaction_triggers_relist_and_delivers_diff() {
         store.put("gone", "u2", "");
         store.put("recreated", "u3", "");
     });
+
     let (_informer, mut changes) = Informer::start(
         cluster.client(),
         kinds::CONFIG_MAP,
@@ -105,6 +106,7 @@ async fn compaction_triggers_relist_and_delivers_diff() {
     );
     until(&mut changes, 3).await;
     cluster.servers[0].kill();
+
     let version = cluster.change(|store| {
         store.delete("gone");
         store.delete("recreated");
@@ -114,6 +116,7 @@ async fn compaction_triggers_relist_and_delivers_diff() {
         store.revision
     });
     cluster.servers[0].revive();
+
     let mut seen = BTreeMap::new();
     let mut order = Vec::new();
     loop {
@@ -135,6 +138,7 @@ async fn compaction_triggers_relist_and_delivers_diff() {
             }
         }
     }
+
     // Unchanged objects produce no change, and the recreated object is first reported as deleted. Upserts arrive in
     // resource version order, not in list order.
     assert_eq!(order, ["-gone", "-recreated", "+recreated", "+able"]);

@@ -212,6 +212,7 @@ impl FakeCluster {
                 connections,
             });
         }
+
         FakeCluster {
             authority,
             store,
@@ -409,6 +410,7 @@ impl Resources for Service {
             let expired = Status::expired("too old resource version");
             return Err(grpc_error(Code::OutOfRange, &expired));
         }
+
         let (events, receiver) = mpsc::channel(16);
         let store = self.store.clone();
         let mut changed = self.changed.subscribe();
@@ -478,6 +480,7 @@ impl Resources for Service {
                 .finish_write(json!({"kind": "Status", "status": "Success"}))
                 .await;
         }
+
         let name = parse(request.object)["metadata"]["name"]
             .as_str()
             .unwrap()

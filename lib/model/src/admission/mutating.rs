@@ -100,6 +100,7 @@ impl Mutation {
                 expression.text
             )
         })?;
+
         let mut object = match self {
             Mutation::Apply(_) => apply::merge_untracked(kind, data.object, &result)
                 .map_err(|message| format!("error applying patch: {message}"))?,
@@ -108,6 +109,7 @@ impl Mutation {
                 None => return Ok(data.object.clone()),
             },
         };
+
         // A mutation must not change the object's `apiVersion` or `kind`.
         for (field, before, after) in [
             (
@@ -123,6 +125,7 @@ impl Mutation {
                 ));
             }
         }
+
         schema::check(kind, &mut object, FieldValidation::Strict)
             .map_err(|status| status.message)?;
         defaults::apply(kind, &mut object);

@@ -241,12 +241,14 @@ fn rules_and_selectors_match_requests() {
         let found = constraints(rule).matching_kind(&request, kinds).cloned();
         found.map(|kind| kind.version().to_owned())
     };
+
     let pod = [kinds::POD.clone()];
     let yes = Some("v1".to_owned());
     assert_eq!(matched(rule(json!(["pods"]), "*"), "", &pod), yes);
     assert_eq!(matched(rule(json!(["*"]), "*"), "status", &pod), None);
     assert_eq!(matched(rule(json!(["pods/*"]), "*"), "status", &pod), yes);
     assert_eq!(matched(rule(json!(["pods"]), "Cluster"), "", &pod), None);
+
     // A rule for one API version of HorizontalPodAutoscaler also matches a request for another version, unless
     // `matchPolicy` is `Exact`.
     let scaler = [
@@ -255,6 +257,7 @@ fn rules_and_selectors_match_requests() {
     ];
     let any = json!(["horizontalpodautoscalers"]);
     assert_eq!(matched(rule(any.clone(), "*"), "", &scaler), yes);
+
     let mut exact = json!({"rules": [rule(any, "*")], "matchPolicy": "Exact"});
     let request = Request {
         operation: "UPDATE",
@@ -269,6 +272,7 @@ fn rules_and_selectors_match_requests() {
     assert!(!read(&exact));
     exact["matchPolicy"] = json!("Equivalent");
     assert!(read(&exact));
+
     let selects = constraints(rule(json!(["pods"]), "*"));
     let labelled = json!({"metadata": {"labels": {"x": "y"}}});
     assert_eq!(selects.selects_object(&labelled, None), Ok(true));

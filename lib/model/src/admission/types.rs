@@ -40,6 +40,7 @@ pub fn check_types(kinds: &Kinds, policy: &Value) -> Vec<Value> {
             (name, scope)
         })
         .collect();
+
     let mut warnings = Vec::new();
     for (index, validation) in items(&spec["validations"]).iter().enumerate() {
         for field in ["expression", "messageExpression"] {

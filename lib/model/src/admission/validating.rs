@@ -72,12 +72,14 @@ impl Validating {
         };
         let mut scope = Scope::new(declarations);
         let variables = scope.add(items(&spec["variables"]));
+
         // A `messageExpression` has no access to `authorizer`.
         let mut message_scope = Scope::new(Declarations {
             authorizer: false,
             ..declarations
         });
         message_scope.add(items(&spec["variables"]));
+
         let validations = items(&spec["validations"]).iter().map(|validation| {
             let message = text(validation, "messageExpression");
             Validation {
@@ -91,6 +93,7 @@ impl Validating {
                 },
             }
         });
+
         let audit_annotations = items(&spec["auditAnnotations"]).iter().map(|annotation| {
             let value = scope.compile(
                 text(annotation, "valueExpression"),
@@ -119,6 +122,7 @@ impl Validating {
                 return outcome;
             }
         }
+
         let mut evaluator = Evaluator::new(data, &self.variables, POLICY_COST_BUDGET);
         for (index, validation) in self.validations.iter().enumerate() {
             match evaluator.run(&validation.expression) {
@@ -135,6 +139,7 @@ impl Validating {
                 Err(_) => {}
             }
         }
+
         // Use a new evaluator for the audit annotations, because they do not share the CEL cost budget of the policy's
         // validations.
         let mut evaluator = Evaluator::new(data, &self.variables, POLICY_COST_BUDGET);

@@ -59,6 +59,7 @@ fn resources(resource_list: &Value) -> Vec<Value> {
             }));
             resources.len() - 1
         });
+
         let resource = &mut resources[index];
         let Some(part) = part else {
             resource["responseKind"] = response_kind(entry);
@@ -71,6 +72,7 @@ fn resources(resource_list: &Value) -> Vec<Value> {
             }
             continue;
         };
+
         let part = json!({
             "subresource": part,
             "responseKind": response_kind(entry),

@@ -149,6 +149,7 @@ impl Managers {
         if count <= MAX_UPDATE_MANAGERS {
             return;
         }
+
         let mut by_age: Vec<(String, Manager)> = updaters
             .filter(|(manager, _)| manager.name != ANCIENT_CHANGES)
             .map(|(manager, ownership)| (ownership.time.clone(), manager.clone()))
@@ -185,6 +186,7 @@ impl Managers {
         entries.sort_by(|(a, a_owned), (b, b_owned)| {
             (a.operation, &a_owned.time, a).cmp(&(b.operation, &b_owned.time, b))
         });
+
         let entries = entries
             .into_iter()
             .map(|(manager, ownership)| {

@@ -111,6 +111,7 @@ fn conflict_message_matches_kubernetes() {
         "",
         at(0),
     );
+
     let error = apply(
         kinds::DEPLOYMENT,
         Some(&live),
@@ -130,6 +131,7 @@ fn conflict_message_matches_kubernetes() {
         json!([{"reason": "FieldManagerConflict", "field": ".spec.replicas",
             "message": "conflict with \"kubectl-client-side-apply\" using apps/v1"}])
     );
+
     let error = apply(
         kinds::DEPLOYMENT,
         Some(&live),
@@ -145,6 +147,7 @@ fn conflict_message_matches_kubernetes() {
          - .spec.replicas\n\
          - .spec.template.spec.containers[name=\"web\"].image"
     );
+
     let forced = apply(
         kinds::DEPLOYMENT,
         Some(&live),
@@ -155,6 +158,7 @@ fn conflict_message_matches_kubernetes() {
     )
     .unwrap();
     assert_eq!(forced["spec"]["replicas"], 5);
+
     let client_side_fields = fields(&forced, "kubectl-client-side-apply");
     assert!(client_side_fields["f:spec"].get("f:replicas").is_none());
     assert!(client_side_fields["f:spec"].get("f:selector").is_some());
@@ -244,6 +248,7 @@ fn omitted_field_is_pruned_unless_shared() {
         "two",
     );
     assert_eq!(live["data"], json!({"a": "1", "b": "2", "c": "3"}));
+
     let live = applied(
         kinds::CONFIG_MAP,
         Some(&live),
@@ -255,6 +260,7 @@ fn omitted_field_is_pruned_unless_shared() {
         json!({"a": "1", "b": "2", "c": "3"}),
         "b is also owned by manager two"
     );
+
     let live = applied(
         kinds::CONFIG_MAP,
         Some(&live),
@@ -262,6 +268,7 @@ fn omitted_field_is_pruned_unless_shared() {
         "two",
     );
     assert_eq!(live["data"], json!({"a": "1"}));
+
     let live = applied(
         kinds::CONFIG_MAP,
         Some(&live),
@@ -312,6 +319,7 @@ fn replicas_ownership_moves_to_autoscaler() {
         fields(&scaled, "autoscaler"),
         json!({"f:spec": {"f:replicas": {}}})
     );
+
     let error = apply(
         kinds::DEPLOYMENT,
         Some(&scaled),
@@ -325,6 +333,7 @@ fn replicas_ownership_moves_to_autoscaler() {
         error.message,
         "Apply failed with 1 conflict: conflict with \"autoscaler\" with subresource \"scale\" using apps/v1: .spec.replicas"
     );
+
     let remaining = applied(
         kinds::DEPLOYMENT,
         Some(&scaled),

@@ -202,6 +202,7 @@ pub(super) fn compare(old: &Value, new: &Value, shape: Option<Shape<'_>>) -> Com
     if old == new {
         return comparison;
     }
+
     // If the items of an associative list lack their key fields, they cannot be paired up, so compare the whole list as
     // one value.
     let views = (
@@ -346,6 +347,7 @@ pub(super) fn prune(
         Fields(Fields<'a>),
         Items(BTreeMap<String, usize>, Option<List<'a>>),
     }
+
     let seen = match view(value, shape) {
         Ok(View::Fields(_, fields)) => Layout::Fields(fields),
         Ok(View::Items(_, index, list)) => Layout::Items(index, list),

@@ -122,6 +122,7 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
     if !duplicates.is_empty() {
         return Err(parse_error(duplicates.join(", ")));
     }
+
     let mut errors = Vec::new();
     let mut fields = Fields::new(value, String::new(), &mut errors);
     for (field, supported) in [("apiVersion", API_VERSION), ("kind", "Policy")] {
@@ -131,6 +132,7 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
             fields.errors.push(error);
         }
     }
+
     // Kubernetes accepts `metadata` in a policy and ignores it.
     fields.map.remove("metadata");
     let rules = fields.list("rules");
@@ -138,6 +140,7 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
         let none = FieldError::required("rules", "a policy must have at least one rule");
         fields.errors.push(none);
     }
+
     let mut policy = Policy {
         rules: Vec::new(),
         omit_stages: fields.stages("omitStages"),
@@ -148,6 +151,7 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
         let fields = Fields::new(value, format!("rules[{index}]"), &mut errors);
         policy.rules.push(rule(fields));
     }
+
     match errors.is_empty() {
         true => Ok(policy),
         false => Err(errors),
@@ -184,6 +188,7 @@ fn rule(mut fields: Fields<'_>) -> Rule {
             reject("non-resource URL wildcards '*' must be the final character of the rule");
         }
     }
+
     if !(rule.paths.is_empty() || rule.resources.is_empty() && rule.namespaces.is_empty()) {
         let error = FieldError::invalid(
             fields.path("nonResourceURLs"),
@@ -229,6 +234,7 @@ fn resources(fields: &mut Fields<'_>) -> Vec<Resources> {
                 entry.errors.push(error);
             }
         }
+
         if !resources.names.is_empty() && resources.resources.is_empty() {
             let error = FieldError::invalid(
                 entry.path("resourceNames"),

@@ -61,6 +61,7 @@ impl Issuer {
                 return Err(format!("claim {claim:?} does not have the required value"));
             }
         }
+
         check_rules(&self.claim_rules, "claims", &claims_value)?;
         let map_string = |source: &Source| -> Result<String, String> {
             match source {
@@ -73,6 +74,7 @@ impl Issuer {
                 }
             }
         };
+
         let map_strings = |program: &Program| -> Result<Vec<String>, String> {
             let value = evaluate(program, "claims", claims_value.clone())?;
             let texts = value.to_strings().map(|mut texts| {
@@ -88,6 +90,7 @@ impl Issuer {
         {
             return Err("email not verified".to_owned());
         }
+
         let name = map_string(&self.username).map_err(|message| format!("username: {message}"))?;
         if name.is_empty() {
             return Err("username: must not be empty".to_owned());
@@ -105,6 +108,7 @@ impl Issuer {
                 extra.push((key.clone(), values));
             }
         }
+
         let user = User {
             name,
             uid: map_string(&self.uid).map_err(|message| format!("uid: {message}"))?,

@@ -187,6 +187,7 @@ fn invalid_configuration_is_rejected_by_field() {
         let found = validation_errors(&text);
         assert!(found.contains(expected), "{expected:?} is not in {found:?}");
     }
+
     let rule = "  userValidationRules: [{expression: user.username}]\n";
     let found = validation_errors(&(PLAIN.to_owned() + rule));
     assert!(found.contains("must evaluate to bool"), "{found}");

@@ -54,6 +54,7 @@ pub(super) fn configuration(
             &supported,
         ));
     }
+
     if file.jwt.len() > MAX_ISSUERS {
         errors.push(FieldError::too_many("jwt", file.jwt.len(), MAX_ISSUERS));
         return Configuration::default();
@@ -76,6 +77,7 @@ pub(super) fn configuration(
             }
         }
     };
+
     let mut urls = BTreeSet::new();
     let mut discovery_urls = BTreeSet::new();
     let mut issuers = Vec::new();
@@ -112,6 +114,7 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
         }
         url => validate_https_url(url, &issuer_field("url"), errors),
     }
+
     let discovery_url = match issuer.discovery_url.as_str() {
         "" => {
             let base = issuer.url.trim_end_matches('/');
@@ -136,12 +139,14 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
         path,
         errors,
     );
+
     let ca_bundle = issuer.certificate_authority;
     if !ca_bundle.is_empty() && !is_bundle(&STANDARD.encode(&ca_bundle)) {
         let detail = "data does not contain any valid RSA or ECDSA certificates";
         let path = issuer_field("certificateAuthority");
         errors.push(FieldError::invalid(path, "<omitted>", detail));
     }
+
     if !issuer.egress_selector_type.is_empty() {
         let detail = "egress selectors are not supported; remove this field";
         errors.push(FieldError::forbidden(
@@ -149,6 +154,7 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
             detail,
         ));
     }
+
     let path = |field: &str| format!("{path}.{field}");
     let rules = path("claimValidationRules");
     let (required, claims) = claim_rules(claim_validation_rules, &rules, errors);
@@ -174,6 +180,7 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
             ));
         }
     }
+
     Issuer {
         url: issuer.url,
         discovery_url,

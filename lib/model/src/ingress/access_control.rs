@@ -106,6 +106,7 @@ pub fn is_access_control(name: &str, value: &str) -> bool {
     if !CONTROLLERS.iter().any(|it| prefix.contains(it)) {
         return false;
     }
+
     let compact: String = key.chars().filter(char::is_ascii_alphanumeric).collect();
     let items = || value.split([',', ' ', '\n']).filter(|it| !it.is_empty());
     // Pomerium denies by default, so any of its annotations may be part of the access policy.

@@ -89,6 +89,7 @@ fn parse_comparison(text: &str) -> Option<LogCondition> {
         "!has(response.code)" => return Some(LogCondition::CodeAtMost(0)),
         _ => {}
     }
+
     const OPERATOR_CHARS: [char; 4] = ['=', '!', '<', '>'];
     let (left, rest) = text.split_at(text.find(OPERATOR_CHARS)?);
     let (operator, right) = rest.split_at(rest.find(|it| !OPERATOR_CHARS.contains(&it))?);
@@ -107,6 +108,7 @@ fn parse_comparison(text: &str) -> Option<LogCondition> {
             _ => None,
         };
     }
+
     let value = quoted(right)
         .filter(|_| equal || operator == "!=")?
         .to_owned();

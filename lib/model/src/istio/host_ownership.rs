@@ -129,6 +129,7 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         });
         (count <= MAX_CLAIMS).then_some(())
     };
+
     // Every hostname claim of a Gateway identifies the Gateway's proxies. To keep the claims small, store an FNV-1a
     // digest of the proxy selector instead of the selector itself.
     let digest = |value: String| {

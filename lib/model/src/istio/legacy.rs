@@ -119,6 +119,7 @@ fn http_route(route: &mut Value, path: &str, warnings: &mut Vec<String>) {
             }
         }
     }
+
     if let Some(cors) = struct_at(route, "corsPolicy")
         && cors.get("allowOrigin").is_some_and(Value::is_array)
         && let Some(Value::Array(origins)) = take(cors, "allowOrigin")
@@ -137,6 +138,7 @@ fn http_route(route: &mut Value, path: &str, warnings: &mut Vec<String>) {
                 .collect();
         }
     }
+
     for (index, mirror) in list(route, "mirrors").iter_mut().enumerate() {
         if let Some(mirror) = mirror.as_object_mut() {
             percentage(
@@ -147,6 +149,7 @@ fn http_route(route: &mut Value, path: &str, warnings: &mut Vec<String>) {
             );
         }
     }
+
     let Some(route) = route.as_object_mut() else {
         return;
     };
@@ -209,6 +212,7 @@ fn traffic_policy(owner: &mut Value, path: &str, warnings: &mut Vec<String>) {
             }
         }
     }
+
     policy_parts(policy, &path, warnings);
     for (index, port) in list(policy, "portLevelSettings").iter_mut().enumerate() {
         policy_parts(
@@ -246,6 +250,7 @@ fn policy_parts(policy: &mut Value, path: &str, warnings: &mut Vec<String>) {
         );
         outlier.insert("consecutive5xxErrors".to_owned(), errors);
     }
+
     let Some(balancer) = struct_at(policy, "loadBalancer") else {
         return;
     };
@@ -259,6 +264,7 @@ fn policy_parts(policy: &mut Value, path: &str, warnings: &mut Vec<String>) {
         ));
         balancer.insert("simple".to_owned(), json!("LEAST_REQUEST"));
     }
+
     if balancer
         .get("warmupDurationSecs")
         .is_some_and(Value::is_string)
@@ -270,6 +276,7 @@ fn policy_parts(policy: &mut Value, path: &str, warnings: &mut Vec<String>) {
             json!({"duration": duration}),
         );
     }
+
     if let Some(hash) = balancer
         .get_mut("consistentHash")
         .and_then(Value::as_object_mut)

@@ -155,6 +155,7 @@ impl Kinds {
             let next = positions.len();
             positions.entry(kind.group().to_owned()).or_insert(next);
         }
+
         all.sort_by_cached_key(|kind| {
             let position = positions.get(kind.group()).copied();
             (position, priority(kind.version()))
@@ -173,6 +174,7 @@ impl Kinds {
                 _ => groups.push(index..index + 1),
             }
         }
+
         Kinds {
             disabled: Vec::new(),
             all,

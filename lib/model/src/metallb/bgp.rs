@@ -131,6 +131,7 @@ impl Peer {
                 |_| None::<()>,
             )?;
         }
+
         let password = spec.0["password"].as_str().unwrap_or_default().to_owned();
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(FieldError::invalid(
@@ -140,6 +141,7 @@ impl Peer {
             )
             .into());
         }
+
         let asn = |field| {
             spec.number(field, u32::MAX)?
                 .ok_or_else(|| spec.invalid(field, "is required"))

@@ -111,17 +111,20 @@ fn simplify(schema: &mut Value) {
     for junctor in ["allOf", "anyOf", "oneOf", "not"] {
         map.remove(junctor);
     }
+
     let nullable = map.remove("nullable") == Some(Value::Bool(true));
     let preserves_unknown = map.get(PRESERVE_UNKNOWN_FIELDS) == Some(&Value::Bool(true));
     if nullable || preserves_unknown {
         map.remove("items");
         map.remove("properties");
     }
+
     let kind = map.get("type").and_then(Value::as_str);
     let bare = kind == Some("array") && !map.contains_key("items");
     if nullable || bare || preserves_unknown && kind == Some("object") {
         map.remove("type");
     }
+
     let may_be_null = |schema: &Value| schema["nullable"] == true;
     let properties = map.get("properties").and_then(Value::as_object);
     let optional: Vec<String> = properties
@@ -170,12 +173,14 @@ mod tests {
             object["x-kubernetes-group-version-kind"],
             json!([{"group": "example.com", "version": "v1", "kind": "Tab"}])
         );
+
         let fields = &object["properties"]["spec"]["properties"];
         assert_eq!(fields["size"]["anyOf"][0]["maximum"], 5);
         assert_eq!(
             fields["template"]["required"],
             json!(["kind", "apiVersion"])
         );
+
         let older = definitions(&kind, SpecVersion::V2);
         let spec = &older["com.example.v1.Tab"]["properties"]["spec"];
         assert_eq!(spec["required"], json!(["size"]));

@@ -44,6 +44,7 @@ pub fn definitions() -> Map<String, Value> {
         schema["description"] = description;
         definitions.insert(name.to_owned(), schema);
     }
+
     for api_type in &tree().types {
         if !api_type.description.is_empty() {
             definitions.insert(api_type.name.to_owned(), from_type_table(kinds, api_type));
@@ -54,6 +55,7 @@ pub fn definitions() -> Map<String, Value> {
             definitions.insert(api_type.name.to_owned(), schema);
         }
     }
+
     for kind in kinds.all() {
         definitions.insert(kind.list_openapi_name(), list_of(kind));
     }
@@ -116,6 +118,7 @@ fn from_type_table(kinds: &Kinds, api_type: &Type) -> Value {
             );
         }
     }
+
     for field in json_fields(api_type) {
         let element = schema_of(field);
         let mut schema = match field.container {
@@ -132,6 +135,7 @@ fn from_type_table(kinds: &Kinds, api_type: &Type) -> Value {
         }
         properties.insert(field.name.to_owned(), schema);
     }
+
     let mut schema =
         json!({"description": api_type.description, "type": "object", "properties": properties});
     let required: Vec<&str> = api_type
@@ -250,6 +254,7 @@ fn group_version_kinds(kinds: &Kinds, name: &str) -> Vec<(String, String, String
             return owned(kind.group(), kind.version(), &kind.list_kind());
         }
     }
+
     match name {
         "io.k8s.api.autoscaling.v1.Scale" => owned("autoscaling", "v1", "Scale"),
         "io.k8s.api.policy.v1.Eviction" => owned("policy", "v1", "Eviction"),
@@ -282,6 +287,7 @@ fn extend(kinds: &Kinds, name: &str, schema: &mut Value) {
         // k8s-openapi marks `metadata` as required, but the API does not require it.
         make_optional(schema, "metadata");
     }
+
     let Some(index) = tree().index(name) else {
         return;
     };
@@ -292,6 +298,7 @@ fn extend(kinds: &Kinds, name: &str, schema: &mut Value) {
     if reference == Some(index) || tree().types[index].fields.iter().any(inlines_reference) {
         make_optional(schema, "name");
     }
+
     // Publish the default of `protocol`, which is a list key for ports. Clients that merge lists locally need the
     // default value of each list key.
     if matches!(
@@ -300,6 +307,7 @@ fn extend(kinds: &Kinds, name: &str, schema: &mut Value) {
     ) {
         schema["properties"]["protocol"]["default"] = "TCP".into();
     }
+
     if tree().types[index].atomic {
         schema["x-kubernetes-map-type"] = "atomic".into();
     }

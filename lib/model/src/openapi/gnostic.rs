@@ -145,6 +145,7 @@ fn parameter(parameter: &Map<String, Value>) -> Vec<u8> {
         put_bytes(&mut out, 1, &body);
         return out;
     }
+
     // In gnostic's schema, the message for query parameters has one more field before `type` than the message for path
     // parameters, so the later field numbers differ by one.
     let (variant, kind, unique) = if location == "query" {
@@ -159,6 +160,7 @@ fn parameter(parameter: &Map<String, Value>) -> Vec<u8> {
     put_string(&mut other, 4, parameter.get("name"));
     put_string(&mut other, kind, parameter.get("type"));
     put_flag(&mut other, unique, parameter.get("uniqueItems"));
+
     let mut non_body = Vec::new();
     put_bytes(&mut non_body, variant, &other);
     put_bytes(&mut out, 2, &non_body);
@@ -171,11 +173,13 @@ fn schema(map: &Map<String, Value>) -> Vec<u8> {
     put_string(&mut out, 2, map.get("format"));
     put_string(&mut out, 4, map.get("description"));
     put_strings(&mut out, 19, map.get("required"));
+
     let mut additional = Vec::new();
     match map.get("additionalProperties") {
         Some(Value::Object(inner)) => put_bytes(&mut additional, 1, &schema(inner)),
         any => put_flag(&mut additional, 2, any),
     }
+
     if !additional.is_empty() {
         put_bytes(&mut out, 21, &additional);
     }
@@ -184,11 +188,13 @@ fn schema(map: &Map<String, Value>) -> Vec<u8> {
         put_bytes(&mut item, 1, kind.as_bytes());
         put_bytes(&mut out, 22, &item);
     }
+
     if let Some(Value::Object(inner)) = map.get("items") {
         let mut item = Vec::new();
         put_bytes(&mut item, 1, &schema(inner));
         put_bytes(&mut out, 23, &item);
     }
+
     if map.contains_key("properties") {
         let mut properties = Vec::new();
         for (name, property) in entries(map.get("properties")) {

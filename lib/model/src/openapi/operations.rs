@@ -189,6 +189,7 @@ fn kind_paths(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
     } else {
         all_namespaces.clone()
     };
+
     let list = || Operation {
         response: kind.list_openapi_name(),
         ..Operation::new(kind, "get", "list", &LIST)
@@ -197,12 +198,14 @@ fn kind_paths(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
     if kind.has_verb("list") {
         in_collection.push(list());
     }
+
     if kind.has_verb("create") {
         in_collection.push(Operation {
             body: Some(kind.openapi_name()),
             ..Operation::new(kind, "post", "post", &WRITE)
         });
     }
+
     if kind.has_verb("deletecollection") {
         in_collection.push(Operation {
             body: Some(format!("{META}DeleteOptions")),
@@ -210,6 +213,7 @@ fn kind_paths(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
             ..Operation::new(kind, "delete", "deletecollection", &DELETE)
         });
     }
+
     let mut paths = vec![(collection.clone(), in_collection)];
     if kind.is_namespaced() && kind.has_verb("list") {
         paths.push((all_namespaces, vec![list()]));
@@ -269,6 +273,7 @@ fn item_operations<'a>(
             ),
             _ => continue,
         };
+
         let response = if *verb == "delete" {
             format!("{META}Status")
         } else {
@@ -363,6 +368,7 @@ fn render(operation: &Operation<'_>, id: &str, spec_version: SpecVersion) -> Val
     let gvk =
         json!({"group": operation.gvk.0, "version": operation.gvk.1, "kind": operation.gvk.2});
     let is_patch = operation.method == "patch";
+
     // Omit strategic merge patch from the advertised patch types of custom resources, which do not support it. kubectl
     // chooses its patch type from the advertised types.
     let patch_types = if operation.strategic {
@@ -405,6 +411,7 @@ fn render(operation: &Operation<'_>, id: &str, spec_version: SpecVersion) -> Val
             rendered["responses"] = json!({"200": {"description": "OK", "content": {"application/json": content(&operation.response)}}});
         }
     }
+
     if !parameters.is_empty() {
         rendered["parameters"] = Value::Array(parameters);
     }

@@ -203,10 +203,12 @@ mod tests {
             patched_list(at(&["status"]), "hostIPs"),
             Patch::ByKey("ip", _)
         ));
+
         // Here server-side apply merges by key, and strategic merge patch replaces the list.
         let resources = at(&["spec", "containers", "resources"]);
         assert!(matches!(field(resources, "claims"), Some(Shape::Items(_))));
         assert!(matches!(patched_list(resources, "claims"), Patch::Replace));
+
         // Server-side apply treats the selector as atomic; strategic merge patch merges it.
         let spread = at(&["spec", "topologySpreadConstraints"]);
         assert!(matches!(

@@ -70,6 +70,7 @@ pub(super) fn merge_map(
         }
         Some(other) => return Err(unknown_directive(other)),
     }
+
     retain_keys(&mut original, patch)?;
     let orders = orders(&original, patch, fields, budget)?;
     for (name, value) in patch {
@@ -83,6 +84,7 @@ pub(super) fn merge_map(
             merge_field(&mut original, name, value, fields, budget)?;
         }
     }
+
     for order in orders {
         if let Some(Value::Array(items)) = original.get_mut(order.list) {
             *items = order.sort(std::mem::take(items));
@@ -191,12 +193,14 @@ fn merge_items(
             Some(other) => return Err(unknown_directive(other)),
         }
     }
+
     if replaces_list {
         let items = additions.into_iter();
         return Ok(items
             .map(|item| Value::Object(strip_map_directives(item)))
             .collect());
     }
+
     let (identities, mut merged): (Vec<String>, Vec<Value>) = budget
         .identities(&original, Some(key))?
         .into_iter()

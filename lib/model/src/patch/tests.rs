@@ -153,6 +153,7 @@ fn directives_delete_and_replace() {
         ),
         json!({"nodeSelector": {}})
     );
+
     let invalid = json!({"spec": {"containers": [{"name": "a", "$patch": "explode"}]}});
     assert_eq!(
         strategic(kinds::POD, &json!({"spec": spec}), &invalid)

@@ -103,6 +103,7 @@ fn has_cross_namespace_affinity(pod: &PodSpec) -> bool {
             &it.preferred_during_scheduling_ignored_during_execution,
         )
     });
+
     let anti_affinity_terms = affinity.pod_anti_affinity.as_ref().map(|it| {
         (
             &it.required_during_scheduling_ignored_during_execution,

@@ -68,6 +68,7 @@ fn unsupported_changes_are_rejected() {
         errors, [""; 0],
         "the init containers keep the QoS class unchanged"
     );
+
     let (_, errors) = resized(|pod| {
         container(
             pod,
@@ -81,6 +82,7 @@ fn unsupported_changes_are_rejected() {
             "spec.containers[0].resources.limits: Forbidden: resource limits cannot be removed",
         ]
     );
+
     let (_, errors) = resized(|pod| {
         pod["spec"]["containers"][0]["resources"]["requests"]["ephemeral-storage"] = "1Gi".into();
     });
@@ -88,6 +90,7 @@ fn unsupported_changes_are_rejected() {
         errors,
         ["spec: Forbidden: only cpu and memory resources are mutable"]
     );
+
     let (_, errors) = resized(|pod| {
         pod["spec"]["initContainers"][0]["resources"]["requests"]["cpu"] = "2".into();
     });

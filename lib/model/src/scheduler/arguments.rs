@@ -132,6 +132,7 @@ fn fit(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Errors)
             errors.push(FieldError::invalid(field, group.as_str(), detail));
         }
     }
+
     let strategy = &args["scoringStrategy"];
     let path = format!("{path}.scoringStrategy");
     scheduler.fit.strategy = match text(strategy, "type") {
@@ -153,6 +154,7 @@ fn fit(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Errors)
             return;
         }
     };
+
     let max = 100;
     let weighted = resources(&strategy["resources"], &path, max, errors);
     if !weighted.is_empty() {
@@ -194,6 +196,7 @@ fn shape(list: &Value, path: &str, errors: &mut Errors) -> Vec<(i64, i64)> {
             "at least one point must be specified",
         ));
     }
+
     for (index, point) in items(list).iter().enumerate() {
         let mut number = |field: &str, max: i64| {
             let number = point[field].as_i64().unwrap_or(0);

@@ -164,6 +164,7 @@ fn check(point: &str, set: &Value, path: &str, diagnostics: &mut Diagnostics) {
         }
         not_negative(plugin, &path, &["weight"], errors);
     }
+
     let disabled = items(&set["disabled"]);
     for (index, plugin) in disabled.iter().enumerate() {
         let name = text(plugin, "name");
@@ -179,6 +180,7 @@ fn check(point: &str, set: &Value, path: &str, diagnostics: &mut Diagnostics) {
             Some(_) => {}
         }
     }
+
     if !disabled.is_empty() && !POINTS.contains(&point) {
         diagnostics.warnings.push(format!(
             "{path}.disabled is ignored: plugins can only be disabled at these extension points: {}",

@@ -40,6 +40,7 @@ profiles:
 ");
     assert!(diagnostics.errors.is_empty(), "{:?}", diagnostics.errors);
     assert_eq!(diagnostics.warnings, [""; 0]);
+
     let names: Vec<&str> = schedulers.names().collect();
     assert_eq!(names, [DEFAULT, "packed"]);
     assert_eq!(
@@ -47,6 +48,7 @@ profiles:
         Scheduler::with_defaults(DEFAULT)
     );
     assert!(schedulers.get("other").is_none());
+
     let packed = schedulers.get("packed").unwrap();
     let weights = [
         "NodeResourcesFit",
@@ -57,6 +59,7 @@ profiles:
     assert_eq!(weights.map(|name| packed.weight(name)), [5, 0, 0, 3]);
     assert!(!packed.filters_by("PodTopologySpread"));
     assert!(packed.filters_by("NodeResourcesFit") && packed.preempts());
+
     let gpu = Resource::Extended("example.com/gpu".to_owned());
     assert_eq!(packed.fit.strategy, Strategy::MostAllocated);
     assert_eq!(packed.fit.resources, [(Resource::Cpu, 3), (gpu, 1)]);
@@ -109,6 +112,7 @@ profiles:
           nodeSelectorTerms: [{matchExpressions: [{key: pool, operator: In, values: [batch]}]}]
 ");
     assert!(diagnostics.errors.is_empty(), "{:?}", diagnostics.errors);
+
     let profile = schedulers.get(DEFAULT).unwrap();
     assert!(profile.fit.ignores("example.com/card") && profile.fit.ignores("example.org/any"));
     assert!(!profile.fit.ignores("example.com/other"));
@@ -117,6 +121,7 @@ profiles:
         profile.fit.strategy,
         Strategy::RequestedToCapacityRatio(shape)
     );
+
     let spread = profile.spread.as_ref().unwrap();
     assert_eq!(
         (spread[0].max_skew, spread[0].topology_key.as_str()),
@@ -124,6 +129,7 @@ profiles:
     );
     assert_eq!(profile.hard_pod_affinity_weight, 9);
     assert!(profile.ignore_existing_preferred_terms);
+
     let added = profile.added_affinity.as_ref().unwrap();
     let required = added
         .required_during_scheduling_ignored_during_execution
@@ -138,22 +144,26 @@ fn unsupported_settings_are_rejected() {
     assert!(unknown[0].starts_with(
         "data[config.yaml].profiles[0].plugins.filter.enabled[0].name: Unsupported value: \"NodeVolumeLimits\""
     ));
+
     let required_plugin =
         errors("profiles: [{plugins: {bind: {disabled: [{name: DefaultBinder}]}}}]");
     assert!(
         required_plugin[0].ends_with("this plugin is required and cannot be disabled"),
         "{required_plugin:?}"
     );
+
     let part = errors("profiles: [{plugins: {score: {enabled: [{name: NodePorts}]}}}]");
     assert!(
         part[0].ends_with("does not implement the score extension point"),
         "{part:?}"
     );
+
     let field = errors("profiles: [{plugin: {}}]");
     assert!(
         field[0].ends_with("unknown field \"profiles[0].plugin\""),
         "{field:?}"
     );
+
     let extender = errors("extenders: [{urlPrefix: 'http://example.com'}]");
     assert!(
         extender[0].starts_with("data[config.yaml].extenders: Forbidden"),
@@ -166,6 +176,7 @@ fn unsupported_settings_are_rejected() {
             "data[config.yaml].profiles[2].schedulerName: Required value",
         ]
     );
+
     let shape = errors(
         "profiles: [{pluginConfig: [{name: NodeResourcesFit, args: {scoringStrategy: {type: RequestedToCapacityRatio}}}]}]",
     );

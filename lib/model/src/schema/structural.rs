@@ -143,6 +143,7 @@ impl Structural {
             any.preserves_unknown = true;
             additional = Some(Box::new(any));
         }
+
         let mut keys = strings(map, "x-kubernetes-list-map-keys");
         // Sort the list map keys, because server-side apply writes the keys of a list item in sorted order.
         keys.sort();
@@ -272,6 +273,7 @@ impl Structural {
             *added_bytes += encoded_bytes(default);
             *value = default.clone();
         }
+
         match value {
             Value::Object(map) => {
                 for name in &self.defaulted {

@@ -242,6 +242,7 @@ fn parse_field(line: &'static str, by_name: &BTreeMap<&'static str, usize>) -> F
     } else {
         (Container::One, shape)
     };
+
     let shape = match shape {
         "string" => Shape::String,
         "bool" => Shape::Bool,
@@ -269,6 +270,7 @@ fn parse_field(line: &'static str, by_name: &BTreeMap<&'static str, usize>) -> F
             })
         }
     };
+
     let mut field = Field {
         number,
         name,

@@ -144,6 +144,7 @@ impl Walk {
             self.field(index, field, value)?;
             self.path.pop();
         }
+
         for name in dropped {
             map.remove(&name);
         }
@@ -392,6 +393,7 @@ mod tests {
         ] {
             assert_eq!(rejection(kinds::DEPLOYMENT, object), message);
         }
+
         assert_eq!(
             rejection(kinds::SECRET, json!({"data": {"a": "###"}})),
             "data.a: illegal base64 data at input byte 0"

@@ -44,6 +44,7 @@ impl FieldSelector {
                     "invalid selector: '{text}'; can't understand '{term}'"
                 )));
             };
+
             let value = unescape(value)?;
             let field = kind.rules().field_name(field);
             // Kubernetes has two messages for an unsupported field: one for kinds that define their own selectable
@@ -59,6 +60,7 @@ impl FieldSelector {
             if let Some(message) = error {
                 return Err(SelectorError(message));
             }
+
             requirements.push(FieldRequirement {
                 field: field.to_string(),
                 equal,

@@ -168,6 +168,7 @@ impl Parser {
         if token != Token::Identifier {
             return Err(format!("found '{key}', expected: identifier"));
         }
+
         check_key(&key)?;
         if negated {
             return requirement(key, Operator::DoesNotExist, BTreeSet::new());
@@ -175,6 +176,7 @@ impl Parser {
         if matches!(self.peek().0, Token::End | Token::Comma) {
             return requirement(key, Operator::Exists, BTreeSet::new());
         }
+
         let (token, text) = self.peek_operator();
         let operator = match token {
             Token::In => Operator::In,
@@ -191,6 +193,7 @@ impl Parser {
             }
         };
         self.position += 1;
+
         let values = match operator {
             Operator::In | Operator::NotIn => self.values()?,
             _ => BTreeSet::from([self.exact_value()?]),

@@ -157,6 +157,7 @@ fn field_selectors_of_pods() {
         let selector = FieldSelector::parse(kinds::POD, text).unwrap();
         assert_eq!(selector.matches(kinds::POD, &pod), expected, "{text}");
     }
+
     for (kind, text, expected) in [
         (kinds::POD, "spec.x=1", "field label not supported: spec.x"),
         (

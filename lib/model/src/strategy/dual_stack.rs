@@ -44,11 +44,13 @@ pub fn init_ip_families(
     if is_unchanged(spec, before) {
         return Ok(true);
     }
+
     let has_selector = spec["selector"]
         .as_object()
         .is_some_and(|map| !map.is_empty());
     // A headless Service without a selector has manually managed endpoints, which may be of any IP family.
     let is_selectorless_headless = text(spec, "clusterIP") == "None" && !has_selector;
+
     // Treat an `ipFamilyPolicy` that is empty both before and after the update as unset. An empty string is invalid,
     // but may have been stored while the Service was of type ExternalName.
     let is_still_empty = spec["ipFamilyPolicy"] == "" && before["ipFamilyPolicy"] == "";
@@ -60,11 +62,13 @@ pub fn init_ip_families(
         }
         .into();
     }
+
     let mut field_errors = Errors::new();
     validate::ip_families(spec, &mut field_errors);
     if !field_errors.is_empty() {
         return Ok(false);
     }
+
     let policy = text(spec, "ipFamilyPolicy").to_owned();
     let mut errors = Errors::new();
     let mut reject = |detail: &str| errors.push(FieldError::invalid(POLICY, &*policy, detail));
@@ -92,6 +96,7 @@ pub fn init_ip_families(
             }
         }
     }
+
     let mut families: Vec<String> = items(&spec["ipFamilies"])
         .iter()
         .filter_map(Value::as_str)
@@ -113,6 +118,7 @@ pub fn init_ip_families(
             ));
         }
     }
+
     if !errors.is_empty() {
         return Err(errors);
     }
@@ -132,6 +138,7 @@ pub fn init_ip_families(
             return Err(errors);
         }
     }
+
     if families.is_empty() {
         families.extend(cluster_families.first().map(|family| (*family).to_owned()));
     }
@@ -226,6 +233,7 @@ mod tests {
             assert_eq!(outcome(selected(spec.clone()), None, ONE), one, "{spec}");
             assert_eq!(outcome(selected(spec.clone()), None, BOTH), both, "{spec}");
         }
+
         // A headless Service without a selector accepts endpoints of both families.
         let headless = json!({"clusterIP": "None", "clusterIPs": ["None"]});
         assert_eq!(

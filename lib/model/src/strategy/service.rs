@@ -39,6 +39,7 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
     if has_node_ports(&new_type) {
         keep_node_ports(spec, old_spec);
     }
+
     let is_local = spec
         .get("externalTrafficPolicy")
         .is_some_and(|it| it == "Local");
@@ -53,6 +54,7 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
     {
         spec.insert(HEALTH_CHECK_NODE_PORT.to_owned(), port.clone());
     }
+
     if new_type != old_type {
         drop_type_dependent_fields(spec, old_spec, &new_type, &old_type);
     }
@@ -131,6 +133,7 @@ fn drop_type_dependent_fields(
             spec.remove(field);
         }
     }
+
     if old_type == "LoadBalancer" {
         drop_unchanged(
             spec,
@@ -138,6 +141,7 @@ fn drop_type_dependent_fields(
             &["allocateLoadBalancerNodePorts", "loadBalancerClass"],
         );
     }
+
     if has_node_ports(old_type) && !has_node_ports(new_type) {
         drop_unchanged(spec, old, &["externalTrafficPolicy"]);
         let stored: BTreeSet<i64> = old

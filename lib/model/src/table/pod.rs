@@ -82,6 +82,7 @@ pub fn summarize(pod: &Value) -> PodSummary {
     if condition(pod, "PodScheduled").is_some_and(|c| c["reason"] == "SchedulingGated") {
         status = "SchedulingGated".to_string();
     }
+
     let init_containers = list(pod, "spec", "initContainers");
     // Init containers with `restartPolicy: Always` are sidecars.
     let is_sidecar = |name: &str| {
@@ -127,6 +128,7 @@ pub fn summarize(pod: &Value) -> PodSummary {
         initializing = true;
         break;
     }
+
     if !initializing || condition_is_true(pod, "Initialized") {
         restarts = sidecar_restarts;
         let mut running = false;
@@ -159,6 +161,7 @@ pub fn summarize(pod: &Value) -> PodSummary {
             }
         }
     }
+
     if pod["metadata"]["deletionTimestamp"].is_string() {
         if string(&pod["status"], "reason") == NODE_LOST {
             status = "Unknown".to_string();
@@ -166,6 +169,7 @@ pub fn summarize(pod: &Value) -> PodSummary {
             status = "Terminating".to_string();
         }
     }
+
     PodSummary {
         ready,
         total: list(pod, "spec", "containers").len() + sidecars,

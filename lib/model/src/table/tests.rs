@@ -233,6 +233,7 @@ fn init_containers() {
                 {"name": "c", "restartCount": 0, "state": {"waiting": {"reason": "PodInitializing"}}}]}),
         )
     };
+
     let done = json!({"terminated": {"exitCode": 0, "reason": "Completed"}});
     for (state, expected) in [
         (json!({"running": {}}), "0/1 Init:0/2 3"),
@@ -260,6 +261,7 @@ fn init_containers() {
     ] {
         assert_eq!(status_of(&init(state)), expected);
     }
+
     let mut all_done = init(done.clone());
     all_done["status"]["initContainerStatuses"][1]["state"] = done;
     assert_eq!(status_of(&all_done), "0/1 PodInitializing 0");
@@ -499,6 +501,7 @@ fn rows_follow_include_object() {
     );
     assert_eq!(metadata["rows"][0]["object"]["metadata"]["name"], "p");
     assert_eq!(metadata["rows"][0]["conditions"][0]["reason"], "Succeeded");
+
     let full = table(
         kinds::POD,
         &items,
@@ -507,6 +510,7 @@ fn rows_follow_include_object() {
         list_meta.clone(),
     );
     assert_eq!(full["rows"][0]["object"], object);
+
     let none = table(kinds::POD, &items, IncludeObject::None, now(), list_meta);
     assert!(none["rows"][0].get("object").is_none());
     assert_eq!(IncludeObject::parse(""), Some(IncludeObject::Metadata));

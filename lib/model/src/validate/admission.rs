@@ -50,6 +50,7 @@ fn check_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut E
     ] {
         optional_one_of(hook, path, field, &allowed, errors);
     }
+
     match text(hook, "sideEffects") {
         "" => {
             let detail = format!("must specify one of {}", SIDE_EFFECTS.join(", "));
@@ -57,6 +58,7 @@ fn check_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut E
         }
         _ => optional_one_of(hook, path, "sideEffects", &SIDE_EFFECTS, errors),
     }
+
     if let Some(seconds) = hook["timeoutSeconds"].as_i64()
         && !(1..=MAX_TIMEOUT_SECONDS).contains(&seconds)
     {
@@ -67,6 +69,7 @@ fn check_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut E
             detail,
         ));
     }
+
     for field in ["namespaceSelector", "objectSelector"] {
         metadata::selector(&hook[field], &format!("{path}.{field}"), errors);
     }

@@ -33,6 +33,7 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
             if !declared_name.is_empty() && !names.insert(declared_name.to_owned()) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), declared_name));
             }
+
             restart::policy(container, &path, list, errors);
             if list == "ephemeralContainers" {
                 ephemeral(container, &path, errors);
@@ -45,6 +46,7 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
                 // them separately for host port conflicts.
                 host_port_conflicts(container, &path, &mut BTreeSet::new(), errors);
             }
+
             resize_policy(container, &path, text(spec, "restartPolicy"), errors);
             environment::environment(container, &path, errors);
             environment::files(container, &path, &sources, errors);
@@ -57,6 +59,7 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
                     errors,
                 );
             }
+
             security(
                 &container["securityContext"],
                 &format!("{path}.securityContext"),
@@ -67,6 +70,7 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
                     probe::probe(&container[kind], &format!("{path}.{kind}"), kind, errors);
                 }
             }
+
             probe::lifecycle(
                 &container["lifecycle"],
                 &format!("{path}.lifecycle"),
@@ -90,6 +94,7 @@ fn name_and_image(container: &Value, path: &str, errors: &mut Errors) {
             ));
         }
     }
+
     let image = text(container, "image");
     if image.is_empty() {
         errors.push(FieldError::required(format!("{path}.image"), ""));
@@ -97,6 +102,7 @@ fn name_and_image(container: &Value, path: &str, errors: &mut Errors) {
         let detail = "must not have leading or trailing whitespace";
         errors.push(FieldError::invalid(format!("{path}.image"), image, detail));
     }
+
     one_of(
         container,
         path,
@@ -180,6 +186,7 @@ fn ports(container: &Value, path: &str, host_network: bool, errors: &mut Errors)
                 ));
             }
         }
+
         let number = port["containerPort"].as_i64().unwrap_or(0);
         let host_port = port["hostPort"].as_i64().unwrap_or(0);
         if number == 0 {
@@ -193,6 +200,7 @@ fn ports(container: &Value, path: &str, host_network: bool, errors: &mut Errors)
                 ));
             }
         }
+
         if host_port != 0 {
             for message in name::port_number(host_port) {
                 errors.push(FieldError::invalid(
@@ -251,6 +259,7 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
         } else if !volumes.contains(volume) {
             errors.push(FieldError::not_found(format!("{path}.name"), volume));
         }
+
         let mount_path = text(mount, "mountPath");
         if mount_path.is_empty() {
             errors.push(FieldError::required(format!("{path}.mountPath"), ""));
@@ -261,6 +270,7 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
                 "must be unique",
             ));
         }
+
         if !volume.is_empty() && device_names.contains_key(volume) {
             let detail = "must not already exist in volumeDevices";
             errors.push(FieldError::invalid(format!("{path}.name"), volume, detail));
@@ -270,6 +280,7 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
             let field = format!("{path}.mountPath");
             errors.push(FieldError::invalid(field, mount_path, detail));
         }
+
         for field in ["subPath", "subPathExpr"] {
             relative_path(text(mount, field), &format!("{path}.{field}"), errors);
         }
@@ -282,6 +293,7 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
                 detail,
             ));
         }
+
         recursive_read_only(mount, &path, errors);
         let propagation = text(mount, "mountPropagation");
         if !mount["mountPropagation"].is_null() {

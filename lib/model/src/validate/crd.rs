@@ -81,12 +81,14 @@ pub(crate) fn check_names(names: &Value, path: &str, errors: &mut Errors) {
     ] {
         label(field.to_owned(), text(names, field), mixed_case);
     }
+
     for list in ["shortNames", "categories"] {
         for (index, input) in items(&names[list]).iter().enumerate() {
             let input = input.as_str().unwrap_or("");
             label(format!("{list}[{index}]"), input, false);
         }
     }
+
     let kind = text(names, "kind");
     let list = text(names, "listKind");
     if !kind.is_empty() && kind == list {
@@ -119,6 +121,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
             errors.push(FieldError::required(path, ""));
         }
     }
+
     let is_identical = |field: &str| {
         let first = versions.first().map(|version| &version[field]);
         versions
@@ -138,6 +141,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
         deprecation(version, &path, errors);
         all.push((path, version, status(version)));
     }
+
     // If a field such as the schema or the subresources is identical in all CRD versions, validate it once. Otherwise
     // validate it separately for each version.
     let any_status = versions.iter().any(status);
@@ -156,6 +160,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
         let path = format!("{path}.openAPIV3Schema");
         schema::check(&version["schema"]["openAPIV3Schema"], &path, status, errors);
     }
+
     for (path, version, _) in distinct_parts("subresources", "subresources") {
         parts::scale(&version["subresources"]["scale"], &path, errors);
     }
@@ -163,6 +168,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
     {
         parts::columns(&version["additionalPrinterColumns"], &path, errors);
     }
+
     for (path, version, _) in distinct_parts("selectableFields", "selectableFields") {
         let schema = &version["schema"]["openAPIV3Schema"];
         parts::selectable(&version["selectableFields"], schema, &path, errors);
@@ -226,6 +232,7 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
         }
         return;
     }
+
     match config {
         Some(config) => webhook::client(config, &path, errors),
         None => {
@@ -233,6 +240,7 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
             errors.push(FieldError::required(path, detail));
         }
     }
+
     if reviews.is_empty() {
         return errors.push(FieldError::required(reviews_path, ""));
     }
@@ -250,6 +258,7 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
             invalid(message);
         }
     }
+
     let supported = |version: &Value| {
         version
             .as_str()
@@ -273,6 +282,7 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
         let detail = "must have at least one stored version";
         return errors.push(FieldError::invalid(PATH, json!([]), detail));
     }
+
     // Check that `status.storedVersions` includes the storage version. Only the first two versions with `storage: true`
     // are checked, because a CRD with more than one is reported as a separate error.
     for version in versions.iter().filter(|it| it["storage"] == true).take(2) {
@@ -281,6 +291,7 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(PATH, json!(stored), detail));
         }
     }
+
     let version_names: BTreeSet<_> = versions.iter().map(|it| it["name"].as_str()).collect();
     for (index, version) in stored.iter().enumerate() {
         if version_names.contains(&version.as_str()) {

@@ -23,6 +23,7 @@ pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut 
         if !name.is_empty() && !names.insert(name) {
             reject("name", name, "must be unique");
         }
+
         let volume = volumes.get(name).copied();
         let has_claim = |volume: &Value| {
             !volume["persistentVolumeClaim"].is_null() || !volume["ephemeral"].is_null()
@@ -31,6 +32,7 @@ pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut 
             let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
             reject("name", name, detail);
         }
+
         if !device_path.is_empty() && !device_paths.insert(device_path) {
             reject("devicePath", device_path, "must be unique");
         }
@@ -41,6 +43,7 @@ pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut 
                 "can not contain backsteps ('..')",
             );
         }
+
         if !name.is_empty() && mount_names.contains_key(name) {
             reject("name", name, "must not already exist in volumeMounts");
         }
@@ -48,11 +51,13 @@ pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut 
             let detail = "must not already exist as a path in volumeMounts";
             reject("devicePath", device_path, detail);
         }
+
         if name.is_empty() {
             errors.push(FieldError::required(field("name"), ""));
         } else if volume.is_none() {
             errors.push(FieldError::not_found(field("name"), name));
         }
+
         if device_path.is_empty() {
             errors.push(FieldError::required(field("devicePath"), ""));
         }

@@ -66,6 +66,7 @@ pub fn environment(container: &Value, path: &str, errors: &mut Errors) {
             value_from(variable, &path, errors);
         }
     }
+
     for (index, source) in items(&container["envFrom"]).iter().enumerate() {
         let path = format!("{path}.envFrom[{index}]");
         let config = &source["configMapRef"];
@@ -81,11 +82,13 @@ pub fn environment(container: &Value, path: &str, errors: &mut Errors) {
             }
             _ => {}
         }
+
         for (field, reference) in [("configMapRef", config), ("secretRef", secret)] {
             if !reference.is_null() && text(reference, "name").is_empty() {
                 errors.push(FieldError::required(format!("{path}.{field}.name"), ""));
             }
         }
+
         let prefix = text(source, "prefix");
         if !prefix.is_empty() {
             for message in name::environment_name(prefix) {
@@ -156,6 +159,7 @@ fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
             "may not have more than one field specified at a time",
         ));
     }
+
     if !source["fieldRef"].is_null() {
         field_reference(
             &source["fieldRef"],
@@ -164,6 +168,7 @@ fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
             errors,
         );
     }
+
     if !source["resourceFieldRef"].is_null() {
         resource_reference(
             &source["resourceFieldRef"],
@@ -172,6 +177,7 @@ fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
             errors,
         );
     }
+
     for field in ["configMapKeyRef", "secretKeyRef"] {
         let reference = &source[field];
         if reference.is_null() {
@@ -204,12 +210,14 @@ pub fn field_reference(reference: &Value, path: &str, supported: &[&str], errors
         errors.push(FieldError::required(path, ""));
         return;
     }
+
     let version = text(reference, "apiVersion");
     if !matches!(version, "" | "v1") {
         let detail = format!("error converting fieldPath: unsupported pod version: {version}");
         errors.push(FieldError::invalid(path, field, detail));
         return;
     }
+
     let subscript = field
         .strip_suffix("']")
         .and_then(|start| start.split_once("['"));
@@ -244,6 +252,7 @@ pub fn resource_reference(reference: &Value, path: &str, in_volume: bool, errors
             &RESOURCE_FIELDS,
         ));
     }
+
     let (name, units) = match resource.split_once('.') {
         Some((_, "cpu")) => ("cpu", &CPU_UNITS[..]),
         Some((_, name)) => (name, &BYTE_UNITS[..]),

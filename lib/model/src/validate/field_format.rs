@@ -109,6 +109,7 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
         for field in ["lastTransitionTime", "reason"] {
             FieldFormat::RequiredField(field).check(condition, &path, errors);
         }
+
         let generation = [("observedGeneration", FieldFormat::NotNegative)];
         check(&generation, condition, &path, errors);
         let reason = text(condition, "reason");

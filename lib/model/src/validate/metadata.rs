@@ -26,6 +26,7 @@ pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid("metadata.name", object_name, message));
         }
     }
+
     let namespace = meta::namespace(object);
     if kind.is_namespaced() {
         if namespace.is_empty() {
@@ -85,6 +86,7 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
             ));
         }
     }
+
     if meta::generate_name(new) != meta::generate_name(old) {
         check_generate_name(kind, new, errors);
     }
@@ -95,6 +97,7 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
             "must not be decremented",
         ));
     }
+
     if meta::deletion_timestamp(old).is_some() {
         let existing_finalizers = BTreeSet::from_iter(meta::finalizers(old));
         let added: Vec<String> = meta::finalizers(new)
@@ -113,6 +116,7 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::forbidden("metadata.finalizers", detail));
         }
     }
+
     let mut found = Errors::new();
     contents(kind, new, &mut found);
     if !found.is_empty() {
@@ -153,11 +157,13 @@ fn owners(list: &Value, errors: &mut Errors) {
                 "version must not be empty",
             ));
         }
+
         for name in ["kind", "name", "uid"] {
             if text(owner, name).is_empty() {
                 errors.push(FieldError::invalid(field(name), "", "must not be empty"));
             }
         }
+
         if owner["controller"].as_bool().unwrap_or(false) {
             let current = format!("{}/{}", text(owner, "kind"), text(owner, "name"));
             if let Some(first) = &controller {
@@ -233,6 +239,7 @@ pub fn selector(selector: &Value, path: &str, errors: &mut Errors) {
                 ));
             }
         }
+
         let key = text(expression, "key");
         for message in name::qualified(key) {
             errors.push(FieldError::invalid(format!("{path}.key"), key, message));

@@ -55,6 +55,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
         &["Always", "OnFailure", "Never"],
         errors,
     );
+
     let dns = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     one_of(spec, path, "dnsPolicy", &dns, errors);
     if let Some(seconds) = spec["activeDeadlineSeconds"].as_i64()
@@ -67,6 +68,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
             detail,
         ));
     }
+
     metadata::labels(&spec["nodeSelector"], &field("nodeSelector"), errors);
     check_optional_name(spec, path, "serviceAccountName", name::subdomain, errors);
     check_optional_name(spec, path, "nodeName", name::subdomain, errors);
@@ -94,6 +96,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
             }
         }
     }
+
     security(&spec["securityContext"], &field("securityContext"), errors);
     field_format::check(FIELD_FORMATS, spec, path, errors);
     host_namespaces(spec, path, errors);
@@ -102,6 +105,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     readiness_gates(spec, path, errors);
     scheduling::rules(spec, path, errors);
     crate::kinds::check_pod_claims(spec, path, errors);
+
     let group = &spec["schedulingGroup"];
     if !group.is_null() {
         let path = field("schedulingGroup");
@@ -111,6 +115,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
         }
         check_optional_name(group, &path, "podGroupName", name::subdomain, errors);
     }
+
     if !spec["resources"].is_null() {
         resources::requirements(&spec["resources"], &field("resources"), errors);
         resources::pod_level(spec, path, errors);
@@ -197,6 +202,7 @@ fn security(context: &Value, path: &str, errors: &mut Errors) {
             );
         }
     }
+
     for (index, group) in items(&context["supplementalGroups"]).iter().enumerate() {
         let id = group.as_i64().unwrap_or(0);
         if !(0..=i64::from(i32::MAX)).contains(&id) {
@@ -208,6 +214,7 @@ fn security(context: &Value, path: &str, errors: &mut Errors) {
             ));
         }
     }
+
     let mut seen = BTreeSet::new();
     for (index, sysctl) in items(&context["sysctls"]).iter().enumerate() {
         let name = text(sysctl, "name");
@@ -299,6 +306,7 @@ fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::required(format!("{path}.nameservers"), detail));
         }
     }
+
     if servers.len() > MAX_NAMESERVERS {
         errors.push(FieldError::too_many(
             format!("{path}.nameservers"),
@@ -306,6 +314,7 @@ fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
             MAX_NAMESERVERS,
         ));
     }
+
     for (index, server) in servers.iter().enumerate() {
         let server = server.as_str().unwrap_or("");
         for message in name::address(server) {
@@ -316,6 +325,7 @@ fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
             ));
         }
     }
+
     let searches = items(&config["searches"]);
     if searches.len() > MAX_SEARCHES {
         errors.push(FieldError::too_many(
@@ -324,6 +334,7 @@ fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
             MAX_SEARCHES,
         ));
     }
+
     for (index, option) in items(&config["options"]).iter().enumerate() {
         if text(option, "name").is_empty() {
             errors.push(FieldError::required(
@@ -364,6 +375,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     if new == old {
         return;
     }
+
     for list in ["containers", "initContainers"] {
         if items(&new[list]).len() != items(&old[list]).len() {
             let detail = "pod updates may not add or remove containers";
@@ -371,6 +383,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
             return;
         }
     }
+
     match (
         old["activeDeadlineSeconds"].as_i64(),
         new["activeDeadlineSeconds"].as_i64(),
@@ -393,6 +406,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         }
         _ => {}
     }
+
     tolerations(new, old, errors);
     // In a copy of the new pod spec, reset the mutable fields to their old values. If the copy still differs from the
     // old spec, the update changed an immutable field.
@@ -404,6 +418,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
             }
         }
     }
+
     let still_gated = items(&new["schedulingGates"])
         .iter()
         .all(|gate| items(&old["schedulingGates"]).contains(gate));
@@ -414,6 +429,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         let detail = "only deletion is allowed, but found new scheduling gate";
         errors.push(FieldError::forbidden("spec.schedulingGates", detail));
     }
+
     if !items(&old["schedulingGates"]).is_empty() {
         check_only_narrowed(new, old, errors);
         mutable.push("nodeSelector");
@@ -422,12 +438,14 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
             mutable.push("affinity");
         }
     }
+
     for field in mutable {
         match old.get(field) {
             Some(value) => masked[field] = value.clone(),
             None => drop(masked.as_object_mut().and_then(|map| map.remove(field))),
         }
     }
+
     let mut changed = Vec::new();
     differences(&masked, old, "spec", &mut changed);
     if !changed.is_empty() {

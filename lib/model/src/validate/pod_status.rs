@@ -83,6 +83,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         let detail = "must be equal to `hostIP`";
         errors.push(FieldError::invalid(field, text(first, "ip"), detail));
     }
+
     claims(new, errors);
     let before = &old["status"]["qosClass"];
     if !before.is_null() && new["status"]["qosClass"] != *before {
@@ -93,6 +94,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
             "field is immutable",
         ));
     }
+
     let statuses = super::index_by(&old["status"]["containerStatuses"], "name");
     for (index, after) in items(&new["status"]["containerStatuses"])
         .iter()

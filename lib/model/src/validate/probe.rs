@@ -15,12 +15,14 @@ fn handler(handler: &Value, path: &str, allowed: &[&str], errors: &mut Errors) {
     if set_handlers.is_empty() {
         errors.push(FieldError::required(path, "must specify a handler type"));
     }
+
     for extra in set_handlers.iter().skip(1) {
         errors.push(FieldError::forbidden(
             format!("{path}.{extra}"),
             "may not specify more than 1 handler type",
         ));
     }
+
     let Some(kind) = set_handlers.first() else {
         return;
     };
@@ -75,6 +77,7 @@ pub fn probe(probe: &Value, path: &str, kind: &str, errors: &mut Errors) {
         &["exec", "httpGet", "tcpSocket", "grpc"],
         errors,
     );
+
     let numbers = [
         "initialDelaySeconds",
         "timeoutSeconds",
@@ -94,6 +97,7 @@ pub fn probe(probe: &Value, path: &str, kind: &str, errors: &mut Errors) {
             "must be 1",
         ));
     }
+
     if let Some(seconds) = probe["terminationGracePeriodSeconds"].as_i64() {
         let path = format!("{path}.terminationGracePeriodSeconds");
         if kind == "readinessProbe" {

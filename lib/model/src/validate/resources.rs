@@ -149,6 +149,7 @@ pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
                 ));
                 continue;
             }
+
             let Some(pod_amount) = amount(value) else {
                 continue;
             };
@@ -171,6 +172,7 @@ pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
                 }
                 continue;
             }
+
             let sum: i128 = containers
                 .iter()
                 .filter_map(container_amount)

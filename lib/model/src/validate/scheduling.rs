@@ -47,6 +47,7 @@ fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
             detail,
         ));
     }
+
     match operator {
         "" | "Equal" => {
             for message in name::label_value(value) {
@@ -73,6 +74,7 @@ fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
             &["Equal", "Exists"],
         )),
     }
+
     let effect = text(toleration, "effect");
     if !effect.is_empty() && !EFFECTS.contains(&effect) {
         errors.push(FieldError::not_supported(
@@ -81,6 +83,7 @@ fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
             &EFFECTS,
         ));
     }
+
     if !toleration["tolerationSeconds"].is_null() && effect != "NoExecute" {
         let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
         errors.push(FieldError::invalid(
@@ -179,11 +182,13 @@ fn node_term(term: &Value, path: &str, errors: &mut Errors) {
                 ));
             }
         }
+
         let key = text(requirement, "key");
         for message in name::qualified(key) {
             errors.push(FieldError::invalid(format!("{path}.key"), key, message));
         }
     }
+
     for (index, requirement) in items(&term["matchFields"]).iter().enumerate() {
         let path = format!("{path}.matchFields[{index}]");
         let key = text(requirement, "key");
@@ -255,6 +260,7 @@ fn pod_term(term: &Value, path: &str, errors: &mut Errors) {
             ));
         }
     }
+
     let key = text(term, "topologyKey");
     if key.is_empty() {
         errors.push(FieldError::required(
@@ -301,6 +307,7 @@ pub fn topology_spread(list: &Value, path: &str, errors: &mut Errors) {
                 "must be greater than zero",
             ));
         }
+
         let key = text(constraint, "topologyKey");
         if key.is_empty() {
             errors.push(FieldError::required(
@@ -308,6 +315,7 @@ pub fn topology_spread(list: &Value, path: &str, errors: &mut Errors) {
                 "can not be empty",
             ));
         }
+
         one_of(
             constraint,
             &path,
@@ -316,11 +324,13 @@ pub fn topology_spread(list: &Value, path: &str, errors: &mut Errors) {
             errors,
         );
         label_keys(constraint, &path, errors);
+
         let action = text(constraint, "whenUnsatisfiable");
         if !seen.insert((key, action)) {
             let path = format!("{path}.{{topologyKey, whenUnsatisfiable}}");
             errors.push(FieldError::duplicate(path, format!("{{{key}, {action}}}")));
         }
+
         if let Some(domains) = constraint["minDomains"].as_i64() {
             if domains <= 0 {
                 errors.push(FieldError::invalid(
@@ -338,6 +348,7 @@ pub fn topology_spread(list: &Value, path: &str, errors: &mut Errors) {
                 ));
             }
         }
+
         metadata::selector(
             &constraint["labelSelector"],
             &format!("{path}.labelSelector"),

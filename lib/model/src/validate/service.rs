@@ -18,6 +18,7 @@ pub fn service(spec: &Value, errors: &mut Errors) {
     if all.is_empty() && !headless && kind != "ExternalName" {
         errors.push(FieldError::required("spec.ports", ""));
     }
+
     one_of(
         spec,
         "spec",
@@ -38,6 +39,7 @@ pub fn service(spec: &Value, errors: &mut Errors) {
         "ExternalName" => external_name(spec, errors),
         _ => {}
     }
+
     ports(spec, errors);
     metadata::labels(&spec["selector"], "spec.selector", errors);
     affinity(spec, errors);
@@ -93,6 +95,7 @@ fn ports(spec: &Value, errors: &mut Errors) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), port_name));
             }
         }
+
         let number = port["port"].as_i64().unwrap_or(0);
         for message in name::port_number(number) {
             errors.push(FieldError::invalid(format!("{path}.port"), number, message));
@@ -101,6 +104,7 @@ fn ports(spec: &Value, errors: &mut Errors) {
         if !port["targetPort"].is_null() {
             probe::port_reference(&port["targetPort"], &format!("{path}.targetPort"), errors);
         }
+
         let protocol = text(port, "protocol");
         if !numbers.insert((protocol, number)) {
             errors.push(FieldError::duplicate(
@@ -108,6 +112,7 @@ fn ports(spec: &Value, errors: &mut Errors) {
                 json!({"protocol": protocol, "port": number}),
             ));
         }
+
         let node_port = port["nodePort"].as_i64().unwrap_or(0);
         if node_port == 0 {
             continue;
@@ -116,6 +121,7 @@ fn ports(spec: &Value, errors: &mut Errors) {
             let detail = format!("may not be used when `type` is '{kind}'");
             errors.push(FieldError::forbidden(format!("{path}.nodePort"), detail));
         }
+
         for message in name::port_number(node_port) {
             errors.push(FieldError::invalid(
                 format!("{path}.nodePort"),
@@ -123,6 +129,7 @@ fn ports(spec: &Value, errors: &mut Errors) {
                 message,
             ));
         }
+
         if !node_ports.insert((protocol, node_port)) {
             errors.push(FieldError::duplicate(format!("{path}.nodePort"), node_port));
         }
@@ -178,6 +185,7 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
             errors.push(list_error("first value must match `clusterIP`"));
         }
     }
+
     if all.len() > 2 {
         errors.push(list_error("may only hold up to 2 values"));
     }
@@ -191,6 +199,7 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
             }
             continue;
         }
+
         let field = format!("{LIST}[{index}]");
         let messages = name::address(address);
         if messages.is_empty() {
@@ -213,10 +222,12 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
             }
             continue;
         }
+
         for message in messages {
             errors.push(FieldError::invalid(field.clone(), address, message));
         }
     }
+
     let mut seen = BTreeSet::new();
     for (index, family) in families.iter().enumerate() {
         let field = format!("spec.ipFamilies[{index}]");
@@ -227,6 +238,7 @@ pub fn ip_families(spec: &Value, errors: &mut Errors) {
             errors.push(FieldError::duplicate(field, family));
         }
     }
+
     let policy = text(spec, "ipFamilyPolicy");
     let allowed = ["SingleStack", "PreferDualStack", "RequireDualStack"];
     if !spec["ipFamilyPolicy"].is_null() && !allowed.contains(&policy) {
@@ -248,6 +260,7 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
             &["Cluster", "Local"],
         ));
     }
+
     let distribution = &spec["trafficDistribution"];
     let supported = ["PreferClose", "PreferSameNode", "PreferSameZone"];
     if !distribution.is_null() && !supported.iter().any(|it| distribution == it) {
@@ -258,6 +271,7 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
             &supported,
         ));
     }
+
     let external = !items(&spec["externalIPs"]).is_empty();
     let is_externally_accessible =
         matches!(kind, "NodePort" | "LoadBalancer") || (kind == "ClusterIP" && external);
@@ -269,6 +283,7 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
             detail,
         ));
     }
+
     let health_port = spec["healthCheckNodePort"].as_i64().unwrap_or(0);
     if health_port != 0 && (kind != "LoadBalancer" || spec["externalTrafficPolicy"] != "Local") {
         let detail =
@@ -279,6 +294,7 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
             detail,
         ));
     }
+
     for field in [
         "allocateLoadBalancerNodePorts",
         "loadBalancerClass",
@@ -307,6 +323,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     if text(old, "type") == "ExternalName" || text(new, "type") == "ExternalName" {
         return;
     }
+
     let class = &new["loadBalancerClass"];
     if [new, old].iter().all(|spec| spec["type"] == "LoadBalancer")
         && *class != old["loadBalancerClass"]
@@ -315,6 +332,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         let detail = "may not change once set";
         errors.push(FieldError::invalid(path, class.clone(), detail));
     }
+
     let [after, before] = [new, old].map(|spec| spec["healthCheckNodePort"].as_i64().unwrap_or(0));
     if before != 0 && after != 0 && after != before {
         errors.push(FieldError::forbidden(
@@ -322,6 +340,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
             "field is immutable",
         ));
     }
+
     let mut check_unchanged = |field: &str, unset_detail: &str| {
         let before = items(&old[field]);
         let after = items(&new[field]);
@@ -337,6 +356,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         }
     };
     check_unchanged("clusterIPs", "primary clusterIP can not be unset");
+
     // A headless Service has no allocated IPs, so its IP families may change.
     if text(old, "clusterIP") != "None" && text(new, "clusterIP") != "None" {
         check_unchanged("ipFamilies", "primary ipFamily can not be unset");

@@ -68,6 +68,7 @@ fn source(volume: &Value, path: &str, errors: &mut Errors) {
             "may not specify more than 1 volume type",
         ));
     }
+
     let path = format!("{path}.{kind}");
     let source = &volume[kind.as_str()];
     match kind.as_str() {
@@ -299,6 +300,7 @@ fn projected(source: &Value, path: &str, errors: &mut Errors) {
                 "may not specify more than 1 volume type per source",
             ));
         }
+
         let Some(kind) = kinds.first() else { continue };
         let details = &projection[kind.as_str()];
         let path = format!("{path}.{kind}");
@@ -329,6 +331,7 @@ fn projected(source: &Value, path: &str, errors: &mut Errors) {
             }
             _ => {}
         }
+
         for file in paths {
             if !file.is_empty() && !files.insert(file.to_owned()) {
                 errors.push(FieldError::invalid(

@@ -56,6 +56,7 @@ fn address(url: &str, path: &str, errors: &mut Errors) {
         let detail = format!("'https' is the only allowed URL scheme{URL_FORMAT_HINT}");
         invalid(&parsed.scheme, detail);
     }
+
     if parsed.host.is_empty() {
         invalid("", format!("host must be specified{URL_FORMAT_HINT}"));
     }
@@ -67,12 +68,14 @@ fn address(url: &str, path: &str, errors: &mut Errors) {
         let detail = "user information is not permitted in the URL";
         invalid(user, detail.to_owned());
     }
+
     if let Some((_, fragment)) = url.split_once('#') {
         invalid(
             fragment,
             "fragments are not permitted in the URL".to_owned(),
         );
     }
+
     if !parsed.query.is_empty() {
         let detail = "query parameters are not permitted in the URL";
         invalid(&parsed.query, detail.to_owned());
@@ -85,12 +88,14 @@ fn service(service: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::required(format!("{path}.{field}"), ""));
         }
     }
+
     let port = service["port"].as_i64().unwrap_or(0);
     let problems = name::port_number(port);
     if !problems.is_empty() {
         let detail = format!("port is not valid: {}", problems.join(", "));
         errors.push(FieldError::invalid(format!("{path}.port"), port, detail));
     }
+
     let service_path = text(service, "path");
     if service_path.is_empty() || service_path == "/" {
         return;
@@ -109,6 +114,7 @@ fn service(service: &Value, path: &str, errors: &mut Errors) {
             service_path
         }
     };
+
     let segments = segments.strip_suffix('/').unwrap_or(segments);
     for (index, segment) in segments.split('/').enumerate() {
         if segment.is_empty() {

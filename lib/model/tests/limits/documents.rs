@@ -158,6 +158,7 @@ fn protobuf_is_bounded() {
         let meta = [field(1, version.as_bytes()), field(2, kind.as_bytes())].concat();
         [b"k8s\0".to_vec(), field(1, &meta), field(2, raw)].concat()
     };
+
     // Builds a protobuf CRD with the nested schema `spec.versions[0].schema.openAPIV3Schema.not.not...`. Its nesting
     // depth is five messages plus one for each of the `levels` `not` fields.
     let crd = |levels: usize, innermost: Vec<u8>| {
@@ -173,6 +174,7 @@ fn protobuf_is_bounded() {
         let error = decode(crd(levels, Vec::new())).expect_err("too deep");
         assert!(error.contains("the limit is 128 levels"), "{error}");
     }
+
     // Send the boolean `exclusiveMaximum` as a long string. The error must not quote the string.
     let error = decode(crd(100, field(10, &vec![0; MAX_BODY_BYTES]))).expect_err("wrong type");
     assert!(error.len() < 1024);

@@ -107,6 +107,7 @@ impl<'a> Parser<'a> {
             } else if !matches!(self.peek(), "," | ")" | "[") {
                 self.identifier()?;
             }
+
             if self.consume_if("[") {
                 self.expect_token("]")?;
                 kind = format!("{} {kind}", pointer(constant));
@@ -121,6 +122,7 @@ impl<'a> Parser<'a> {
                     Err(self.unexpected())
                 };
             }
+
             output.push(format!("arg{}: {kind}", output.len() + 1));
             if !self.consume_if(",") {
                 self.expect_token(")")?;
@@ -158,6 +160,7 @@ impl<'a> Parser<'a> {
             output = format!("{} {output}", pointer(constant));
             constant = self.consume_if("const");
         }
+
         Ok(RustType {
             name: output,
             constant,

@@ -32,6 +32,7 @@ pub fn tokens(text: &str) -> Vec<Token<'_>> {
         } else {
             first.len_utf8()
         };
+
         let (token, after) = rest.split_at(length);
         let is_code = !first.is_whitespace()
             && first != '#'

@@ -58,6 +58,7 @@ pub(crate) async fn run(manager: Arc<PodManager>, shutdown: CancellationToken) {
                 old.stop.cancel();
             }
         }
+
         running.retain(|_, (_, task)| !task.is_finished());
         for (key, new) in desired {
             // The removal of an old fault must not undo a new one.
@@ -70,6 +71,7 @@ pub(crate) async fn run(manager: Arc<PodManager>, shutdown: CancellationToken) {
                 });
             }
         }
+
         tokio::select! {
             () = manager.has_faults.notified() => {}
             () = tokio::time::sleep(POLL_INTERVAL), if !running.is_empty() => {}

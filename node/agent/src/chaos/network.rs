@@ -43,6 +43,7 @@ async fn in_pod_network(
             .build()?
             .block_on(work(&injection))
     };
+
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name("fault".into());
     thread

@@ -79,6 +79,7 @@ async fn spawn(
         },
         duration: injection.remaining(),
     };
+
     let mut child = Command::new("/proc/self/exe")
         .arg0("trireme")
         .arg("stress")
@@ -89,6 +90,7 @@ async fn spawn(
         .id()
         .zip(child.stdin.take())
         .ok_or("the stress process has exited")?;
+
     // Without a limit, the node can run out of memory, and must then kill this process before those of other pods.
     let oom_score_adj = limit.map_or(1000, |_| stress.oom_score_adj);
     std::fs::write(

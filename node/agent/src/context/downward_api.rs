@@ -72,6 +72,7 @@ pub(crate) fn field(
             pod.metadata.labels.as_ref().and_then(|map| map.get(key)),
         ));
     }
+
     if let Some(key) = subscript("metadata.annotations") {
         return Ok(text(
             pod.metadata
@@ -80,6 +81,7 @@ pub(crate) fn field(
                 .and_then(|map| map.get(key)),
         ));
     }
+
     let spec = pod.spec.as_ref();
     match path {
         "metadata.name" => Ok(text(pod.metadata.name.as_ref())),
@@ -131,6 +133,7 @@ pub(crate) fn resource(
         "ephemeral-storage" => values.node_storage_bytes.saturating_mul(1000),
         _ => 0,
     };
+
     let value = match table {
         "limits" => milli(&limits).unwrap_or(node),
         "requests" => milli(&requests).or_else(|| milli(&limits)).unwrap_or(0),
@@ -147,6 +150,7 @@ pub(crate) fn resource(
             .milli(),
         None => 1000,
     };
+
     let divisor = if divisor <= 0 { 1000 } else { divisor };
     Ok(value
         .saturating_add(divisor - 1)
@@ -176,6 +180,7 @@ mod tests {
             node_memory_bytes: 1 << 30,
             ..DownwardValues::default()
         };
+
         let of = |path: &str| {
             let selector = serde_json::from_value(json!({"fieldPath": path})).unwrap();
             field(&pod, &values, &selector)
@@ -189,6 +194,7 @@ mod tests {
         assert_eq!(of("status.podIPs").unwrap(), "10.42.0.5,fd42::5");
         assert_eq!(of("status.hostIPs").unwrap(), "192.168.1.2");
         assert!(of("spec.nosuch").is_err());
+
         let containers = pod.spec.as_ref().unwrap().containers.clone();
         let amount = |value: serde_json::Value| {
             let selector = serde_json::from_value(value).unwrap();

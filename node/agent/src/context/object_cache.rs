@@ -200,6 +200,7 @@ pub(crate) fn references(pod: &Pod) -> BTreeSet<Reference> {
     for secret in spec.image_pull_secrets.iter().flatten() {
         add(ReferenceKind::Secret, &secret.name);
     }
+
     let containers: Vec<Container> = trireme_node_lifecycle::containers(pod)
         .into_iter()
         .map(|found| found.container)
@@ -225,6 +226,7 @@ pub(crate) fn references(pod: &Pod) -> BTreeSet<Reference> {
             }
         }
     }
+
     for volume in spec.volumes.iter().flatten() {
         volume_references(volume, &mut add);
     }

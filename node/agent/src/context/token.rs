@@ -122,6 +122,7 @@ impl Tokens {
                 },
             },
         });
+
         let response = self
             .client
             .create_subresource(
@@ -139,6 +140,7 @@ impl Tokens {
             .filter(|token| !token.is_empty())
             .ok_or_else(|| "failed to fetch token: the response contains no token".to_owned())?
             .to_owned();
+
         let expires_at = response
             .pointer("/status/expirationTimestamp")
             .and_then(|at| at.as_str()?.parse().ok())

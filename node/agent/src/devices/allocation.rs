@@ -43,6 +43,7 @@ impl ContainerEdits {
             .map(|it| it.name)
             .chain(listed)
             .collect();
+
         let mounts = response.mounts.into_iter().map(|mount| Mount {
             destination: PathBuf::from(mount.container_path),
             source: MountSource::Bind {
@@ -87,6 +88,7 @@ impl ContainerEdits {
                 }
             }
         }
+
         self.named.extend_from_slice(&other.named);
         for mount in &other.mounts {
             let mut own = self.mounts.iter();
@@ -94,6 +96,7 @@ impl ContainerEdits {
                 self.mounts.push(mount.clone());
             }
         }
+
         for node in &other.nodes {
             let mut own = self.nodes.iter();
             if !own.any(|existing| existing.container_path == node.container_path) {

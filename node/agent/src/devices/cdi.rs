@@ -88,6 +88,7 @@ pub(crate) fn resolve(
         if let Some((other, ..)) = found.next().filter(|it| it.0.parent() == path.parent()) {
             return Err(failed(format!("also defined in {}", other.display())));
         }
+
         // Apply the device's own `containerEdits`. The top-level `containerEdits` of its CDI spec file are applied
         // first, but only once per file.
         for owner in used
@@ -115,6 +116,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
             .environment
             .insert(name.to_owned(), value.to_owned());
     }
+
     for node in edits.device_nodes.unwrap_or_default() {
         let container_path = PathBuf::from(&node.path);
         resolved
@@ -126,6 +128,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
             permissions: non_empty(node.permissions).unwrap_or_else(|| "rwm".to_owned()),
         });
     }
+
     for mount in edits.mounts.unwrap_or_default() {
         if let Some(other) = non_empty(mount.r#type).filter(|it| it != "bind" && it != "none") {
             return Err(format!(
@@ -150,6 +153,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
             },
         });
     }
+
     for hook in edits.hooks.unwrap_or_default() {
         if !Hook::STEPS.contains(&hook.hook_name.as_str()) {
             return Err(format!(
@@ -160,6 +164,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
         }
         resolved.hooks.push(hook);
     }
+
     // Add the CDI device's supplementary groups to the container, except for the root group (GID 0).
     let groups = edits.additional_gids.into_iter().flatten();
     resolved.groups.extend(groups.filter(|group| *group != 0));
@@ -240,6 +245,7 @@ fn select(
             names.extend(is_selected.then_some(name));
         }
     }
+
     if names.is_empty() && request.required {
         return Err(format!(
             "the required CDI device {} is not defined in {}{read_error}",
@@ -282,6 +288,7 @@ devices:
         };
         write(1, "cards.yaml", CARDS);
         write(1, "broken.json", "{");
+
         let both = of(&["a", "b", "a"]).unwrap();
         assert_eq!(both.environment["FROM"], "b");
         assert_eq!((both.hooks.len(), both.groups), (1, vec![44]));
@@ -308,6 +315,7 @@ devices:
             CARDS.to_owned() + public,
         )
         .unwrap();
+
         let of = |name: &str, required, is_allowed| {
             select(
                 &RunDevice {

@@ -180,6 +180,7 @@ where
     if preface != *PREFACE {
         return Err(protocol_error("invalid HTTP/2 connection preface"));
     }
+
     let mut out = Vec::new();
     put(&mut out, SETTINGS, 0, 0, &[]);
     io.write_all(&out).await?;
@@ -218,6 +219,7 @@ where
             // Ignore `WINDOW_UPDATE`, `PRIORITY`, `CONTINUATION` and other frames.
             _ => {}
         }
+
         if matches!(frame.kind, HEADERS | DATA)
             && frame.flags & END_STREAM != 0
             && let Some(data) = calls.remove(&stream)
@@ -228,6 +230,7 @@ where
             };
             put_response(&mut out, stream, result);
         }
+
         if !out.is_empty() {
             io.write_all(&out).await?;
         }

@@ -195,6 +195,7 @@ impl Devices {
             }
             false => Vec::new(),
         };
+
         // Other pods may have taken devices while the plugin was asked for its preferred allocation, so choose from the
         // devices that are free now.
         let devices = self

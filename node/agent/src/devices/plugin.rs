@@ -89,6 +89,7 @@ impl Plugin {
                 return Err(failed(format!("timed out after {seconds} s")));
             }
         };
+
         let mut plugin = Plugin {
             resource: resource.into(),
             client: DevicePluginClient::new(channel).max_decoding_message_size(MESSAGE_MAX_BYTES),

@@ -78,6 +78,7 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
         tasks: TaskTracker::new(),
         shutdown: shutdown.clone(),
     });
+
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let accepted = tokio::select! {
@@ -92,6 +93,7 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
                 continue;
             }
         };
+
         let Ok(permit) = slots.clone().try_acquire_owned() else {
             tracing::warn!(
                 limit = MAX_CONNECTIONS,

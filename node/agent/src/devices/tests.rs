@@ -143,12 +143,14 @@ impl DevicePlugin for FakePlugin {
             Behavior::Fails => return Err(Status::unknown("the dongle is asleep")),
             Behavior::Hangs => std::future::pending().await,
         }
+
         let devices = request
             .into_inner()
             .container_requests
             .remove(0)
             .devices_ids;
         self.record_call("allocate", &devices);
+
         let edits = ContainerAllocateResponse {
             envs: [("DONGLES".to_owned(), devices.join(","))].into(),
             mounts: vec![Mount {

@@ -60,6 +60,7 @@ impl Formatter {
         {
             return true;
         }
+
         if let Some(since) = self.options.since {
             let at = std::str::from_utf8(time)
                 .ok()
@@ -68,11 +69,13 @@ impl Formatter {
                 return true;
             }
         }
+
         let before = out.len();
         if self.options.timestamps {
             out.extend_from_slice(time);
             out.push(b' ');
         }
+
         out.extend_from_slice(text);
         if is_full_line {
             out.push(b'\n');

@@ -69,6 +69,7 @@ impl Pool {
             )
             .ok()
         };
+
         let mut running = 0u64;
         let mut peak = 0;
         let init = spec

@@ -59,11 +59,13 @@ pub fn proxy_image(executable: &Path) -> Result<BuiltinImage, AgentError> {
         &TOOLS,
         &CERTIFICATES,
     )?;
+
     let (_, user) = PROXY_USER;
     let mut environment = vec!["PATH=/usr/local/bin:/bin".to_owned()];
     if !layer.library_path.is_empty() {
         environment.push(format!("LD_LIBRARY_PATH={}", layer.library_path));
     }
+
     let config = json!({"config": {
         "Entrypoint": [target],
         "Cmd": ["proxy", "sidecar"],
@@ -97,6 +99,7 @@ pub(crate) fn config(json: &[u8]) -> Result<ImageConfig, String> {
             .filter_map(|item| item.as_str().map(str::to_owned))
             .collect()
     };
+
     let keys = |name: &str| -> Vec<String> {
         let map = section.get(name).and_then(Value::as_object);
         map.into_iter()

@@ -146,6 +146,7 @@ impl Images {
             }
             (None, _) => {}
         }
+
         pulling().await;
         let secrets = secrets().await;
         let Ok(_permit) = self.pulls.acquire().await else {
@@ -232,6 +233,7 @@ pub(crate) async fn pull_secrets(
                 continue;
             }
         };
+
         let content = object_cache::content(ReferenceKind::Secret, &object);
         let added = if let Some(json) = content.get(".dockerconfigjson") {
             secrets.add_docker_config_json(json)

@@ -77,6 +77,7 @@ impl TokenAuthorizer {
             let denial = "Forbidden: this endpoint requires an API server or administrator client certificate";
             return Err(text(StatusCode::FORBIDDEN, denial));
         };
+
         let key = (token.to_owned(), *first);
         let cached = self.cache().get(&key).cloned();
         let decision = match cached.filter(|(at, _)| at.elapsed() < CACHE_TTL) {
@@ -124,6 +125,7 @@ async fn decide(
     if review["status"]["authenticated"] != true {
         return Ok(Decision::Unauthenticated);
     }
+
     let user = &review["status"]["user"];
     for subresource in subresources {
         let review = access_review(&context.config.name, user, subresource);
@@ -133,6 +135,7 @@ async fn decide(
             return Ok(Decision::Allowed);
         }
     }
+
     let name = user["username"].as_str().unwrap_or_default();
     Ok(Decision::Forbidden(format!(
         "Forbidden (user={name}, verb=get, resource=nodes, subresource(s)=[{}])",

@@ -118,6 +118,7 @@ fn select_attempt(
             format!("previous terminated container {container:?} in pod {pod:?} not found")
         });
     }
+
     let state = status.state.clone().unwrap_or_default();
     if let Some(waiting) = state.waiting {
         return last.ok_or_else(|| {
@@ -129,6 +130,7 @@ fn select_attempt(
             format!("container {container:?} in pod {pod:?} is waiting to start: {reason}")
         });
     }
+
     attempt_of(status.container_id.as_ref())
         .or(last)
         .ok_or_else(|| format!("container {container:?} in pod {pod:?} is terminated"))
@@ -269,6 +271,7 @@ async fn read(
         }
         current = Some(lines);
     }
+
     let Some(mut handle) = follow else {
         return Ok(());
     };
@@ -281,6 +284,7 @@ async fn read(
         {
             return Ok(());
         }
+
         let open_inode = current
             .as_ref()
             .and_then(|lines| lines.file.metadata().ok())
@@ -299,6 +303,7 @@ async fn read(
             });
             continue;
         }
+
         if !running {
             return Ok(());
         }

@@ -112,6 +112,7 @@ pub(crate) fn agent(node: &str, usage: &UsageSnapshot, certificate: Validity) ->
     ] {
         page.family(name, MetricType::Gauge, help, [(labels, value as f64)]);
     }
+
     for (name, help, time) in [
         (
             "trireme_certificate_expiration_timestamp_seconds",
@@ -131,11 +132,13 @@ pub(crate) fn agent(node: &str, usage: &UsageSnapshot, certificate: Validity) ->
         );
         page.family(name, MetricType::Gauge, help, [sample]);
     }
+
     let expiry = certificate
         .ends
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let remaining = expiry.as_secs() as f64 - usage.at.as_second() as f64;
+
     // The node uses one certificate in both roles.
     for name in [
         "kubelet_certificate_manager_client_ttl_seconds",
@@ -180,6 +183,7 @@ pub(crate) fn resource(usage: &UsageSnapshot) -> String {
             used,
         );
     }
+
     page.family(
         "pod_cpu_usage_seconds_total",
         MetricType::Counter,
@@ -192,6 +196,7 @@ pub(crate) fn resource(usage: &UsageSnapshot) -> String {
         MEMORY,
         pods().map(|(labels, stats)| (labels, stats.memory_working_set_bytes as f64)),
     );
+
     // `scrape_error` is the kubelet's deprecated name for `resource_scrape_error`.
     for name in ["resource_scrape_error", "scrape_error"] {
         let help = "1 if there was an error while getting container metrics, 0 otherwise.";
@@ -259,6 +264,7 @@ pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
             size,
         );
     }
+
     let size = [(Labels::new(), cores as f64)];
     page.family(
         "machine_cpu_cores",
@@ -279,6 +285,7 @@ pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
             rows.push((row, container.stats.clone()));
         }
     }
+
     page.family(
         "container_cpu_usage_seconds_total",
         MetricType::Counter,
@@ -287,6 +294,7 @@ pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
             .map(|(row, stats)| (row.labels(&[("cpu", "total")]), seconds(stats.cpu_usage_ns))),
     );
     type Bytes = fn(&Stats) -> u64;
+
     let memory: [(&str, &str, Bytes); 3] = [
         (
             "container_memory_working_set_bytes",
@@ -310,6 +318,7 @@ pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
             .map(|(row, stats)| (row.labels(&[]), bytes(stats) as f64));
         page.family(name, MetricType::Gauge, help, samples);
     }
+
     let cgroups: Vec<_> = rows
         .iter()
         .filter(|(row, _)| row.pod.is_some())
@@ -318,6 +327,7 @@ pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
     let mut encoder = Encoder::new(&mut page.text).with_timestamp(page.at_ms);
     super::cgroup_metrics::encode(&cgroups, &mut encoder);
     type Number = fn(&Interface) -> u64;
+
     let network: [(&str, Number); 6] = [
         ("container_network_receive_bytes_total", |it| {
             it.received.bytes

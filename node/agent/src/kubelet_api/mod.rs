@@ -146,6 +146,7 @@ pub(crate) async fn serve(
                 continue;
             }
         };
+
         let Ok(permit) = slots.clone().try_acquire_owned() else {
             tracing::warn!(
                 limit = MAX_CONNECTIONS,
@@ -192,6 +193,7 @@ async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStrea
             Ok::<_, Infallible>(handle_request(server, request, has_certificate, allowed).await)
         }
     });
+
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
@@ -219,6 +221,7 @@ async fn handle_request(
             "Forbidden: this client certificate is not authorized for the kubelet API",
         );
     }
+
     if !allowed {
         let method = request.method();
         let headers = request.headers();
@@ -227,6 +230,7 @@ async fn handle_request(
             return rejection;
         }
     }
+
     if let Some((serve, action)) = server
         .context
         .config
@@ -241,6 +245,7 @@ async fn handle_request(
             Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
         };
     }
+
     let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
     let get = request.method() == Method::GET;
     match parts[..] {

@@ -134,6 +134,7 @@ pub(crate) fn exec<B>(
     if command.is_empty() {
         return bad_request("you must specify at least one command for the container".to_owned());
     }
+
     let id = match running_container(server, namespace, pod, container) {
         Ok((_, id)) => id,
         Err(response) => return response,
@@ -262,6 +263,7 @@ pub(crate) fn port_forward<B>(
             format!("pod {pod:?} is not running"),
         );
     }
+
     let backend = Forward {
         netns: (!host_network).then(|| server.pod_network.path(&uid)),
     };
@@ -295,6 +297,7 @@ pub(crate) async fn tunnel<B>(
             format!("pod {pod:?} not found in namespace {namespace:?}"),
         );
     };
+
     let Some(address) = snapshot.runtime.ip.as_deref().filter(|ip| !ip.is_empty()) else {
         return text(
             StatusCode::SERVICE_UNAVAILABLE,

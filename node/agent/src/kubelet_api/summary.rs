@@ -20,6 +20,7 @@ pub(crate) fn summary(context: &NodeContext, usage: &UsageSnapshot) -> Value {
             "rssBytes": stats.memory_rss_bytes,
         })
     };
+
     let pods = usage.pods.iter().map(|pod| {
         let containers = pod.containers.iter().map(|container| {
             json!({
@@ -51,6 +52,7 @@ pub(crate) fn summary(context: &NodeContext, usage: &UsageSnapshot) -> Value {
         }
         pod_stats
     });
+
     let (disk_free, disk_total) =
         crate::host::machine::disk_bytes(&context.config.data).unwrap_or((0, 0));
     let mut node = json!({

@@ -129,6 +129,7 @@ impl Usage {
                 interfaces: Vec::new(),
                 uid,
             };
+
             let shares_network = snapshot
                 .pod
                 .spec
@@ -155,6 +156,7 @@ impl Usage {
                     id: container.id,
                 });
             }
+
             if pod.containers.is_empty() {
                 continue;
             }
@@ -168,6 +170,7 @@ impl Usage {
                 Err(_) => usage.incomplete = true,
             }
         }
+
         // Drop the samples of pods and containers that are not running.
         let is_running = |id: &String| {
             let mut pods = usage.pods.iter();

@@ -39,6 +39,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                     .map(|error| (DEGRADED, error.to_string())),
             );
         }
+
         match result {
             Ok(Ok(updated)) => {
                 failed = false;
@@ -56,6 +57,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             }
             _ => {}
         }
+
         tokio::select! {
             () = tokio::time::sleep(RESYNC_INTERVAL) => {}
             // `changed` cannot fail, because `network` owns the sender.

@@ -129,6 +129,7 @@ pub(crate) async fn watch_pod_cidrs(
                 .set_mtu(network.settings().and_then(|it| it.mtu));
             ipv6::update_from_node(&network, current).await;
         }
+
         let text = current.and_then(|node| ipv4_pod_cidr(&node));
         if let Some(text) = text.filter(|_| network.context.config.ipv4_cidrs().is_some()) {
             match text.parse::<Cidr>() {
@@ -143,6 +144,7 @@ pub(crate) async fn watch_pod_cidrs(
                 Err(error) => tracing::warn!(text, %error, "failed to parse the node's pod CIDR"),
             }
         }
+
         let problem = (!network.has_pod_cidrs()).then_some("the node has no pod CIDR yet");
         network.set_network_problem("network", problem.map(str::to_owned));
         tokio::select! {

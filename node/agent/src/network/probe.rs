@@ -155,6 +155,7 @@ impl Prober {
                 let _ = socket.try_send_to(&request, (*to, PROBE_PORT).into());
             }
         }
+
         let deadline = Instant::now() + INTERVAL;
         let mut replies = BTreeMap::new();
         let [outer, inner] = &self.sockets;
@@ -180,6 +181,7 @@ impl Prober {
                 replies.insert(*from.ip(), (flags, Ipv4Addr::new(a, b, c, d)));
             }
         }
+
         let samples = targets
             .into_iter()
             .filter_map(|(address, (name, pod_address))| {
@@ -205,6 +207,7 @@ impl Prober {
         if self.direct_failures == 0 && samples.iter().all(|it| it.reaches_pods) {
             return;
         }
+
         let addresses: Vec<_> = samples.iter().map(|it| it.address).collect();
         let Ok(Ok(links)) = tokio::task::spawn_blocking(move || segment::links_to(addresses)).await
         else {
@@ -216,6 +219,7 @@ impl Prober {
             Some(true) => (self.direct_failures, self.has_tried_tunnel) = (0, false),
             Some(false) => self.direct_failures += 1,
         }
+
         let label = match (settings.is_tunnelled, self.direct_failures) {
             (false, TUNNEL_ROUNDS..CONDITION_ROUNDS) => Some("true"),
             (true, CONDITION_ROUNDS..) if self.has_tried_tunnel => None,
@@ -226,6 +230,7 @@ impl Prober {
             tunnel = label.is_some(),
             "pod traffic within the subnet is dropped; changing its path"
         );
+
         let network = self.network.clone();
         self.relabelling = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             if let Err(error) = network

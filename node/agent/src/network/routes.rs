@@ -89,12 +89,14 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 Change::Delete(object) => changed |= peers.remove(meta::name(&object)).is_some(),
                 Change::Progress { .. } => changed |= !std::mem::replace(&mut listed, true),
             }
+
             if changed && !before {
                 deadline
                     .as_mut()
                     .reset(tokio::time::Instant::now() + DEBOUNCE_DELAY);
             }
         }
+
         settings = network.settings();
         let Some(settings) = settings.as_ref().filter(|_| listed) else {
             continue;
@@ -104,6 +106,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         if let Some((pods, (_, services))) = ipv4 {
             routes = routes.with_ipv4(pods, services);
         }
+
         let ipv6 = *ipv6_cidrs.borrow_and_update();
         if let Some(ipv6) = ipv6 {
             routes = routes.with_ipv6(ipv6.pods, ipv6.services);
@@ -122,6 +125,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 .routed_peers
                 .send_replace(probe::peers(peers.values().map(|it| &it.route)));
         }
+
         delay = match written {
             Ok(Ok(report)) if report.failed.is_empty() => {
                 network.set_network_problem("routes", None);

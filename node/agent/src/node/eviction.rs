@@ -119,11 +119,13 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
             None => return false,
         }
     }
+
     let candidates = eviction_candidates(manager);
     let mut measured = Vec::new();
     for (_, snapshot) in &candidates {
         measured.push(measure(manager, snapshot, on_disk).await);
     }
+
     let pods: Vec<(&Pod, &Usage)> = candidates
         .iter()
         .zip(&measured)
@@ -133,6 +135,7 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         tracing::warn!(%shortage, "node is under resource pressure, but no pod is eligible for eviction");
         return false;
     };
+
     let (handle, snapshot) = &candidates[index];
     metrics::count_evictions(Some(shortage.signal), 1);
     tracing::warn!(
@@ -141,11 +144,13 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         %shortage,
         "evicting"
     );
+
     let _ = handle
         .mailbox
         .send(PodMessage::report(Report::Evicted(outcome)))
         .await;
     let mut snapshot = handle.snapshot.clone();
+
     // Wait until the evicted pod's containers have stopped. The wait also ends if the pod's worker task exits.
     let stopped = snapshot
         .wait_for(|snapshot| snapshot.runtime.outcome.is_some() && !snapshot.runtime.any_alive());
@@ -194,6 +199,7 @@ fn measure_now(manager: &EvictionManager, snapshot: &PodSnapshot, files: bool) -
             usage.disk_bytes.insert(container.name, bytes);
         }
     }
+
     if files {
         let volumes = volumes::volumes(&snapshot.pod);
         for volume in volumes.filter(|volume| {

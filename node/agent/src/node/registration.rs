@@ -205,11 +205,13 @@ fn status(
             None => {}
         }
     }
+
     let mut addresses =
         vec![json!({"type": "InternalIP", "address": reporter.context.config.internal_ip})];
     if let Some(ip) = reporter.network.addresses().second {
         addresses.push(json!({"type": "InternalIP", "address": ip}));
     }
+
     addresses.push(json!({"type": "Hostname", "address": reporter.context.config.name}));
     // Replace the whole list. A strategic merge patch would merge the addresses by type, but the type `InternalIP` can
     // occur twice.
@@ -372,6 +374,7 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
         "Starting",
         "Starting kubelet.".to_owned(),
     );
+
     let mut written: Option<(Value, Timestamp)> = None;
     loop {
         let now = Timestamp::now();
@@ -382,6 +385,7 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
             // status that this task last wrote.
             node = object;
         }
+
         let mut status = status(&reporter, &machine, Some(&node), now);
         for (name, amount) in cached
             .as_deref()
@@ -390,6 +394,7 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
         {
             status["allocatable"][name] = amount;
         }
+
         let used = reporter
             .volumes
             .drivers
@@ -398,11 +403,13 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
             true => Value::Null,
             false => json!(used),
         };
+
         let devices = reporter.device_manager.devices.device_counts(now);
         for (name, (all, free)) in &devices.all {
             status["capacity"][name] = all.to_string().into();
             status["allocatable"][name] = free.to_string().into();
         }
+
         let due = marked_unknown
             || cached.is_none()
             || !devices.expired.is_empty()
@@ -448,6 +455,7 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
                 }
             }
         }
+
         tokio::select! {
             () = tokio::time::sleep(STATUS_UPDATE_INTERVAL) => {}
             () = reporter.context.node_changed.notified() => {}

@@ -48,6 +48,7 @@ pub(crate) async fn terminate_pods(pods: &PodIndex, network: &NodeNetwork, grace
     }
     tracing::info!("the machine is shutting down; terminating the pods");
     network.set_network_problem("shutdown", Some("node is shutting down".to_owned()));
+
     let start = Instant::now();
     for (critical, limit) in [(false, grace_period * 2 / 3), (true, grace_period)] {
         let mut group = pods.all();

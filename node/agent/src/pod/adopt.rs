@@ -24,6 +24,7 @@ impl Worker {
             }
             self.observe(Report::SandboxLost);
         }
+
         if !has_sandbox && !any_live {
             // This is the state after a reboot, which also removes the mounts of the pod's volumes.
             self.observe(Report::VolumesLost);
@@ -52,6 +53,7 @@ impl Worker {
             }
             current.push(key);
         }
+
         // Remove containers whose exit is already recorded, and other leftovers of earlier attempts.
         for ((name, attempt), state) in found.iter().filter(|it| !current.contains(it.0)) {
             if is_live(state) {
@@ -60,6 +62,7 @@ impl Worker {
             }
             self.backend.remove_container(name, *attempt);
         }
+
         tracing::info!(
             namespace = self.state.pod.metadata.namespace,
             pod = self.state.pod.metadata.name,

@@ -104,6 +104,7 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
         .chain(spec.init_containers.iter().flatten())
         .map(limits)
         .collect();
+
     // The sum includes the init containers. They do not run at the same time as the app containers, so the sum
     // overestimates the pod's limit. This is acceptable, because the limit only has to be large enough.
     let sum = |of: &dyn Fn(&Limits) -> Option<u64>| -> Option<u64> {
@@ -111,6 +112,7 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
             .map(of)
             .try_fold(0u64, |total, one| Some(total.saturating_add(one?)))
     };
+
     // Pod-level limits are shared by all containers.
     let own = spec.resources.as_ref().and_then(|it| it.limits.as_ref());
     let pod_cpu = amount(own, "cpu").and_then(|cpu| quota(cpu.milli()));
@@ -217,6 +219,7 @@ fn volume_mounts(
             (_, Some(text)) if !text.is_empty() => Some(text.clone()),
             _ => None,
         };
+
         let outside =
             |path: &str| Path::new(path).is_absolute() || path.split('/').any(|part| part == "..");
         if sub_path.as_deref().is_some_and(outside) {
@@ -226,6 +229,7 @@ fn volume_mounts(
                 mount.name
             )));
         }
+
         let sub_path = sub_path.map(PathBuf::from);
         let missing = || StartFailure::Config(format!("volume {:?} is not set up", mount.name));
         let (source, read_only) = if volume.image.is_some() {

@@ -69,6 +69,7 @@ pub(crate) async fn run(
     for found in dispatcher.backend.recover() {
         dispatcher.start(found.pod, found.runtime, Some(found.containers));
     }
+
     dispatcher.backend.remove_orphans().await;
     let options = InformerOptions {
         field_selector: format!("spec.nodeName={}", context.name),

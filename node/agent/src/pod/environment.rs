@@ -111,6 +111,7 @@ pub(crate) async fn variables(
             set(&mut defined, format!("{prefix}{key}"), value);
         }
     }
+
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
             (Some(value), _) if !value.is_empty() => Some(expand(value, &defined)),
@@ -121,6 +122,7 @@ pub(crate) async fn variables(
             set(&mut defined, variable.name.clone(), value);
         }
     }
+
     Ok(order
         .into_iter()
         .filter_map(|name| {
@@ -193,6 +195,7 @@ async fn from_source(
             format!("failed to read environment variable key {key:?} from file {path:?} in volume {volume_name:?}: {cause}")
         });
     }
+
     if let Some(selector) = &source.resource_field_ref {
         let all: Vec<Container> = trireme_node_lifecycle::containers(pod)
             .into_iter()
@@ -206,6 +209,7 @@ async fn from_source(
         )
         .map(Some);
     }
+
     let (kind, title, name, key, optional) =
         match (&source.config_map_key_ref, &source.secret_key_ref) {
             (Some(one), _) => (
@@ -224,6 +228,7 @@ async fn from_source(
             ),
             (None, None) => return Err("unsupported environment variable source".to_owned()),
         };
+
     let Some(content) = fetch(pod, kind, name, optional, sources).await? else {
         return Ok(None);
     };

@@ -24,6 +24,7 @@ pub(crate) fn hostname_and_fqdn(pod: &Pod, node: &str, domain: &str) -> (String,
     {
         return (name, String::new());
     }
+
     let own = spec.and_then(|s| s.hostname.clone());
     let mut name = own
         .filter(|name| !name.is_empty())
@@ -33,12 +34,14 @@ pub(crate) fn hostname_and_fqdn(pod: &Pod, node: &str, domain: &str) -> (String,
         name.truncate(HOSTNAME_MAX_BYTES);
         name = name.trim_end_matches(['-', '.']).to_owned();
     }
+
     let subdomain = spec
         .and_then(|s| s.subdomain.as_deref())
         .unwrap_or_default();
     if subdomain.is_empty() {
         return (name, String::new());
     }
+
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let fqdn = format!("{name}.{subdomain}.{namespace}.svc.{domain}");
     if spec.and_then(|s| s.set_hostname_as_fqdn) == Some(true) && fqdn.len() <= HOSTNAME_MAX_BYTES {

@@ -126,6 +126,7 @@ impl Watcher {
             }
         };
         self.problem.clear();
+
         let known: Vec<PathBuf> = self.files.keys().cloned().collect();
         for path in known.iter().filter(|path| !stamps.contains_key(*path)) {
             let file = self.files.remove(path);
@@ -133,6 +134,7 @@ impl Watcher {
                 self.send(ManifestEvent::Removed(uid)).await?;
             }
         }
+
         for (path, stamp) in stamps {
             let file = self.files.entry(path.clone()).or_default();
             // Another process may still be writing the file. Read the file only after two consecutive polls have seen
@@ -164,6 +166,7 @@ impl Watcher {
                 )),
                 None => Ok(found),
             });
+
         let Some(file) = self.files.get_mut(path) else {
             return Ok(());
         };
@@ -192,6 +195,7 @@ impl Watcher {
         for warning in found.warnings {
             tracing::warn!(path = %display_path, warning, "static pod manifest has a warning");
         }
+
         let pod = identity(&found.pod);
         if file.pod.as_ref() == Some(&pod) {
             return Ok(());

@@ -102,6 +102,7 @@ impl MirrorSyncer {
                 backoff = (backoff * 2).min(MAX_BACKOFF);
                 continue;
             }
+
             last_error.clear();
             backoff = INITIAL_BACKOFF;
             tokio::select! {
@@ -171,6 +172,7 @@ impl MirrorSyncer {
         let uid = node.and_then(|node| node.metadata.uid.clone());
         let uid = uid.ok_or("the Node object has not been received yet")?;
         let mut object = self.pod.clone();
+
         // The API server assigns these fields.
         for field in ["uid", "creationTimestamp", "generation"] {
             meta::metadata_mut(&mut object).remove(field);
@@ -178,6 +180,7 @@ impl MirrorSyncer {
         let hash = meta::annotation(&object, mirror_pod::HASH).unwrap_or_default();
         let hash = hash.to_owned();
         meta::set_annotation(&mut object, mirror_pod::MIRROR, &hash);
+
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": self.context.name,
             "uid": uid, "controller": true});
         meta::set_owner_references(&mut object, vec![owner]);
@@ -189,11 +192,13 @@ impl MirrorSyncer {
             Err(error) if error.is_already_exists() => {}
             Err(error) => return Err(error.to_string()),
         }
+
         let existing = client.get(kinds::POD, namespace, name).await;
         let existing = Arc::new(existing.map_err(|error| error.to_string())?);
         if self.is_current(&existing) {
             return Ok(existing);
         }
+
         if !mirror_pod::is_mirror(&existing) {
             return Err(
                 "a pod that is not a mirror pod already has the same name as the static pod"

@@ -49,6 +49,7 @@ async fn admit_pending(context: &WorkerContext) {
             waiting.push((priority, handle));
         }
     }
+
     waiting.sort_by_key(|(priority, _)| *priority);
     for (_, handle) in waiting {
         let snapshot = handle.snapshot.borrow().clone();
@@ -78,6 +79,7 @@ async fn admit_pending(context: &WorkerContext) {
         {
             continue;
         }
+
         // Wait until the pod worker has recorded the new allocation, so that the allocation counts against the node's
         // capacity when the next resize is evaluated.
         let mut snapshot = handle.snapshot.clone();

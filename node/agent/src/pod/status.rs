@@ -164,6 +164,7 @@ impl Task {
             if revision_of(&base) >= revision_of(&self.baseline) {
                 self.set_baseline(base);
             }
+
             if let Some(until) = self.image_change_deadline.take_if(|_| !is_ready(&status)) {
                 // Wait until the pod is ready again or the deadline for its image change passes. In both cases, the
                 // next iteration writes the latest status.
@@ -171,6 +172,7 @@ impl Task {
                     tokio::time::timeout_at(until, desired.wait_for(|(_, it)| is_ready(it))).await;
                 continue;
             }
+
             if version > 0 {
                 if self.write(&status).await {
                     written.send_replace(version);
@@ -181,6 +183,7 @@ impl Task {
                     continue;
                 }
             }
+
             tokio::select! {
                 changed = desired.changed() => if changed.is_err() { return },
                 changed = self.base.changed() => if changed.is_err() { return },
@@ -205,6 +208,7 @@ impl Task {
         let Some(changes) = status_patch(&baseline.unwrap_or_default(), &status) else {
             return true;
         };
+
         let patch = json!({"metadata": {"uid": self.uid}, "status": changes});
         let patched = self
             .client
@@ -274,6 +278,7 @@ pub(crate) fn status_patch(old: &Value, new: &Value) -> Option<Value> {
             }
         }
     }
+
     for key in NODE_OWNED_FIELDS {
         if old.contains_key(*key) && !new.contains_key(*key) {
             patch.insert((*key).to_owned(), Value::Null);

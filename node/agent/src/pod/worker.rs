@@ -78,6 +78,7 @@ impl Worker {
             runtime: Arc::new(runtime.clone()),
             status: Arc::new(status),
         });
+
         let handle = PodHandle {
             mailbox: sender.clone(),
             snapshot: snapshot_receiver,
@@ -115,11 +116,13 @@ impl Worker {
                 &self.state.pod,
             ));
         }
+
         let mut starting_since = recovered.is_none().then(Instant::now);
         if let Some(containers) = recovered {
             self.confirmed = false;
             self.adopt(&containers).await;
         }
+
         loop {
             let start = Instant::now();
             let (is_finished, wake_at) = self.sync_pod();
@@ -131,11 +134,13 @@ impl Worker {
                 metrics::POD_START_DURATION
                     .observe(&Default::default(), since.elapsed().as_secs_f64());
             }
+
             if is_finished {
                 self.state.tasks.shutdown().await;
                 self.backend.clean_up().await;
                 return;
             }
+
             let pause = wake_at.map(|at| {
                 let left = at.duration_since(trireme_client::now());
                 std::time::Duration::try_from(left).unwrap_or_default()
@@ -160,6 +165,7 @@ impl Worker {
                 () = wake => {}
                 () = self.shutdown.cancelled() => return,
             }
+
             // Handle all queued messages before planning again, so that the next set of actions accounts for all of
             // them.
             while let Ok(message) = self.mailbox.try_recv() {
@@ -177,15 +183,18 @@ impl Worker {
             if !self.confirmed {
                 plan.actions.retain(|action| !action.creates_resources());
             }
+
             if let Some(end) = pod_failure_end(&self.state.pod, now) {
                 plan.wake_at = Some(plan.wake_at.map_or(end, |it| it.min(end)));
                 plan.actions
                     .retain(|action| !matches!(action, Action::Start { .. }));
             }
+
             self.state.runtime.record_status(&plan.status);
             for action in &plan.actions {
                 self.state.runtime.begin(action, now);
             }
+
             // Checkpoint before executing the actions, so that after a restart the agent knows which actions may have
             // started.
             self.save();
@@ -193,6 +202,7 @@ impl Worker {
                 let next_sync = self.publish(plan.status);
                 return (false, plan.wake_at.into_iter().chain(next_sync).min());
             }
+
             for action in plan.actions {
                 match action {
                     Action::CleanUp => return (true, None),
@@ -205,6 +215,7 @@ impl Worker {
                 }
             }
         }
+
         tracing::error!(
             uid = self.state.uid,
             "pod sync reached its iteration limit without converging"
@@ -230,6 +241,7 @@ impl Worker {
         if *newest != status {
             newest = Arc::new(status);
         }
+
         let status = newest;
         if let Some(writer) = &self.status {
             writer.report(&status);
@@ -237,6 +249,7 @@ impl Worker {
         if let Some(mirror) = &self.mirror {
             mirror.report(&status);
         }
+
         let runtime = &self.state.runtime;
         let mut releases_resources = false;
         self.snapshot.send_if_modified(|snapshot| {

@@ -58,17 +58,20 @@ pub(crate) fn identity(
             }
         }
     }
+
     let group = context.run_as_group.or(pod_context.run_as_group);
     let gid = group
         .and_then(|gid| u32::try_from(gid).ok())
         .unwrap_or(resolved.gid);
     let strict = pod_context.supplemental_groups_policy.as_deref() == Some("Strict");
+
     // Add the primary group to the supplementary groups. Otherwise, a process could drop its primary group by running a
     // setgid binary, and then access files whose permissions deny access to that group.
     let mut groups = vec![gid];
     if !strict {
         groups.extend(resolved.supplemental_gids.iter().filter(|it| **it != gid));
     }
+
     let more = pod_context
         .supplemental_groups
         .iter()
@@ -79,6 +82,7 @@ pub(crate) fn identity(
             groups.push(gid);
         }
     }
+
     Ok(Identity {
         user: User {
             uid: resolved.uid,
@@ -124,6 +128,7 @@ pub(crate) fn target_pid_namespace(
     else {
         return Ok(None);
     };
+
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let all = runtime
         .list()

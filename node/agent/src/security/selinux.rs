@@ -51,6 +51,7 @@ pub(crate) async fn prepare(
             return Ok(SeLinux::default());
         }
     };
+
     let others = pods.admitted().into_iter();
     let others: Vec<Arc<Pod>> = others.map(|snapshot| snapshot.allocated).collect();
     let shm = (!sandbox.spec.host_ipc).then(|| sandbox.shm.clone());
@@ -137,6 +138,7 @@ fn policy() -> Result<Policy, String> {
             "the SELinux contexts file {file} lacks the `process` entry or the `file` entry"
         ))
     })?;
+
     // Check that the labels are valid. On Debian 12, the contexts file names SELinux types that the installed policy
     // does not define.
     let labels = [&policy.process, &policy.files, &policy.layers];

@@ -51,6 +51,7 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
     {
         return Ok(false);
     }
+
     let now = jiff::Timestamp::now();
     let name = format!(
         "..{}.{:09}",
@@ -73,11 +74,13 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
         }
         std::fs::set_permissions(&target, std::fs::Permissions::from_mode(mode))?;
     }
+
     let temporary_link = directory.join("..data_tmp");
     match std::fs::remove_file(&temporary_link) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
+
     symlink(&name, &temporary_link)?;
     std::fs::rename(&temporary_link, &data)?;
     update_links(directory, payload)?;

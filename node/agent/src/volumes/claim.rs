@@ -122,6 +122,7 @@ pub(super) async fn prepare(
             }
         };
     }
+
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let name = claim_of(pod.metadata.name.as_deref().unwrap_or_default(), volume);
     let name = name.unwrap_or_default();
@@ -137,6 +138,7 @@ pub(super) async fn prepare(
         .map_err(|error| format!("failed to fetch PV {bound:?} from API server: {error}"))
         .and_then(|volume| PersistentVolume::read(volume).map_err(|error| error.to_string()))?;
     check(&persistent, &claim)?;
+
     let block = is_block(&persistent);
     block::check(pod, &volume.name, block)?;
     if exclusive::is_exclusive(&claim) {
@@ -144,6 +146,7 @@ pub(super) async fn prepare(
         let uid = claim.metadata.uid.clone();
         blocking(move || exclusive::reserve(&directory, &uid.unwrap_or_default())).await?;
     }
+
     let own = volume.persistent_volume_claim.as_ref();
     let read_only = own.is_some_and(|own| own.read_only == Some(true));
     let mut device = None;
@@ -173,6 +176,7 @@ pub(super) async fn prepare(
             path
         }
     };
+
     let spec = persistent.spec.as_ref();
     let is_relabelable = spec.is_some_and(|it| it.csi.is_some() || it.local.is_some());
     let found = ResolvedVolume {
@@ -185,6 +189,7 @@ pub(super) async fn prepare(
             .filter(|it| it.local.is_some() && !block)
             .map(|_| bound.to_owned()),
     };
+
     let record = record(directory, &volume.name);
     let directory = directory.clone();
     blocking(move || {
@@ -338,6 +343,7 @@ fn source(
             local_mount_path(directory, metadata.name.as_deref().unwrap_or_default()),
         ));
     }
+
     if spec.mount_options.as_ref().is_some_and(|it| !it.is_empty()) {
         return Err("Mount options are not supported for volume type".to_owned());
     }
@@ -346,6 +352,7 @@ fn source(
         let path = PathBuf::from(&source.path);
         return Ok(Source::Host(source, path));
     }
+
     let Some(local) = &spec.local else {
         return Err("this node does not support the volume type".to_owned());
     };
@@ -353,6 +360,7 @@ fn source(
     if is_block(volume) {
         return Ok(Source::Device(path));
     }
+
     let lookup = |map: &Option<BTreeMap<String, String>>, name: &str| {
         map.as_ref().and_then(|map| map.get(name)).cloned()
     };
@@ -362,6 +370,7 @@ fn source(
     if metadata.deletion_timestamp.is_some() {
         return Err("the volume is being deleted".to_owned());
     }
+
     match lookup(&metadata.labels, NODE_LABEL) {
         Some(owner_node) if owner_node == node => Ok(Source::Provisioned(path)),
         owner_node => Err(format!(

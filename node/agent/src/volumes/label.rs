@@ -40,6 +40,7 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
             "relabelling a system directory is not allowed",
         ));
     }
+
     // Read the path's current SELinux label into a buffer that only fits the expected label. If the read fails because
     // the buffer is too small, the label must be different.
     let mut present = vec![0; label.len() + 1];
@@ -49,6 +50,7 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
             return Ok(());
         }
     }
+
     let set = |path: &Path| {
         rustix::fs::setxattr(path, LABEL_ATTRIBUTE, label.as_bytes(), XattrFlags::empty())
     };

@@ -84,6 +84,7 @@ impl Records {
             }
             create(path).map_err(failed)?;
         }
+
         let capacity = || {
             Quantity::parse(&volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?.0)
                 .ok()?
@@ -94,6 +95,7 @@ impl Records {
         if let Some(bytes) = capacity() {
             super::project_quota::limit(path, bytes).map_err(failed)?;
         }
+
         if !recorded {
             std::fs::create_dir_all(self.0.join("created")).map_err(failed)?;
             File::create(&record).map_err(failed)?;

@@ -171,6 +171,7 @@ async fn set_up_local(
         return check_host_path(&translate_host_path(directory, source))
             .map_err(|error| format!("hostPath type check failed: {error}"));
     }
+
     if payload::is_api_volume(volume) {
         let files = payload::payload(volume, sources).await?;
         let secret = payload::is_secret(volume);
@@ -185,6 +186,7 @@ async fn set_up_local(
         })
         .await;
     }
+
     if let Some(source) = &volume.empty_dir {
         let memory = match source.medium.as_deref().unwrap_or_default() {
             "" => false,

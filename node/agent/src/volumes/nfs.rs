@@ -69,6 +69,7 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     if is_mounted(target).map_err(|error| error.to_string())? {
         return Ok(());
     }
+
     let mut command = Command::new(HELPER);
     command.arg(export.source()).arg(target);
     command.arg("-o").arg(export.mount_options());
@@ -92,6 +93,7 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     if output.status.success() {
         return Ok(());
     }
+
     // `mount.nfs` makes the kernel load its NFS module. If `/proc/filesystems` still lists no NFS client afterwards,
     // the kernel does not support NFS mounts.
     let file_systems = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();

@@ -71,6 +71,7 @@ pub(super) fn each_file(
     if is_directory(rustix::fs::fstat(&root_fd)?.st_mode) {
         pending.push(PathBuf::from("."));
     }
+
     while let Some(path) = pending.pop() {
         let read = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let resolve_flags = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;

@@ -78,6 +78,7 @@ pub(crate) async fn payload(volume: &Volume, sources: &Sources<'_>) -> Result<Pa
             project(&mut payload, &volume.name, projection, default, sources).await?;
         }
     }
+
     let size: usize = payload.values().map(|file| file.bytes.len()).sum();
     if size > PAYLOAD_MAX_BYTES {
         return Err(format!(
@@ -103,6 +104,7 @@ async fn project(
         };
         return from.add(payload, default, sources).await;
     }
+
     if let Some(source) = &projection.secret {
         let from = Keys {
             kind: ReferenceKind::Secret,
@@ -112,6 +114,7 @@ async fn project(
         };
         return from.add(payload, default, sources).await;
     }
+
     if let Some(source) = &projection.downward_api {
         return downward_files(payload, source.items.as_deref(), default, sources);
     }

@@ -76,6 +76,7 @@ pub(super) fn limit(path: &Path, bytes: u64) -> io::Result<()> {
     if !has_quotas {
         return Ok(());
     }
+
     let mut own = attributes(&directory)?;
     if own.project == 0 && path.read_dir()?.next().is_none() {
         // Starting from the inode number keeps concurrent allocations apart.
@@ -95,6 +96,7 @@ pub(super) fn limit(path: &Path, bytes: u64) -> io::Result<()> {
             )
         })?;
     }
+
     if own.project >= FIRST_ID {
         quotactl(&directory, libc::Q_SETQUOTA, own.project, bytes)?;
     }

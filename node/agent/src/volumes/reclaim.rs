@@ -113,6 +113,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
     let (_informer, mut changes) = Informer::start(client, kinds::PERSISTENT_VOLUME, options);
     let mut due: BTreeMap<String, Value> = BTreeMap::new();
     let records = Records::of(&context.config.data);
+
     // Collects the names of the `local-path` volumes in the watch's initial list. Becomes `None` once they have been
     // recorded on disk as preexisting volumes.
     let mut first_list = Some(BTreeSet::new());
@@ -152,6 +153,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
                 }
             }
         }
+
         let mut failed = BTreeMap::new();
         for (name, volume) in std::mem::take(&mut due) {
             if let Err(error) = reclaim(&context, &volume).await {

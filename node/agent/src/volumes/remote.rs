@@ -205,6 +205,7 @@ pub(super) async fn mount(
     if old.as_ref().is_some_and(Record::is_mounted) {
         return Ok(target);
     }
+
     let driver_spec = match &remote {
         Remote::Driver(volume) => csi::driver_spec(manager, &volume.driver).await?,
         Remote::Nfs(_) => None,
@@ -218,6 +219,7 @@ pub(super) async fn mount(
         }
         Remote::Nfs(_) => false,
     };
+
     let renewed = driver_spec.as_ref().and_then(|it| it.requires_republish);
     let mut entry = Entry {
         record: Record {
@@ -229,6 +231,7 @@ pub(super) async fn mount(
         },
         file: directory.mounts().join(format!("{volume}.json")),
     };
+
     // Record the step from which the mount resumes. A record that still says `Mounted` here is from before a reboot, so
     // the mount no longer exists. It is reset to `Begun` (partly mounted) and not to `Wanted` (not started), because
     // the driver may still have state to clean up.
@@ -236,6 +239,7 @@ pub(super) async fn mount(
     if attached {
         manager.context.node_changed.notify_one();
     }
+
     match &remote {
         Remote::Driver(volume) => {
             let request = MountRequest {

@@ -48,6 +48,7 @@ async fn pod_runs_and_is_deleted() {
     let ip = pod["status"]["podIP"].as_str().unwrap();
     assert!(ip.starts_with("10.42.5."), "{ip}");
     assert_eq!(pod["status"]["hostIP"], "10.77.0.1");
+
     let app = container(&pod, "app");
     assert_eq!(app["ready"], true);
     assert!(
@@ -57,6 +58,7 @@ async fn pod_runs_and_is_deleted() {
             .starts_with("trireme://")
     );
     assert_eq!(fixture.log_with("web", "app", "\n").await, "hello\n");
+
     // Events are written independently of the status and may arrive slightly later.
     let recorded = async {
         for reason in ["Pulled", "Created", "Started"] {
@@ -69,6 +71,7 @@ async fn pod_runs_and_is_deleted() {
     tokio::time::timeout(TIMEOUT, recorded)
         .await
         .expect("events");
+
     let node = fixture
         .api
         .wait("node ready", kinds::NODE, "", "node-1", |node| {
@@ -100,6 +103,7 @@ async fn containers_get_environment_and_volumes() {
         kinds::SECRET,
         json!({"metadata": {"name": "s", "namespace": "default"}, "data": {"p": "c2VjcmV0"}}),
     );
+
     let script = "echo A=$A B=$B C=$C POD=$POD CPU=$CPU X=$j HOST=$KUBERNETES_SERVICE_HOST; \
         cat /shared/file /cfg/k /sec/p /pod/labels /one /var/run/secrets/token; echo; hostname; cat /etc/resolv.conf; sleep 1000";
     fixture.pod(
@@ -134,6 +138,7 @@ async fn containers_get_environment_and_volumes() {
             ]
         }),
     );
+
     let pod = fixture.running("web").await;
     let log = fixture.log_with("web", "app", "nameserver").await;
     let lines: Vec<&str> = log.lines().collect();
@@ -149,6 +154,7 @@ async fn containers_get_environment_and_volumes() {
         "{log}"
     );
     assert!(log.contains("nameserver 169.254.20.10"), "{log}");
+
     let init = container(&pod, "init");
     assert_eq!(init["state"]["terminated"]["reason"], "Completed");
     assert_eq!(pod["status"]["qosClass"], "Burstable");
@@ -170,6 +176,7 @@ async fn late_and_updated_configuration_is_applied() {
             "volumes": [{"name": "cfg", "configMap": {"name": "files"}}]
         }),
     );
+
     // The pod's ConfigMap does not exist yet. Its containers must wait for the volume, and a `FailedMount` event must
     // report the cause.
     let mounts = |event: &Value| event["reason"] == "FailedMount";
@@ -181,6 +188,7 @@ async fn late_and_updated_configuration_is_applied() {
     tokio::time::timeout(TIMEOUT, recorded)
         .await
         .expect("FailedMount");
+
     let event = fixture
         .api
         .list(kinds::EVENT)
@@ -195,6 +203,7 @@ async fn late_and_updated_configuration_is_applied() {
         kinds::CONFIG_MAP,
         json!({"metadata": {"name": "files", "namespace": "default"}, "data": {"k": "one\n"}}),
     );
+
     let pod = fixture
         .wait("configuration error", "late", |pod| {
             container(pod, "app")["state"]["waiting"]["reason"] == "CreateContainerConfigError"
@@ -218,12 +227,14 @@ async fn late_and_updated_configuration_is_applied() {
         kinds::CONFIG_MAP,
         json!({"metadata": {"name": "env", "namespace": "default"}, "data": {"a": "1"}}),
     );
+
     let pod = fixture.running("late").await;
     assert_eq!(container(&pod, "app")["restartCount"], 0);
     fixture.api.put(
         kinds::CONFIG_MAP,
         json!({"metadata": {"name": "files", "namespace": "default"}, "data": {"k": "two\n"}}),
     );
+
     let changed = async {
         while !fixture
             .logs("late", "app", "tailLines=1")
@@ -250,6 +261,7 @@ async fn crashes_are_counted_and_previous_logs_kept() {
         .await;
     let app = container(&pod, "app");
     assert_eq!(app["restartCount"], 1);
+
     let last = &app["lastState"]["terminated"];
     assert_eq!(
         (last["exitCode"].as_i64(), last["reason"].as_str()),
@@ -261,6 +273,7 @@ async fn crashes_are_counted_and_previous_logs_kept() {
         "never",
         json!({"restartPolicy": "Never", "containers": [shell("app", "exit 0")]}),
     );
+
     let pod = fixture
         .wait("done", "never", |pod| pod["status"]["phase"] == "Succeeded")
         .await;
@@ -274,6 +287,7 @@ async fn crashes_are_counted_and_previous_logs_kept() {
         "name": "app", "command": ["sh", "-c", "x=a; while true; do x=$x$x; done"],
         "resources": {"limits": {"memory": "16Mi"}}}]}),
     );
+
     let pod = fixture
         .wait("failed", "oom", |pod| pod["status"]["phase"] == "Failed")
         .await;
@@ -295,11 +309,13 @@ async fn replaced_pod_does_not_restart_after_power_loss() {
     };
     fixture.pod("replaced", pod("replaced"));
     fixture.pod("kept", pod("kept"));
+
     let start_count = |name: &str| {
         let text = std::fs::read_to_string(markers.path().join(name));
         text.unwrap_or_default().lines().count()
     };
     fixture.running("replaced").await;
+
     let uid = meta::uid(&fixture.running("kept").await).to_owned();
     fixture.lose_power();
     // Simulate the effect of a power failure, which often leaves recently written files empty.
@@ -310,6 +326,7 @@ async fn replaced_pod_does_not_restart_after_power_loss() {
             std::fs::write(record.path().join(name), "").unwrap();
         }
     }
+
     fixture.api.delete(kinds::POD, "default", "replaced", 30);
     fixture.start();
     let is_deleted = |pod: Option<&Value>| pod.is_none();
@@ -317,6 +334,7 @@ async fn replaced_pod_does_not_restart_after_power_loss() {
     api.wait("deleted", kinds::POD, "default", "replaced", is_deleted)
         .await;
     assert_eq!(start_count("replaced"), 1);
+
     let again = async {
         while start_count("kept") < 2 {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -350,6 +368,7 @@ async fn init_containers_and_probes() {
             container(pod, "app")["started"] == true && container(pod, "app")["ready"] == false
         })
         .await;
+
     let pod = fixture.running("probed").await;
     assert_eq!(container(&pod, "app")["restartCount"], 0);
     fixture.pod(
@@ -363,6 +382,7 @@ async fn init_containers_and_probes() {
             container(pod, "app")["restartCount"].as_i64() >= Some(1)
         })
         .await;
+
     let events = fixture.api.list(kinds::EVENT);
     let recorded = |reason: &str, text: &str| {
         events
@@ -387,11 +407,13 @@ async fn agent_restart_does_not_affect_pods() {
         json!({"terminationGracePeriodSeconds": 1,
         "containers": [shell("app", "i=0; while true; do i=$((i+1)); echo $i; sleep 0.05; done")]}),
     );
+
     let before = fixture.running("stay").await;
     fixture.kill();
     let at = Instant::now();
     tokio::time::sleep(Duration::from_millis(500)).await;
     fixture.start();
+
     // Once the restarted agent serves its API, the container's log of consecutive numbers must continue without a gap.
     let lines = async {
         loop {
@@ -417,6 +439,7 @@ async fn agent_restart_does_not_affect_pods() {
     tokio::time::timeout(TIMEOUT, lines)
         .await
         .expect("the log continues");
+
     let after = fixture.api.get(kinds::POD, "default", "stay").unwrap();
     let key = |pod: &Value| {
         let app = container(pod, "app");
@@ -466,6 +489,7 @@ async fn network_policies_survive_agent_restart() {
     let one =
         |container: Value| json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
     fixture.pod("web", one(shell("app", "exec httpd -f -p 8080")));
+
     let web = fixture.running("web").await;
     let call = format!(
         "while true; do
@@ -477,6 +501,7 @@ async fn network_policies_survive_agent_restart() {
     fixture.log_with("caller", "app", "no\n").await;
     fixture.kill();
     fixture.start();
+
     // The pod `later` starts only after the restarted agent has applied its own NetworkPolicy rules, so waiting for
     // this pod also waits for the rules.
     fixture.pod("later", one(shell("app", "exec sleep 1000")));
@@ -497,6 +522,7 @@ async fn start_failures_are_reported() {
         "noimage",
         json!({"containers": [{"name": "app", "image": "127.0.0.1:1/nosuch:1"}]}),
     );
+
     let pod = fixture
         .wait("pull error", "noimage", |pod| reason(pod) == "ErrImagePull")
         .await;
@@ -515,6 +541,7 @@ async fn start_failures_are_reported() {
         "nocommand",
         json!({"containers": [{"name": "app", "command": ["/nosuch"]}]}),
     );
+
     let pod = fixture
         .wait("start error", "nocommand", |pod| {
             container(pod, "app")["lastState"]["terminated"]["reason"] == "StartError"
@@ -528,6 +555,7 @@ async fn start_failures_are_reported() {
         "picky",
         json!({"nodeSelector": {"no": "such"}, "containers": [{"name": "app"}]}),
     );
+
     let pod = fixture
         .wait("refused", "picky", |pod| pod["status"]["phase"] == "Failed")
         .await;

@@ -55,6 +55,7 @@ async fn agent_killed_at_every_step_repeats_nothing() {
         "postStart": {"exec": {"command": ["true"]}},
         "preStop": {"exec": {"command": ["sh", "-c", "echo > /notes/stop"]}},
     });
+
     let pod = fixture.pod("steps", json!({
         "volumes": [{"name": "notes", "hostPath": {"path": markers}}, {"name": "fast", "emptyDir": {"medium": "Memory"}}],
         "initContainers": [recording("init", "true")], "containers": [app],
@@ -65,6 +66,7 @@ async fn agent_killed_at_every_step_repeats_nothing() {
     for name in ["init", "app"] {
         assert_eq!(container(&running, name)["restartCount"], 0, "{running}");
     }
+
     fixture.api.delete(kinds::POD, "default", "steps", 60);
     let stopping = kill_at_each_step(&mut fixture, &pod, |pod| pod.is_none()).await;
     println!(

@@ -70,6 +70,7 @@ fn layer() -> Vec<u8> {
     for name in ["bin/", "etc/", "proc/", "sys/", "dev/"] {
         add(name, b'5', 0o755, "", b"");
     }
+
     add("tmp/", b'5', 0o1777, "", b"");
     add(
         "etc/passwd",
@@ -121,12 +122,14 @@ pub fn agent(directory: &Path) {
         }
         config.eviction_period = Duration::from_millis(200);
     }
+
     config.shim_binary = std::env::current_exe().unwrap();
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .with_max_level(tracing::Level::DEBUG)
         .with_ansi(false)
         .init();
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -145,6 +148,7 @@ impl Fixture {
         params
             .distinguished_name
             .push(DnType::CommonName, "test-ca");
+
         let issuer = CertifiedIssuer::self_signed(params, key).unwrap();
         let ca_pem = issuer.pem();
         let (node, node_key) = issue(&issuer, &format!("system:node:{NODE}"), "system:nodes");
@@ -157,6 +161,7 @@ impl Fixture {
         write("node.pem", &node);
         write("node.key", &node_key);
         write("server", &server);
+
         let name = directory.path().file_name().unwrap().to_string_lossy();
         let cgroup = format!("/trireme-test-agent-{}", name.trim_start_matches('.'));
         write("cgroup", &cgroup);
@@ -174,6 +179,7 @@ impl Fixture {
                    "metadata": {"name": "kubernetes", "namespace": "default"},
                    "spec": {"clusterIP": "10.43.0.1", "ports": [{"name": "https", "port": 443}]}}),
         );
+
         let client = https::Client::new(&ca_pem, &admin, &admin_key);
         let mut fixture = Fixture {
             api,

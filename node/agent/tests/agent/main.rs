@@ -49,6 +49,7 @@ fn main() -> ExitCode {
         }
         _ => {}
     }
+
     if !trireme_skip::require_root() {
         return ExitCode::SUCCESS;
     }
@@ -87,6 +88,7 @@ fn main() -> ExitCode {
             }
         }
     }
+
     if failed.is_empty() {
         return ExitCode::SUCCESS;
     }

@@ -72,6 +72,7 @@ async fn running_pod_is_resized() {
         "web",
         json!({"terminationGracePeriodSeconds": 1, "containers": [app]}),
     );
+
     let first = fixture.running("web").await;
     let limit = |pod: &Value| container(pod, "app")["resources"]["limits"]["cpu"].clone();
     assert_eq!(limit(&first), "100m");

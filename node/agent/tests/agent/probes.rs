@@ -57,6 +57,7 @@ async fn probes_and_hooks_handle_success_redirects_and_timeouts() {
             );
         }
     });
+
     let get = |path: &str| json!({"httpGet": {"path": path, "port": port}});
     let grpc = |service: &str| json!({"grpc": {"port": port, "service": service}});
     let probed = |name: &str, mut probe: Value| {
@@ -68,6 +69,7 @@ async fn probes_and_hooks_handle_success_redirects_and_timeouts() {
     };
     let mut hooked = probed("far", get("/far"));
     hooked["lifecycle"] = json!({"postStart": get("/started"), "preStop": get("/stops")});
+
     let mut sleeps = probed("grpc", grpc("well"));
     sleeps["lifecycle"] = json!({"postStart": {"sleep": {"seconds": 1}}});
     let named = probed(
@@ -78,6 +80,7 @@ async fn probes_and_hooks_handle_success_redirects_and_timeouts() {
         "well",
         json!({"hostNetwork": true, "containers": [hooked, sleeps, named]}),
     );
+
     let failures = [
         ("near", get("/near"), "statuscode: 500"),
         ("circle", get("/circle"), "stopped after 10 redirects"),
@@ -99,6 +102,7 @@ async fn probes_and_hooks_handle_success_redirects_and_timeouts() {
             json!({"hostNetwork": true, "containers": [probed("app", probe.clone())]}),
         );
     }
+
     for (name, _, expected) in failures {
         fixture.wait_for_event(name, "Unhealthy", expected).await;
     }
@@ -114,6 +118,7 @@ async fn probes_and_hooks_handle_success_redirects_and_timeouts() {
     fixture
         .api
         .delete(trireme_model::kinds::POD, "default", "well", 30);
+
     let has_both = |all: &Vec<String>| {
         ["/started", "/stops"]
             .iter()

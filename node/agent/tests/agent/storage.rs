@@ -256,12 +256,14 @@ async fn nothing_is_mounted_before_it_is_attached() {
     let api = &csi.fixture.api;
     csi.claim("disk");
     csi.pod("web", &pvc_volume("disk"));
+
     let name = status_name(DRIVER, "disk");
     let used =
         |node: Option<&Value>| node.is_some_and(|it| it["status"]["volumesInUse"] == json!([name]));
     api.wait("the volume is in volumesInUse", kinds::NODE, "", NODE, used)
         .await;
     assert_eq!(csi.calls("NodeStageVolume"), Vec::<String>::new());
+
     let attachment = attachment_name(DRIVER, "disk", NODE);
     api.put(
         kinds::VOLUME_ATTACHMENT,
@@ -269,6 +271,7 @@ async fn nothing_is_mounted_before_it_is_attached() {
                 "source": {"persistentVolumeName": "disk"}},
             "status": {"attached": true, "attachmentMetadata": {"device": "sdb"}}}),
     );
+
     let attached = api.change(kinds::NODE, "", NODE, |node| {
         let mut node = node.clone();
         node["status"]["volumesAttached"] = json!([{"name": name, "devicePath": ""}]);
@@ -278,6 +281,7 @@ async fn nothing_is_mounted_before_it_is_attached() {
     csi.fixture.running("web").await;
     assert_eq!(csi.calls("NodeStageVolume"), ["disk device=sdb"]);
     csi.fixture.delete("web").await;
+
     let free = |node: Option<&Value>| node.is_some_and(|it| it["status"]["volumesInUse"].is_null());
     api.wait(
         "the volume is removed from volumesInUse",

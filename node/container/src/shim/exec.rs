@@ -103,6 +103,7 @@ fn start_in_container(
         let pipes = <[OwnedFd; 3]>::try_from(descriptors).map_err(|_| no_streams())?;
         (None, Streams::Pipes(pipes))
     };
+
     let cgroup = Cgroup::new(spec.cgroup_path());
     let filter = match spec.seccomp {
         Seccomp::Unconfined => None,
@@ -117,6 +118,7 @@ fn start_in_container(
         report,
         executor,
     )?;
+
     let Some(near) = near else {
         return Ok((pid, None));
     };
@@ -136,6 +138,7 @@ fn wait(pid: i32, children: &OwnedFd, control: &OwnedFd) -> Option<ExecStatus> {
                 signal: exit.signal,
             });
         }
+
         let mut list = vec![PollFd::new(children.as_fd(), PollFlags::POLLIN)];
         if watching {
             list.push(PollFd::new(control.as_fd(), PollFlags::POLLIN));

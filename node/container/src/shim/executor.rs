@@ -152,6 +152,7 @@ fn find_executable(spec: &Spec) -> Result<String, String> {
             Err(error) => Err(format!("exec: {name:?}: {}", error.desc().to_lowercase())),
         };
     }
+
     let variables = spec
         .process()
         .as_ref()
@@ -172,6 +173,7 @@ fn find_executable(spec: &Spec) -> Result<String, String> {
             Err(_) => {}
         }
     }
+
     if denied {
         Err(format!("exec: {name:?}: permission denied"))
     } else {

@@ -105,6 +105,7 @@ impl MountStaging {
             // The cast to `u64` is lossless, because an open file descriptor is never negative.
             users: namespace.as_raw_fd() as u64,
         };
+
         // SAFETY: the path is an empty C string, and `attributes` outlives the call and is passed with its size.
         let result = unsafe {
             libc::syscall(
@@ -119,6 +120,7 @@ impl MountStaging {
         if result == 0 {
             return Ok(());
         }
+
         let error = std::io::Error::last_os_error();
         match error.raw_os_error() {
             Some(libc::EINVAL) => Err(std::io::Error::other(

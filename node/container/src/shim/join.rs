@@ -62,6 +62,7 @@ pub(crate) fn start(
     let spec = serde_json::from_value(json!({"ociVersion": "1.2.0", "process": process}));
     let spec: Spec = spec.map_err(|e| failed(&e))?;
     let namespace_fds = NamespaceFds::open(init).map_err(|e| failed(&e))?;
+
     // The child is visible in the container while it still has host files open. Make it non-dumpable so that the
     // container cannot inspect it.
     prctl::set_dumpable(false).map_err(|e| failed(&e))?;
@@ -76,6 +77,7 @@ pub(crate) fn start(
         }
         Err(e) => return Err(failed(&e)),
     };
+
     // Close the parent's copies of the stream descriptors, so that the other end of each stream sees EOF when the child
     // exits.
     drop(streams);
@@ -127,6 +129,7 @@ fn enter(
         .as_ref()
         .ok_or("the OCI spec has no process section")?;
     nix::unistd::setsid()?;
+
     // Move this process into the container's cgroup. In a write to `cgroup.procs`, PID 0 means the writing process.
     cgroup.join(0)?;
     if let Some(users) = &namespace_fds.users {
@@ -135,6 +138,7 @@ fn enter(
     for (ns_file, flag) in &namespace_fds.others {
         setns(ns_file, *flag)?;
     }
+
     let system = create_syscall();
     match streams {
         Streams::Pipes(pipes) => {
@@ -151,6 +155,7 @@ fn enter(
             tty::setup_console(&*system, socket.into_raw_fd(), false)?;
         }
     }
+
     let no_new_privs = process.no_new_privileges() == Some(true);
     if no_new_privs {
         prctl::set_no_new_privs()?;
@@ -158,6 +163,7 @@ fn enter(
     if let Some(profile) = process.apparmor_profile() {
         apparmor::apply_profile(profile)?;
     }
+
     // Change to the working directory before switching users, because the target user may lack access to that
     // directory.
     std::env::set_current_dir(process.cwd())?;
@@ -165,6 +171,7 @@ fn enter(
     // container's root.
     std::env::current_dir()?;
     become_user(process)?;
+
     // Mark all descriptors above stderr close-on-exec, so that none leaks to the new process.
     //
     // SAFETY: `close_range` takes no pointers.
@@ -179,17 +186,20 @@ fn enter(
         );
     }
     capabilities::reset_effective(&*system)?;
+
     // The seccomp filter is loaded as late as possible. Without `no_new_privs`, loading it requires a capability, so in
     // that case it is loaded before the capabilities are dropped.
     if let Some(filter) = filter.filter(|_| !no_new_privs) {
         filter.load()?;
     }
+
     if let Some(retained) = process.capabilities() {
         capabilities::drop_privileges(retained, &*system)?;
     }
     if let Some(filter) = filter.filter(|_| no_new_privs) {
         filter.load()?;
     }
+
     let variables = process.env().clone().unwrap_or_default();
     // From here on, errors are not returned, because the executor sends them to the parent process itself.
     if executor.validate(spec).is_ok() {

@@ -44,6 +44,7 @@ fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
         )
     })?;
     let (near, far) = control::pair().map_err(|e| failed("create a socket", &e))?;
+
     // SAFETY: this process has one thread.
     let child = match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => child,
@@ -55,6 +56,7 @@ fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
         Err(e) => return Err(failed("fork", &e)),
     };
     drop(far);
+
     let created = receive_result(&near).and_then(|()| {
         for map in ["uid_map", "gid_map"] {
             let file = format!("/proc/{child}/{map}");
@@ -69,6 +71,7 @@ fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
         }
         Ok(())
     });
+
     // Close the parent's end of the socket, which makes the child process exit.
     drop(near);
     let _ = waitpid(child, None);

@@ -20,16 +20,19 @@ pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
         eprintln!("{e}");
         return 1;
     }
+
     let entered = users.map(|users| File::open(users).and_then(|it| namespaces::enter_userns(&it)));
     if let Some(Err(e)) = entered {
         eprintln!("failed to enter the pod's user namespace: {e}");
         return 1;
     }
+
     if let Err(e) = unshare(CloneFlags::CLONE_NEWPID) {
         eprintln!("failed to create a PID namespace: {e}");
         return 1;
     }
     signals::reset();
+
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => {

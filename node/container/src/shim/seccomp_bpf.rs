@@ -74,6 +74,7 @@ fn compile(profile: &Value) -> Result<ScmpFilterContext, Box<dyn Error>> {
     for architecture in items(&profile["architectures"]) {
         filter.add_arch(text(architecture).parse()?)?;
     }
+
     for rule in items(&profile["syscalls"]) {
         let action = action(&rule["action"], &rule["errnoRet"])?;
         if action == default_action {
@@ -91,6 +92,7 @@ fn compile(profile: &Value) -> Result<ScmpFilterContext, Box<dyn Error>> {
             arguments.insert(argument);
             conditions.push(ScmpArgCompare::new(argument, operator, number("value")));
         }
+
         // If a seccomp rule has several conditions on the same syscall argument, add each condition as a separate rule,
         // so that they are combined with OR.
         let cases: Vec<&[ScmpArgCompare]> = match arguments.len() < conditions.len() {

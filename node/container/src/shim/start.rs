@@ -205,6 +205,7 @@ fn prepare_binds(
             binds.push(Some(staging.bind(index)));
             continue;
         }
+
         let (path, sub_path) = match &mount.source {
             MountSource::Bind { path, sub_path } => (path, sub_path),
             MountSource::Tmpfs { .. } => {
@@ -229,6 +230,7 @@ fn prepare_binds(
                 continue;
             }
         };
+
         let failed = |e: &std::io::Error| {
             ContainerError::create(format!(
                 "failed to mount {path:?} at {:?}: {}",
@@ -237,6 +239,7 @@ fn prepare_binds(
             ))
         };
         fs::metadata(path).map_err(|e| failed(&e))?;
+
         let tree = match sub_path {
             Some(sub_path) => subpath::clone_sub_path(path, sub_path)?,
             None if staging.owner().is_some() => subpath::clone_mount(path)?,
@@ -317,6 +320,7 @@ fn launch(
             stderr: stderr.into(),
         });
     }
+
     let created = builder
         .with_root_path(directory)
         .and_then(|b| b.as_init(directory).with_systemd(false).build());
@@ -343,11 +347,13 @@ fn launch(
         unsafe { libc::kill(pid, libc::SIGKILL) };
         return Err(error);
     }
+
     if let Err(error) = container.start() {
         // SAFETY: plain system call; the process is our unreaped child.
         unsafe { libc::kill(pid, libc::SIGKILL) };
         return Err(best_error(error, report, diagnosis));
     }
+
     if let Some(text) = report.outcome() {
         return Err(start_error(text));
     }

@@ -259,6 +259,7 @@ impl Client {
                 self.disconnected = true;
                 break;
             }
+
             let start = used + FRAME_HEADER_BYTES;
             let Some(data) = self.incoming.get(start..start + length) else {
                 break;

@@ -159,6 +159,7 @@ async fn adoption_waits_for_starting_shim() {
     let [pid_file_text, shim] = [&pid_file, &shim].map(|it| it.display().to_string());
     slow.shim_args
         .splice(..0, ["-c".into(), script.into(), pid_file_text, shim]);
+
     let earlier = Runtime::open(slow).await.expect("open");
     let spec = fixture.spec("late", "exit 7");
     let succeeding = async {
@@ -180,6 +181,7 @@ async fn adoption_waits_for_starting_shim() {
         );
         opening.await.expect("open again")
     };
+
     let (started, runtime) = tokio::join!(earlier.create_and_start(&spec), succeeding);
     started.expect("start");
     assert_eq!(runtime.wait("late").await.expect("wait").exit_code, 7);

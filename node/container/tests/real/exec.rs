@@ -46,6 +46,7 @@ async fn exec_returns_streams_and_exit_code() {
     let mut stdin = exec.stdin.take().expect("stdin");
     let mut stdout = exec.stdout.take().expect("stdout");
     let mut stderr = exec.stderr.take().expect("stderr");
+
     // Send more data to the exec'd process's stdin than a pipe can buffer.
     let sent = "0123456789abcdef".repeat(20_000);
     let copy = sent.clone();
@@ -82,6 +83,7 @@ async fn exec_has_a_terminal() {
         columns: 101,
         rows: 33,
     });
+
     let mut exec = fixture.runtime.exec("main", &spec).await.expect("exec");
     let mut stdin = exec.stdin.take().expect("stdin");
     let mut stdout = exec.stdout.take().expect("stdout");
@@ -93,6 +95,7 @@ async fn exec_has_a_terminal() {
         assert!(count > 0, "unexpected EOF after {received:?}");
         received.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
+
     assert!(received.contains("/dev/pts/"), "{received:?}");
     exec.terminal
         .as_ref()
@@ -103,6 +106,7 @@ async fn exec_has_a_terminal() {
         })
         .await;
     stdin.write_all(b"go\n").await.expect("write");
+
     let mut rest = Vec::new();
     stdout.read_to_end(&mut rest).await.expect("read");
     let rest = String::from_utf8_lossy(&rest);
@@ -126,6 +130,7 @@ async fn exec_probe_times_out_and_kills() {
         .expect("probe");
     assert_eq!(output.status.exit_code, 2);
     assert_eq!(output.output, b"well\n1\n2\n3");
+
     let started = Instant::now();
     let error = fixture
         .runtime
@@ -140,6 +145,7 @@ async fn exec_probe_times_out_and_kills() {
     assert!(matches!(error, ContainerError::Timeout { .. }), "{error}");
     assert_eq!(error.to_string(), "command timed out after 500 ms");
     assert!(started.elapsed() < Duration::from_secs(5));
+
     // The timed-out process is killed asynchronously, so poll until it disappears.
     loop {
         let output = fixture
@@ -188,6 +194,7 @@ async fn exec_joins_the_container() {
         .await
         .expect("start");
     wait_for_log(&fixture, "main", "stdout F mark").await;
+
     let output = fixture
         .runtime
         .exec_collect(
@@ -206,12 +213,14 @@ async fn exec_joins_the_container() {
     let text = String::from_utf8_lossy(&output.output).into_owned();
     let outside: Vec<&str> = text.lines().collect();
     assert_eq!(outside, inside);
+
     let mut other = command(&["/bin/id", "-u"]);
     other.user = Some(User {
         uid: 1234,
         gid: 5,
         supplemental_gids: vec![],
     });
+
     let mut exec = fixture.runtime.exec("main", &other).await.expect("exec");
     let mut out = String::new();
     exec.stdout
@@ -238,12 +247,14 @@ async fn attach_reaches_stdin_and_output() {
         .create_and_start(&spec)
         .await
         .expect("start");
+
     let mut attached = fixture.runtime.attach("cat").await.expect("attach");
     let mut stdin = attached.stdin.take().expect("stdin");
     let mut stdout = attached.stdout.take().expect("stdout");
     stdin.write_all(b"one\ntwo\n").await.expect("write");
     stdin.shutdown().await.expect("close");
     drop(stdin);
+
     let mut text = String::new();
     stdout.read_to_string(&mut text).await.expect("read");
     assert_eq!(text, "got one\ngot two\nend\n");
@@ -268,6 +279,7 @@ async fn attach_reaches_a_terminal() {
         .create_and_start(&spec)
         .await
         .expect("start");
+
     let mut attached = fixture.runtime.attach("tty").await.expect("attach");
     assert!(attached.stderr.is_none());
     let mut stdin = attached.stdin.take().expect("stdin");
@@ -281,6 +293,7 @@ async fn attach_reaches_a_terminal() {
             rows: 11,
         })
         .await;
+
     let mut received = String::new();
     let mut buffer = [0u8; 1024];
     // Resize events are not ordered with the input, so poll until the new size appears.

@@ -167,12 +167,14 @@ impl Fixture {
                 .await
                 .unwrap_or_else(|e| panic!("delete {}: {e}", container.id));
         }
+
         for sandbox in self.runtime.sandboxes().expect("sandboxes") {
             self.runtime
                 .remove_sandbox(&sandbox.spec.pod_uid)
                 .await
                 .expect("remove the sandbox");
         }
+
         self.runtime.remove_cgroups().expect("remove the cgroups");
         let directory = self.directory.display().to_string();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mounts");
@@ -183,6 +185,7 @@ impl Fixture {
             Vec::<String>::new(),
             "leaked processes"
         );
+
         let name = self.cgroup_root.trim_start_matches('/');
         for entry in std::fs::read_dir("/sys/fs/cgroup")
             .expect("cgroups")

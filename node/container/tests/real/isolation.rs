@@ -115,6 +115,7 @@ async fn identity_and_capabilities() {
     spec.no_new_privileges = true;
     spec.capabilities.drop = vec!["all".to_string()];
     spec.capabilities.add = vec!["NET_BIND_SERVICE".to_string()];
+
     let (_, text) = fixture.run(&spec).await;
     assert_eq!(text[..3], ["1000", "2000", "2000 3000 4000"]);
     assert_eq!(
@@ -154,6 +155,7 @@ async fn mounts_match_spec() {
         recursive_read_only: false,
         propagation: Default::default(),
     });
+
     // Use a working directory that does not exist in the image. The runtime must create it.
     spec.cwd = "/made/here".into();
     let (code, text) = fixture.run(&spec).await;
@@ -261,16 +263,19 @@ async fn default_seccomp_profile_denies_unshare() {
     spec.id = "confined".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("confined"));
     spec.seccomp = Seccomp::RuntimeDefault;
+
     let (_, confined) = fixture.run(&spec).await;
     assert_eq!(confined, ["Seccomp:2", "1", "forks"]);
     spec.id = "user".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("user"));
     spec.user.uid = 1000;
+
     let (_, user) = fixture.run(&spec).await;
     assert_eq!(user, confined);
     spec.id = "no-more".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("no-more"));
     spec.no_new_privileges = true;
+
     let (_, no_more) = fixture.run(&spec).await;
     assert_eq!(no_more, confined);
     (spec.user.uid, spec.no_new_privileges) = (0, false);
@@ -278,6 +283,7 @@ async fn default_seccomp_profile_denies_unshare() {
     spec.id = "admin".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("admin"));
     spec.capabilities.add = vec!["SYS_ADMIN".to_string()];
+
     let (_, admin) = fixture.run(&spec).await;
     assert_eq!(admin, ["Seccomp:2", "0", "forks"]);
     fixture.finish().await;
@@ -417,6 +423,7 @@ async fn limits_are_set() {
     spec.limits.cpu_shares = Some(512);
     spec.limits.cpu_quota_us = Some(50_000);
     spec.limits.pids = Some(20);
+
     let started = fixture
         .runtime
         .create_and_start(&spec)
@@ -430,12 +437,14 @@ async fn limits_are_set() {
     assert_eq!(read_cgroup("cpu", &path, "cpu.shares"), "512");
     assert_eq!(read_cgroup("cpu", &path, "cpu.cfs_quota_us"), "50000");
     assert_eq!(read_cgroup("pids", &path, "pids.max"), "20");
+
     let score = std::fs::read_to_string(format!("/proc/{}/oom_score_adj", started.pid));
     assert_eq!(score.expect("score").trim(), "500");
     let shims = format!("{}/shims", fixture.cgroup_root);
     let shim = read_cgroup("memory", &shims, "cgroup.procs");
     let score = std::fs::read_to_string(format!("/proc/{shim}/oom_score_adj"));
     let score = score.expect("read the shim's oom_score_adj");
+
     // The shim's `oom_score_adj` is -998, or 0 if the test lacks the `CAP_SYS_RESOURCE` capability that is needed to
     // lower it.
     assert!(["-998", "0"].contains(&score.trim()), "{score}");
@@ -537,6 +546,7 @@ async fn containers_can_use_host_namespaces() {
         pid: trireme_container::PidNamespace::Host,
         ..Default::default()
     };
+
     let (_, mut text) = fixture.run(&spec).await;
     assert_eq!(text.pop().as_deref(), Some("sees"));
     let host: Vec<String> = ["net", "ipc", "uts", "pid"]
@@ -547,11 +557,13 @@ async fn containers_can_use_host_namespaces() {
         })
         .collect();
     assert_eq!(text, host);
+
     // The container has no private PID namespace, so the runtime must use the container's cgroup to find and kill the
     // background process.
     spec.id = "fork".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("fork"));
     spec.args[2] = "sleep 1000 & echo begun; exit 3".to_string();
+
     let (code, text) = fixture.run(&spec).await;
     assert_eq!((code, text), (3, vec!["begun".to_string()]));
     fixture.finish().await;

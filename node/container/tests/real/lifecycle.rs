@@ -27,6 +27,7 @@ async fn exit_code_and_log() {
         .await
         .expect("start");
     assert!(started.pid > 0);
+
     let exit = fixture.runtime.wait("one").await.expect("wait");
     assert_eq!(
         (exit.exit_code, exit.signal, exit.oom_killed),
@@ -34,6 +35,7 @@ async fn exit_code_and_log() {
     );
     assert_eq!(exit.started_at, Some(started.started_at));
     assert!(exit.finished_at >= started.started_at);
+
     let mut log = fixture.log("one");
     log.sort();
     assert_eq!(log, ["stderr F oops", "stdout F hello", "stdout P part"]);
@@ -44,6 +46,7 @@ async fn exit_code_and_log() {
         (30, "T", "Z"),
         "{time}"
     );
+
     let status = fixture
         .runtime
         .status("one")
@@ -51,6 +54,7 @@ async fn exit_code_and_log() {
         .expect("exists");
     assert_eq!(status.state, ContainerState::Exited(exit));
     assert_eq!(status.spec, spec);
+
     let again = fixture.runtime.create_and_start(&spec).await;
     assert!(
         matches!(again, Err(ContainerError::Exists { .. })),
@@ -101,17 +105,20 @@ async fn signals_reach_init_process() {
         .runtime
         .signal("term", libc::SIGTERM)
         .expect("signal");
+
     let exit = fixture.runtime.wait("term").await.expect("wait");
     assert_eq!((exit.exit_code, exit.signal), (3, None));
     assert_eq!(
         fixture.log("term").last().map(String::as_str),
         Some("stdout F bye")
     );
+
     let late = fixture.runtime.signal("term", libc::SIGTERM);
     assert!(
         matches!(late, Err(ContainerError::NotRunning { .. })),
         "{late:?}"
     );
+
     // The Rust runtime sets SIGPIPE to ignored. The container's processes must not inherit that disposition.
     let (_, text) = fixture
         .run(&fixture.spec(
@@ -216,6 +223,7 @@ async fn create_errors_are_descriptive() {
         start_error(spec).await,
         "failed to mount \"/nowhere\" at \"/data\": no such file or directory"
     );
+
     let mut spec = fixture.spec("target", "true");
     // Mount a directory on a destination that is a regular file. The container start must fail.
     spec.mounts.push(bind("/tmp", "/etc/passwd", false));
@@ -224,6 +232,7 @@ async fn create_errors_are_descriptive() {
         message.contains("/etc/passwd") || message.contains("director"),
         "{message}"
     );
+
     let mut spec = fixture.spec("cwd", "true");
     spec.cwd = "/etc/passwd".into();
     let message = start_error(spec).await;
@@ -231,12 +240,14 @@ async fn create_errors_are_descriptive() {
         message.contains("/etc/passwd") || message.contains("chdir"),
         "{message}"
     );
+
     let mut spec = fixture.spec("layer", "true");
     spec.layers = vec!["/no/layer".into()];
     let message = start_error(spec).await;
     assert!(message.contains("/no/layer"), "{message}");
     let mut spec = fixture.spec("capability", "true");
     spec.capabilities.add = vec!["FLY".to_string()];
+
     let message = start_error(spec).await;
     assert!(message.contains("unknown capability \"FLY\""), "{message}");
     let mut spec = fixture.spec("network", "true");
@@ -257,6 +268,7 @@ async fn logs_rotate() {
         .await
         .expect("start");
     fixture.runtime.wait("chatty").await.expect("wait");
+
     let path = fixture.log_path("chatty").display().to_string();
     let mut numbers = Vec::new();
     for name in [format!("{path}.2"), format!("{path}.1"), path.clone()] {
@@ -270,6 +282,7 @@ async fn logs_rotate() {
                 .expect("number")
         }));
     }
+
     assert!(!std::path::Path::new(&format!("{path}.3")).exists());
     assert_eq!(numbers.last(), Some(&20000));
     let first = numbers[0];

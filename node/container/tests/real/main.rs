@@ -26,6 +26,7 @@ fn main() -> ExitCode {
         Some("agent") => return adoption::agent(&args[2..]),
         _ => {}
     }
+
     if !trireme_skip::require_root() {
         return ExitCode::SUCCESS;
     }
@@ -67,6 +68,7 @@ fn main() -> ExitCode {
             }
         }
     }
+
     if failed.is_empty() {
         ExitCode::SUCCESS
     } else {

@@ -32,12 +32,14 @@ async fn concurrent_starts_succeed() {
             fixture.runtime.delete(&id).await.expect("delete");
         }));
     }
+
     let mut failed = 0;
     for task in tasks {
         if task.await.is_err() {
             failed += 1;
         }
     }
+
     println!("    {failed} of {CONTAINERS} failed, 8 at a time");
     assert_eq!(failed, 0);
     assert_eq!(std::env::current_dir().expect("directory"), before);

@@ -43,12 +43,14 @@ async fn root_is_unprivileged_on_host() {
         echo > /dev/null && echo null; ls /sys/class/net | grep -x lo; sleep 1000";
     let mut spec = fixture.spec_in(&sandbox, "own", &["/bin/sh", "-c", script]);
     spec.capabilities.add.push("NET_ADMIN".to_string());
+
     let started = fixture
         .runtime
         .create_and_start(&spec)
         .await
         .expect("start");
     crate::lifecycle::wait_for_log(&fixture, "own", "stdout F lo").await;
+
     let texts = fixture.log("own");
     let texts: Vec<&str> = texts
         .iter()
@@ -69,12 +71,14 @@ async fn root_is_unprivileged_on_host() {
             "lo"
         ]
     );
+
     let status = std::fs::read_to_string(format!("/proc/{}/status", started.pid));
     let status = status.expect("status");
     assert!(
         status.contains(&format!("Uid:\t{FIRST_HOST_ID}\t{FIRST_HOST_ID}")),
         "{status}"
     );
+
     // A second pod uses a different range of host IDs for its user namespace.
     let other = self::sandbox(&fixture, FIRST_HOST_ID + 65_536).await;
     let (_, text) = fixture
@@ -96,6 +100,7 @@ async fn files_keep_their_owners() {
     let sandbox = sandbox(&fixture, FIRST_HOST_ID).await;
     let volume = fixture.directory.join("volume");
     std::fs::create_dir(&volume).expect("volume");
+
     let user_file = volume.join("own");
     std::fs::write(&user_file, "of user 1000\n").expect("file");
     chown(&user_file, Some(1000), Some(1000)).expect("chown");
@@ -103,6 +108,7 @@ async fn files_keep_their_owners() {
         echo x > /volume/new; echo x > /root/new; cat /volume/own";
     let mut spec = fixture.spec_in(&sandbox, "files", &["/bin/sh", "-c", script]);
     spec.cwd = "/work".into();
+
     let path = volume.display().to_string();
     spec.mounts.push(bind(&path, "/volume", false));
     spec.mounts.push(Mount {
@@ -118,12 +124,14 @@ async fn files_keep_their_owners() {
         source: MountSource::Image,
         ..bind("", "", false)
     });
+
     let (code, text) = fixture.run(&spec).await;
     assert_eq!(code, 0, "{text:?}");
     assert_eq!(
         text,
         ["1000:1000", "0:0", "0:0", "0:0", "0:0", "of user 1000"]
     );
+
     let owner = |path: std::path::PathBuf| std::fs::metadata(path).expect("file").uid();
     assert_eq!(owner(volume.join("new")), 0);
     // A file that the container's root user creates in the OverlayFS upper layer is owned on the host by the mapped

@@ -48,6 +48,7 @@ pub(super) async fn acquire(
             let files = initial_files.clone();
             run_blocking(move || create(&store, &directory, &mount, &files)).await?;
         }
+
         let lock = File::open(&directory).map_err(failed)?;
         let locked = match mount.sharing {
             Sharing::Shared => lock.try_lock_shared(),

@@ -42,6 +42,7 @@ impl Reader<'_> {
             return Ok(());
         };
         require_full_copy_up(host_path)?;
+
         let lower = self.lower.lookup(path)?;
         let lower = lower.filter(|found| found.metadata.is_dir());
         let opaque = is_opaque(host_path)? && lower.is_some();
@@ -54,6 +55,7 @@ impl Reader<'_> {
         for name in names {
             self.file(&host_path.join(&name), &path.join(&name))?;
         }
+
         let is_under_path = |mounted: &PathBuf| mounted.starts_with(path);
         let has_mount_points = self.mounted.iter().any(is_under_path);
         let is_empty = self.files.len() == before;
@@ -90,6 +92,7 @@ impl Reader<'_> {
         if is_mount_point && lower.is_none() && metadata.len() == 0 {
             return Ok(());
         }
+
         // Skip sockets. The processes that created them have exited.
         let Some(mut entry) = Entry::of(host_path, &metadata)? else {
             return Ok(());
@@ -153,6 +156,7 @@ mod tests {
         write(base.join("var/full/x"), "x");
         write(upper.join("app/hello.sh"), "x");
         fs::hard_link(upper.join("app/hello.sh"), upper.join("app/same")).expect("link");
+
         // Add entries to the upper directory that must not appear in the layer: mount points, and directories that
         // OverlayFS copied up without changes.
         write(upper.join("etc/resolv.conf"), "");
@@ -168,6 +172,7 @@ mod tests {
             )
             .expect("whiteout");
         }
+
         let mounted = ["proc", "etc/resolv.conf"].map(PathBuf::from);
         let lower = Root::image(vec![base]);
         let files = changes(&upper, &lower, &mounted).expect("changes");

@@ -39,6 +39,7 @@ pub(super) fn dockerfile(
         let bytes = read(&path)?;
         return Ok((path, bytes));
     }
+
     for name in ["Dockerfile", "dockerfile"] {
         let path = context.join(name);
         if path.exists() {
@@ -46,6 +47,7 @@ pub(super) fn dockerfile(
             return Ok((path, bytes));
         }
     }
+
     // No Dockerfile was found. Suggest a file with a similar name, because editors often add a file extension.
     let names = fs::read_dir(context).into_iter().flatten().flatten();
     let similar = names

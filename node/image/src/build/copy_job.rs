@@ -69,6 +69,7 @@ impl Input {
                 });
             }
         };
+
         let scratch = Scratch::new(&builder.store.inner)?;
         let options = builder.options;
         let mut tree = SourceTree {
@@ -124,6 +125,7 @@ impl CopyJob {
                 }
             }
         }
+
         let mut copier = Copier::new(&self.base_rootfs, Owner::ROOT);
         (copier.mode, copier.exclude) = (self.mode, self.exclude);
         let has_file =
@@ -144,6 +146,7 @@ impl CopyJob {
                 copier.copy(matched, tree, &target)?;
             }
         }
+
         copier.owner = self.owner.unwrap_or(Owner::ROOT);
         for (name, text) in self.texts {
             copier.text(&name, text, &target)?;

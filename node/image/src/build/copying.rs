@@ -138,6 +138,7 @@ impl<'a> Copier<'a> {
         if is_excluded(&relative, &matched.found, &self.exclude) {
             return Ok(());
         }
+
         let mut source: PathBuf = matched.name.iter().take(dropped).collect();
         let mut directory = target.path.clone();
         for part in parent {
@@ -152,6 +153,7 @@ impl<'a> Copier<'a> {
                 _ => {}
             }
         }
+
         self.tree(
             from,
             &matched.path,
@@ -323,6 +325,7 @@ mod tests {
         for path in ["image/bin/sh", "image/app/old", "image/usr/lib/a"] {
             write(path);
         }
+
         symlink("usr/lib", scratch.path().join("image/lib")).expect("link");
         for path in [
             "a.txt",
@@ -335,6 +338,7 @@ mod tests {
         ] {
             write(&format!("context/{path}"));
         }
+
         symlink(
             "../../../image",
             scratch.path().join("context/src/d/out.log"),

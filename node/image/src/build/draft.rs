@@ -379,6 +379,7 @@ mod tests {
                 "Shell": ["/bin/bash", "-c"],
             })
         );
+
         let built = configured("{}", "CMD a $B\nENTRYPOINT b").expect("valid Dockerfile");
         assert_eq!(
             built["config"],

@@ -160,6 +160,7 @@ impl Repository {
         ] {
             git(path, &credentials, arguments).await?;
         }
+
         let commit = git(path, &[], &["rev-parse", "HEAD"]).await?;
         if checksum
             .into_iter()
@@ -170,6 +171,7 @@ impl Repository {
                 "--checksum does not match the commit, which is {commit}"
             ));
         }
+
         if !self.skips_submodules {
             git(
                 path,
@@ -185,6 +187,7 @@ impl Repository {
             )
             .await?;
         }
+
         // With `--keep-git-dir`, the configuration becomes part of the image, so it must not contain credentials.
         if let Ok(mut url) = Url::parse(&self.url)
             && url.scheme().starts_with("http")

@@ -202,6 +202,7 @@ impl Mounts {
                 self.keep(scratch)
             }
         };
+
         let read_only = mount.read_only;
         self.list.extend(target.map(|target| RunMount {
             source,

@@ -81,6 +81,7 @@ impl Entry {
         } else {
             return Ok(None);
         };
+
         let names: Vec<OsString> = match xattr::list(host_path) {
             Ok(names) => names.collect(),
             // The file system does not support extended attributes.
@@ -96,6 +97,7 @@ impl Entry {
                 xattrs.push((text.to_owned(), value));
             }
         }
+
         xattrs.sort();
         Ok(Some(Entry {
             content,
@@ -217,12 +219,14 @@ fn append<W: Write>(
             .iter()
             .map(|(name, value)| (name.as_str(), *value)),
     )?;
+
     let mut header = Header::new_gnu();
     header.set_mode(entry.mode);
     header.set_uid(entry.uid.into());
     header.set_gid(entry.gid.into());
     header.set_mtime(entry.modified_s.min(max_mtime.unwrap_or(u64::MAX)));
     header.set_size(0);
+
     let mut empty = |mut header: Header, kind: EntryType, path: &Path| {
         header.set_entry_type(kind);
         archive.append_data(&mut header, path, io::empty())

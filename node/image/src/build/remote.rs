@@ -46,6 +46,7 @@ pub(super) async fn download(
     if checksum.is_some_and(|it| !it.starts_with("sha256:")) {
         return Err("--checksum: expected sha256: and a hexadecimal digest".to_owned());
     }
+
     // An expanded URL may contain credentials.
     let failed = |error: reqwest::Error| {
         format!(
@@ -70,18 +71,21 @@ pub(super) async fn download(
             ));
         }
     }
+
     let (file, digest) = file.finish();
     if checksum.is_some_and(|expected| !expected.eq_ignore_ascii_case(&digest)) {
         return Err(format!(
             "--checksum does not match the download, which has {digest}"
         ));
     }
+
     let modified = response.headers().get(LAST_MODIFIED);
     let modified = modified.and_then(|it| jiff::fmt::rfc2822::parse(it.to_str().ok()?).ok());
     let default_time = SystemTime::UNIX_EPOCH + Duration::from_secs(DEFAULT_MTIME);
     file.set_modified(modified.map_or(default_time, SystemTime::from))
         .and_then(|()| file.set_permissions(Permissions::from_mode(0o600)))
         .map_err(unwritable)?;
+
     let decoded = percent_encoding::percent_decode_str(url.path()).decode_utf8_lossy();
     Ok(Path::new(&*decoded)
         .file_name()

@@ -89,6 +89,7 @@ impl SourceTree {
             candidates.sort();
             candidates.dedup();
         }
+
         let mut matched = Vec::new();
         for name in candidates {
             matched.extend(

@@ -112,6 +112,7 @@ impl StageBuilder {
             }
             _ => {}
         }
+
         let expand = |word: &str| builder.expand(word, &vars);
         self.draft.configure(&instruction.kind, &expand)?;
         self.draft.record(&instruction.text, None);
@@ -144,6 +145,7 @@ impl StageBuilder {
         }
         let path = Path::new("/").join(clean(&Path::new(self.draft.working_dir()).join(text)));
         self.draft.set_working_dir(&path.to_string_lossy());
+
         let base_rootfs = builder.root_of(&self.draft);
         match base_rootfs.resolve(&path)?.found {
             Some(found) if found.metadata.is_dir() => {
@@ -158,6 +160,7 @@ impl StageBuilder {
             }
             None => {}
         }
+
         let user = self.user(builder)?;
         let key = Key::of(&(
             "directory",
@@ -193,6 +196,7 @@ impl StageBuilder {
         if run.privileged && !builder.options.allow_privileged {
             return Err("--security=insecure requires --allow security.insecure".to_owned());
         }
+
         let user = self.user(builder)?;
         let env = self.variables();
         let args = self.draft.command(&run.command);
@@ -212,6 +216,7 @@ impl StageBuilder {
             };
             planned.push(PlannedMount::new(mount, source, &lower, &cwd).await?);
         }
+
         let key = Key::of(&(
             "run",
             (
@@ -232,12 +237,14 @@ impl StageBuilder {
             self.draft.record(instruction_text, found);
             return Ok(true);
         }
+
         let layers = builder.directories(&self.draft);
         if layers.is_empty() {
             return Err(
                 "cannot run a command in an empty image; COPY an executable first".to_owned(),
             );
         }
+
         let proxies = builder.options.arguments.iter();
         let proxies =
             proxies.filter(|(name, _)| PROXY_ARGS.contains(&name.to_uppercase().as_str()));
@@ -258,6 +265,7 @@ impl StageBuilder {
             privileged: run.privileged,
             devices: run.devices.clone(),
         };
+
         let result = builder
             .executor
             .run(request)
@@ -277,6 +285,7 @@ impl StageBuilder {
                 result.exit_code
             ));
         }
+
         drop(mounts);
         let read = move || super::changes::changes(&result.changes, &lower, &result.mounted);
         self.layer(builder, key, instruction_text, read)
@@ -303,6 +312,7 @@ impl StageBuilder {
         if checksum.as_deref() == Some("") {
             return Err("--checksum is empty".to_owned());
         }
+
         let mut job = CopyJob {
             store: builder.store.inner.clone(),
             base_rootfs: builder.root_of(&self.draft),
@@ -319,6 +329,7 @@ impl StageBuilder {
             target: expand(&copying.target)?,
             working_dir: self.draft.working_dir().to_owned(),
         };
+
         let from = match &copying.from {
             Some(name) => builder.source_tree(&expand(name)?, stage).await?,
             None => builder.context.clone(),
@@ -346,6 +357,7 @@ impl StageBuilder {
                 }
             }
         }
+
         // Read the source files before the build cache lookup, because their content is part of the cache key.
         let (files, digest, scratch) = run_blocking(move || {
             let (files, scratch) = job.files()?;
@@ -360,12 +372,14 @@ impl StageBuilder {
             builder.source_date_epoch,
             self.parent_diff_ids(),
         ));
+
         let expected_digest = digest.clone();
         let files = move || match pack::digest_of(&files) {
             Ok(now) if now == expected_digest => Ok(files),
             _ => Err(pack::SOURCE_CHANGED.to_owned()),
         };
         let layered = self.layer(builder, key, instruction_text, files).await;
+
         // Keep the downloads and extracted archives until this point, because writing the layer reads them.
         drop(scratch);
         layered
@@ -436,11 +450,13 @@ fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<L
             .unpack(file, &layer.diff_id)
             .map_err(to_message)?;
     }
+
     let blobs = store
         .blobs
         .as_ref()
         .ok_or("this image store does not retain blobs")?;
     blobs.commit(&packed, &layer.digest).map_err(to_message)?;
+
     let times = files.values().map(|entry| entry.modified_s);
     let newest_s = times
         .max()

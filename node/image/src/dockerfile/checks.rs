@@ -47,6 +47,7 @@ pub(super) fn run(
             }
         }
     }
+
     let prefers_lowercase =
         lines.iter().filter(|it| is_lowercase(&it.spelling)).count() * 2 > lines.len();
     for (line, instruction) in lines.iter().zip(instructions) {
@@ -68,6 +69,7 @@ pub(super) fn run(
         );
         checker.instruction(line, &instruction.kind, &words::split(&line.rest, escape));
     }
+
     match checker.findings.first().filter(|_| is_fatal) {
         Some(first) => Err(first.clone()),
         None => Ok(checker.findings),
@@ -111,6 +113,7 @@ impl<'a> Checker<'a> {
             ),
             _ => {}
         }
+
         match kind {
             InstructionKind::From { name, platform, .. } => {
                 self.stage(line, name.as_deref(), platform.as_deref(), words)
@@ -176,6 +179,7 @@ impl<'a> Checker<'a> {
                 "write FROM and AS in the same case",
             );
         }
+
         if let Some(platform) = platform {
             self.require(
                 !matches!(platform, "$TARGETPLATFORM" | "${TARGETPLATFORM}"),

@@ -402,11 +402,13 @@ fn run(line: &Line, escape: char) -> Result<RunArgs, String> {
     if rest.is_empty() || command == Command::Exec(Vec::new()) {
         return Err("expected a command".to_owned());
     }
+
     if flags.all("mount").count() > MAX_MOUNTS {
         return Err(format!(
             "the number of mounts exceeds the limit of {MAX_MOUNTS}"
         ));
     }
+
     let mounts = flags.all("mount").map(|text| MountFlag::parse(&text));
     Ok(RunArgs {
         command,
@@ -439,6 +441,7 @@ fn health(rest: &str, escape: char) -> Result<Option<HealthCheckArgs>, String> {
         ("start-period", "StartPeriod"),
         ("start-interval", "StartInterval"),
     ];
+
     let mut known: Vec<&str> = TIMES.iter().map(|(name, _)| *name).collect();
     known.push("retries");
     let (flags, rest) = Flags::parse(rest, escape, &known)?;
@@ -446,11 +449,13 @@ fn health(rest: &str, escape: char) -> Result<Option<HealthCheckArgs>, String> {
     if word.eq_ignore_ascii_case("none") {
         return Ok(None);
     }
+
     if !word.eq_ignore_ascii_case("cmd") || command_text.trim().is_empty() {
         return Err(format!(
             "expected CMD followed by a command, or NONE, got {rest:?}"
         ));
     }
+
     let mut times_ns = Vec::new();
     for (name, field) in TIMES {
         if let Some(value) = flags.get(name) {
@@ -460,6 +465,7 @@ fn health(rest: &str, escape: char) -> Result<Option<HealthCheckArgs>, String> {
             times_ns.push((field, time));
         }
     }
+
     let retries = flags.get("retries").map(|value| {
         value
             .parse()
@@ -512,6 +518,7 @@ fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
         ],
         false => &["from", "chown", "chmod", "link", "exclude", "parents"],
     };
+
     let (flags, rest) = Flags::parse(&line.rest, escape, known)?;
     let mut words = match json(rest) {
         Ok(Some(list)) => list,
@@ -523,6 +530,7 @@ fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
     if words.is_empty() {
         return Err("expected at least two paths: a source and a destination".to_owned());
     }
+
     let mut heredocs = line.heredocs.iter();
     let sources = words.into_iter().map(|word| {
         if word.starts_with("<<")

@@ -65,6 +65,7 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
         let mut joined = String::new();
         let mut has_empty_continuation = false;
         let mut next = Some(first.trim_start());
+
         // Comments and empty lines inside a continued instruction do not end the instruction.
         while let Some(line) = next {
             match continued(line, escape) {
@@ -80,6 +81,7 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
                 .inspect(|line| has_empty_continuation |= line.trim().is_empty())
                 .find(|line| !is_skipped(line));
         }
+
         // Replace non-breaking spaces with ordinary spaces. Dockerfiles copied from slides or word processors often
         // contain them.
         let joined = joined.replace('\u{a0}', " ");
@@ -121,6 +123,7 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
                 heredocs.push(heredoc);
             }
         }
+
         found.push(Line {
             number,
             keyword,

@@ -31,6 +31,7 @@ fn expression(pattern: &str, any: &str) -> Result<String, String> {
             "a pattern exceeds the limit of {MAX_PATTERN_BYTES} bytes"
         ));
     }
+
     let mut out = String::new();
     let mut characters = pattern.chars().peekable();
     let literal = |out: &mut String, character: char| {

@@ -48,6 +48,7 @@ fn parses_regardless_of_encoding_and_line_endings() {
         reference.instructions[4].kind,
         InstructionKind::Cmd(Command::Exec(list(&["./hello.sh"])))
     );
+
     let windows = SAMPLE.replace('\n', "\r\n");
     let wide =
         |unit: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
@@ -181,6 +182,7 @@ fn errors_report_line_and_fix() {
             "{text:?}: {at}: {message}"
         );
     }
+
     let latin = parse(b"FROM a\nENV NAME=J\xfcrgen\n").expect_err("parsing should fail");
     assert!(
         latin.line == 2 && latin.message.contains("UTF-8"),
@@ -239,6 +241,7 @@ fn variable_expansion_matches_docker() {
     ] {
         assert_eq!(of(word).as_deref(), Ok(expected), "{word}");
     }
+
     for (word, words) in [
         ("${X:?set it}", "X: set it"),
         ("${A", "supported forms are"),

@@ -16,6 +16,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
             ),
         ));
     }
+
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             return Err(DockerfileError::new(
@@ -32,6 +33,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
         [0, letter, ..] if *letter != 0 => decode_utf16(bytes, u16::from_be_bytes)?,
         _ => decode_utf8(bytes)?,
     };
+
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     match text.lines().position(|line| line.contains('\0')) {
         Some(index) => Err(DockerfileError::new(

@@ -115,6 +115,7 @@ impl<'a> Reader<'a> {
                 "variable expansions are nested more than {MAX_DEPTH} levels deep"
             ));
         }
+
         let mut text = String::new();
         loop {
             match self.next() {
@@ -196,16 +197,19 @@ impl<'a> Reader<'a> {
                 false => self.lookup(&name)?.unwrap_or_default(),
             });
         }
+
         self.position += 1;
         let name = self.name();
         if name.is_empty() {
             return Err("expected a variable name after ${".to_owned());
         }
+
         let value = self.lookup(&name)?;
         let colon = self.peek() == Some(':');
         if colon {
             self.position += 1;
         }
+
         // In the forms with a colon, such as `${name:-default}`, an empty variable is treated as unset.
         let set = value.clone().filter(|value| !colon || !value.is_empty());
         let value = value.unwrap_or_default();

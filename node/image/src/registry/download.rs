@@ -43,6 +43,7 @@ impl Session {
             );
             tokio::time::sleep(INITIAL_BACKOFF * failures).await;
         }
+
         file.flush().await.map_err(|e| self.unwritable(&e))?;
         digest::compare(
             &format!("blob of {}", self.endpoint.url),
@@ -74,6 +75,7 @@ impl Session {
                 .get(url.clone())
                 .header(RANGE, format!("bytes={offset}-")),
         });
+
         let mut response = self.require_success(response.await?).await?;
         // A server that ignores `Range` sends the whole blob again.
         let mut known_bytes = offset;
@@ -89,6 +91,7 @@ impl Session {
             }
             known_bytes = 0;
         }
+
         let has_length = response.content_length().is_some();
         while let Some(chunk) = response.chunk().await.map_err(|e| self.network(&e))? {
             let (known, new) = chunk.split_at(known_bytes.min(chunk.len() as u64) as usize);
@@ -103,6 +106,7 @@ impl Session {
             file.write_all(new).await.map_err(|e| self.unwritable(&e))?;
             reached(hash.bytes);
         }
+
         if hash.bytes < size {
             let mut error = invalid(format!(
                 "ends after {} of the {size} bytes declared in the manifest",

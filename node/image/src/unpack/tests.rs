@@ -92,6 +92,7 @@ fn file_metadata_is_preserved() {
         // The archive has no entries for this file's parent directories.
         .entry(EntryType::Regular, "a/b/c", "", b"deep");
     assert_eq!(layer.unpack(root).expect("unpack"), 11);
+
     let file = fs::metadata(root.join("tmp/file")).expect("file");
     assert_eq!(
         (file.uid(), file.gid(), file.mode() & 0o7777),
@@ -104,6 +105,7 @@ fn file_metadata_is_preserved() {
             .as_deref(),
         Some(&b"kept"[..])
     );
+
     let mode = |name: &str| {
         fs::metadata(root.join(name))
             .expect("file")
@@ -126,6 +128,7 @@ fn file_metadata_is_preserved() {
             .file_type()
             .is_fifo()
     );
+
     let null = fs::symlink_metadata(root.join("null")).expect("device");
     assert_eq!(null.rdev(), rustix::fs::makedev(1, 3));
     assert_eq!(fs::read(root.join("a/b/c")).expect("file"), b"deep");
@@ -148,6 +151,7 @@ fn whiteouts_use_overlayfs_format() {
         .entry(EntryType::Regular, "etc/.wh.new", "", b"")
         .unpack(root)
         .expect("unpack");
+
     let hidden = fs::symlink_metadata(root.join("etc/passwd")).expect("whiteout");
     assert!(hidden.file_type().is_char_device());
     assert_eq!(hidden.rdev(), 0);
@@ -158,6 +162,7 @@ fn whiteouts_use_overlayfs_format() {
         Some(&b"y"[..])
     );
     assert_eq!(fs::read(root.join("etc/new")).expect("file"), b"x");
+
     let names: Vec<_> = fs::read_dir(root.join("etc"))
         .expect("list")
         .flatten()
@@ -259,6 +264,7 @@ fn nothing_is_written_outside() {
         for directory in [scratch.path(), outside.as_path()] {
             fs::write(directory.join("victim"), "innocent").expect("victim");
         }
+
         let mut layer = Layer::new();
         attack(&mut layer, &outside.display().to_string());
         let result = layer.unpack(&root);
@@ -284,6 +290,7 @@ fn nothing_is_written_outside() {
             );
         }
     }
+
     let error = Layer::new()
         .entry(EntryType::Regular, "../x", "", b"")
         .unpack(tempfile::tempdir().expect("directory").path())

@@ -217,11 +217,13 @@ async fn run_changes_become_a_layer() {
         "Dockerfile",
         "FROM scratch\nCOPY a b/\nARG X=1\nENV Y=$X\nRUN touch it\nSHELL [\"/s\"]\nRUN [\"again\"]",
     );
+
     let message = fixture
         .build("x", &FakeExecutor::default())
         .await
         .expect_err("the build should fail");
     assert_eq!(message, "Dockerfile:5: RUN touch it: nothing runs here");
+
     let changes = fixture.scratch.path().join("changes");
     std::fs::create_dir_all(changes.join("proc")).expect("directory");
     std::fs::write(changes.join("it"), "").expect("file");
@@ -238,6 +240,7 @@ async fn run_changes_become_a_layer() {
             "[\"again\"] X=1 Y=1 /"
         ]
     );
+
     // Both `RUN` instructions produced identical layers. That layer appears only once among the image's layer
     // directories.
     assert_eq!(image.layers.len(), 2);
@@ -258,6 +261,7 @@ async fn errors_name_the_line() {
         .expect_err("the build should fail");
     assert!(message.contains("there is no Dockerfile"), "{message}");
     fixture.write("Dockerfile.txt", "FROM scratch");
+
     let message = fixture
         .build("x", &executor)
         .await
@@ -291,12 +295,14 @@ async fn errors_name_the_line() {
         let message = fixture.build("x", &executor).await.expect_err(text);
         assert!(message.contains(expected), "{message}");
     }
+
     let mut options = fixture.options("x");
     fixture.write(
         "Dockerfile",
         "FROM scratch AS one\nCOPY there /\nFROM one AS two\n",
     );
     options.target = Some("three".to_owned());
+
     let message = fixture
         .store
         .build(&options, &executor)

@@ -28,6 +28,7 @@ async fn add_downloads_and_verifies_a_file() {
         "archive",
         "inner",
     ]));
+
     let archive = std::fs::read(options.context.join("archive")).unwrap();
     let digest = hex::encode(Sha256::digest(&archive));
     let server = serve(move |mut client| {
@@ -45,6 +46,7 @@ async fn add_downloads_and_verifies_a_file() {
             .write_all(&[head.as_bytes(), &archive].concat())
             .unwrap();
     });
+
     let files = async |line: &str| {
         fixture
             .files(&format!("ARG URL=http://{server} SUM={digest}\n{line}"))
@@ -58,6 +60,7 @@ async fn add_downloads_and_verifies_a_file() {
     ] {
         assert_eq!(files(line).await.as_deref(), Ok(expected), "{line}");
     }
+
     for (line, message) in [
         ("ADD --checksum=sha256:00 $URL /x", &*digest),
         ("ADD --checksum=$UNSET $URL /x", "--checksum is empty"),
@@ -71,6 +74,7 @@ async fn add_downloads_and_verifies_a_file() {
         let error = files(line).await.unwrap_err();
         assert!(error.contains(message), "{error}");
     }
+
     options
         .secrets
         .insert("HTTP_AUTH_TOKEN_127.0.0.1".into(), b"token\n".into());
@@ -175,6 +179,7 @@ async fn git_sends_the_authentication_secret() {
         "Dockerfile",
         format!("FROM scratch\nADD http://{server}/a.git /"),
     );
+
     let mut options = fixture.options("x");
     options
         .secrets

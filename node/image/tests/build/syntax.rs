@@ -10,6 +10,7 @@ async fn copy_flags_select_the_files_and_their_modes() {
     for path in ["a.txt", "x/b.txt", "x/b.md", "x/y/c.txt"] {
         fixture.write(path, "");
     }
+
     for (instructions, expected) in [
         ("COPY --chmod=600 [a-c].txt *.lock /", "a.txt:600"),
         ("ARG M=750\nCOPY --chmod=\"$M\" a.txt /", "a.txt:750"),

@@ -71,6 +71,7 @@ async fn every_format_unpacks_like_gnu_tar_and_umoci() {
             directory,
             "mkdir gnu; tar --xattrs --numeric-owner -C gnu -xpf layer",
         );
+
         let images = fixture
             .store
             .import_archive(&directory.join("image"), Some("x"))
@@ -79,6 +80,7 @@ async fn every_format_unpacks_like_gnu_tar_and_umoci() {
         let own = describe(&images[0].layers[0]);
         assert_eq!(own.1.is_some(), level == 3);
         assert_eq!(own, describe(&directory.join("gnu")), "{format}");
+
         // umoci rejects the old sparse format and global headers.
         if format != "gnu -S" && !format.contains("global") {
             shell(directory, "umoci raw unpack --image oci:1 umoci");

@@ -59,6 +59,7 @@ impl Registry {
                 root.display()
             ));
         }
+
         let file = root.join("config.yml");
         std::fs::write(&file, config).expect("config");
         let process = Command::new("docker-registry")
@@ -71,6 +72,7 @@ impl Registry {
         while TcpStream::connect(&address).is_err() {
             std::thread::yield_now();
         }
+
         Registry {
             address,
             process,
@@ -124,6 +126,7 @@ pub fn make_layout(root: &Path) -> PathBuf {
     std::fs::write(files.join("etc/passwd"), "web:x:33:34::/srv:/bin/sh\n").expect("files");
     std::fs::write(files.join("etc/old"), "old").expect("files");
     std::fs::write(files.join("etc/conf.d/a"), "a").expect("files");
+
     let replacement = root.join("replacement");
     std::fs::create_dir_all(&replacement).expect("files");
     std::fs::write(replacement.join("b"), "b").expect("files");

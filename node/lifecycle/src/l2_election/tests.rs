@@ -217,12 +217,14 @@ fn yields_address_used_by_foreign_host() {
         [Effect::Conflict(ADDRESS)]
     );
     assert!(election.tick(CONFLICT_RETRY_MS).is_empty() && !election.holds(ADDRESS));
+
     // The host outside the cluster has stopped using the address. After the conflict retry delay, the node probes the
     // address again and starts announcing it.
     let again = 1 + CONFLICT_RETRY_MS;
     assert_eq!(election.tick(again), [probe]);
     let start_effects = [Effect::Started(ADDRESS), Effect::Announce(ADDRESS)];
     assert_eq!(election.tick(again + PROBE_DURATION_MS), start_effects);
+
     // If a host outside the cluster later claims the address, the node announces the address again and reports a
     // conflict. It does so at most once per `DEFEND_INTERVAL_MS`.
     let later = again + 2 * PROBE_DURATION_MS;

@@ -112,6 +112,7 @@ impl Policy {
                 text => Ok(text.cloned()),
             }
         };
+
         let user = part("user", explicit.and_then(|it| it.user.as_ref()), "_.-")?;
         let role = part("role", explicit.and_then(|it| it.role.as_ref()), "_.-")?;
         let kind = part("type", explicit.and_then(|it| it.type_.as_ref()), "_.-")?;
@@ -131,6 +132,7 @@ impl Policy {
             kind: kind.unwrap_or_else(|| self.process.kind.clone()),
             level,
         };
+
         let context = container.security_context.as_ref();
         let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
         // SELinux policies do not allow a confined container to access the host's PID or IPC namespace. A container in
@@ -275,6 +277,7 @@ mod tests {
         ] {
             assert_eq!(labels(CONTEXTS, spec, own).unwrap(), expected);
         }
+
         let plain = labels(&CONTEXTS.replace(":s0", ""), json!({}), json!({}));
         assert_eq!(plain.unwrap(), "u:r:container_t u:o:file_t");
         for (field, text) in [("type", "t:s0"), ("level", "s0\",rw")] {

@@ -53,6 +53,7 @@ fn pod_waits_for_devices_and_releases_them() {
         Vec::<String>::new(),
         "the pod must keep running"
     );
+
     let statuses = harness.status().container_statuses.unwrap();
     let reported = statuses[0].allocated_resources_status.as_ref().unwrap();
     let device = &reported[0].resources.as_ref().unwrap()[0];

@@ -94,6 +94,7 @@ fn invalid_manifests_are_reported() {
         let error = read(text.as_bytes()).expect_err(text);
         assert!(error.contains(expected), "{text}: {error}");
     }
+
     let with_unknown_field = YAML.replace("spec:", "spec:\n  replica: 1");
     let warnings = read(with_unknown_field.as_bytes())
         .expect("a valid manifest")

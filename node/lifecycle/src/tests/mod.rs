@@ -40,6 +40,7 @@ fn pod_starts_and_becomes_ready() {
     assert_eq!(harness.condition("Ready"), "True ");
     assert_eq!(harness.condition("Initialized"), "True ");
     assert_eq!(harness.condition("PodReadyToStartContainers"), "True ");
+
     let status = harness.status();
     assert_eq!(status.pod_ip.as_deref(), Some("10.42.0.5"));
     assert_eq!(status.qos_class.as_deref(), Some("BestEffort"));
@@ -94,6 +95,7 @@ fn crash_loop_uses_kubelet_messages() {
     harness.settle(|_| ());
     harness.exited("app", 1, 3);
     harness.step();
+
     let status = harness.status();
     let app = &status.container_statuses.as_ref().unwrap()[0];
     let waiting = app.state.as_ref().unwrap().waiting.as_ref().unwrap();
@@ -101,6 +103,7 @@ fn crash_loop_uses_kubelet_messages() {
         waiting.message.as_deref(),
         Some("back-off 10s restarting failed container=app pod=web_default(u1)")
     );
+
     let last = app
         .last_state
         .as_ref()
@@ -205,6 +208,7 @@ fn pull_failure_shows_registry_error() {
             "Warning Failed Error: ImagePullBackOff",
         ]
     );
+
     let mut waits = Vec::new();
     for _ in 0..7 {
         let failed_at = harness.now;
@@ -214,6 +218,7 @@ fn pull_failure_shows_registry_error() {
         waits.push(harness.now.duration_since(failed_at).as_secs());
         failed(&mut harness);
     }
+
     // The image pull backoff starts at 10 seconds and doubles up to 300. The first measured wait is 7, because the test
     // has already advanced the clock by three seconds.
     assert_eq!(waits, [7, 20, 40, 80, 160, 300, 300]);
@@ -275,6 +280,7 @@ fn start_error_counts_as_exit_code_128() {
             assert_eq!(harness.actions(), ["Start app 1"]);
         }
     }
+
     assert_eq!(harness.waiting("app"), "CrashLoopBackOff");
     let status = harness.status();
     let app = &status.container_statuses.as_ref().unwrap()[0];
@@ -437,6 +443,7 @@ fn liveness_kills_and_restarts_after_the_threshold() {
         );
         harness.step();
     }
+
     assert_eq!(
         harness.last_actions(),
         ["Stop app 4 Liveness", "Signal app SIGTERM 4"]
@@ -477,6 +484,7 @@ fn readiness_follows_its_thresholds_and_waits_for_startup() {
     harness.probed("app", 0, ProbeKind::Startup, ProbeOutcome::Success);
     assert_eq!(harness.actions(), ["Probe app Readiness"]);
     assert_eq!(harness.started_flag("app"), Some(true));
+
     let mut readiness = Vec::new();
     for outcome in [true, true, false, false, true, true] {
         let outcome = if outcome {
@@ -578,6 +586,7 @@ fn both_addresses_are_reported() {
         second_ip: Some("fd42::5".to_owned()),
     });
     harness.step();
+
     let status = harness.status();
     assert_eq!(status.pod_ip.as_deref(), Some("10.42.0.5"));
     assert_eq!(status.host_ip.as_deref(), Some("192.168.1.2"));
@@ -595,6 +604,7 @@ fn both_addresses_are_reported() {
         .collect();
     assert_eq!(pod_ips, ["10.42.0.5", "fd42::5"]);
     assert_eq!(host_ips, ["192.168.1.2", "fd00::2"]);
+
     // A sandbox that was created without IPv6 has only one address.
     harness.sandbox_ready("10.42.0.6");
     harness.step();

@@ -75,6 +75,7 @@ fn check_and_begin(
             runtime.record_status(&plan.status);
             return Ok(false);
         }
+
         let terminating = pod.metadata.deletion_timestamp.is_some() || runtime.gone;
         for action in plan.actions {
             match &action {
@@ -137,6 +138,7 @@ fn check_and_begin(
                 }
                 _ => {}
             }
+
             if let Action::Resize { .. } = &action {
                 let open = actual.in_flight.iter();
                 let resizes = open.filter(|it| matches!(it, Action::Resize { .. }));
@@ -258,6 +260,7 @@ proptest! {
                 {"name": "b", "image": "x", "readinessProbe": {"tcpSocket": {"port": 1}}}
             ]
         }));
+
         let mut now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let mut runtime = PodRuntime::new("192.168.1.2", now);
         runtime.allocated = Some(Allocation::of(&pod));

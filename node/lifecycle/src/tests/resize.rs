@@ -149,12 +149,14 @@ fn failed_resize_is_retried() {
     harness.wake();
     assert_eq!(harness.last_actions(), ["Resize b final"]);
     harness.resized(&[], false, Some(error));
+
     let errors = harness
         .events()
         .iter()
         .filter(|it| it.contains("ResizeError"))
         .count();
     assert_eq!(errors, 1, "the error must be reported once");
+
     // The node admits a second resize while the failed first resize is being retried. The second must not be applied
     // until the first has finished.
     harness.wake();
@@ -230,6 +232,7 @@ fn admission_checks_node_capacity() {
     let other = one("2");
     let admit = |cpu: &str| resize::admit_resize(&node, &[&other], &one(cpu));
     assert_eq!(admit("2"), Ok(()));
+
     let rejection = |reason: &str, message: &str| {
         Err(ResizeRejection {
             reason: reason.to_owned(),

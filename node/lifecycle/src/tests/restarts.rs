@@ -53,6 +53,7 @@ fn restart_all_containers_restarts_whole_pod() {
     for name in ["init", "watch", "done", "app"] {
         assert_eq!(harness.restart_count(name), 1, "{name}");
     }
+
     // Once all app containers have finished, the exit of the sidecar `watch` does not restart the pod, despite the
     // sidecar's restart rule.
     harness.exited("done", 1, 0);

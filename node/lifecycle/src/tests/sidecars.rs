@@ -44,6 +44,7 @@ fn init_containers_run_in_order_and_sidecars_stay() {
     harness.step();
     assert_eq!(harness.phase(), "Running");
     assert_eq!(harness.condition("Ready"), "True ");
+
     // A sidecar is restarted, but completed init containers are not.
     harness.exited("mesh", 0, 0);
     assert_eq!(harness.actions(), ["EnsureImage mesh x IfNotPresent"]);
@@ -98,6 +99,7 @@ fn sidecar_probes_gate_app_start_and_pod_readiness() {
     harness.step();
     harness.started("mesh", 0);
     assert_eq!(harness.actions(), ["Probe mesh Startup"]);
+
     let fails = || ProbeOutcome::Failure("connection refused".to_owned());
     harness.probed("mesh", 0, ProbeKind::Startup, fails());
     harness.wake();
@@ -128,6 +130,7 @@ fn sidecar_probes_gate_app_start_and_pod_readiness() {
     harness.step();
     assert_eq!(harness.condition("Ready"), "False ContainersNotReady");
     assert_eq!(harness.phase(), "Running");
+
     // The sidecar crashes and restarts without affecting the app container.
     harness.exited("mesh", 0, 139);
     assert_eq!(harness.actions(), ["EnsureImage mesh x IfNotPresent"]);

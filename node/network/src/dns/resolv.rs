@@ -101,6 +101,7 @@ fn write(config: &DnsConfig) -> String {
     {
         text.push_str(&format!("nameserver {server}\n"));
     }
+
     let mut searches = Vec::new();
     let mut bytes = 0;
     for search in unique(&config.searches).into_iter().take(MAX_SEARCHES) {
@@ -110,6 +111,7 @@ fn write(config: &DnsConfig) -> String {
         }
         searches.push(search);
     }
+
     if !searches.is_empty() {
         text.push_str(&format!("search {}\n", searches.join(" ")));
     }

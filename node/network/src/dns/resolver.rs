@@ -83,6 +83,7 @@ pub(super) fn resolve(
                 },
             };
         }
+
         let Some(relative) = strip_domain(snapshot, &labels) else {
             return if aliases.is_empty() {
                 Resolution::Forward
@@ -93,6 +94,7 @@ pub(super) fn resolve(
                 }
             };
         };
+
         let found = find(snapshot, relative);
         if let Lookup::Service(ServiceRecord {
             address: ServiceAddress::ExternalName(target),

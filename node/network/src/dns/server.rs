@@ -189,6 +189,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
             }
         };
         while waiting.try_join_next().is_some() {}
+
         let Some(request) = DnsRequest::read(&buffer[..length]) else {
             continue;
         };
@@ -442,6 +443,7 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     if bytes.len() <= limit {
         return bytes;
     }
+
     // The DNS response is too large. First drop its additional section, which does not require setting the truncation
     // (TC) flag.
     message.additionals.clear();
@@ -449,6 +451,7 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     if bytes.len() <= limit {
         return bytes;
     }
+
     message.metadata.truncation = true;
     let answers = std::mem::take(&mut message.answers);
     let mut best = encode(&message.truncate());

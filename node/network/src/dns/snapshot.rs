@@ -116,6 +116,7 @@ impl Snapshot {
                 }
                 ServiceAddress::ExternalName(_) => {}
             }
+
             let in_namespace = snapshot
                 .services
                 .entry(service.namespace.clone())

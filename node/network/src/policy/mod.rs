@@ -262,6 +262,7 @@ fn update_elements<A: Address>(
     if removed.len() + added.len() > MAX_BATCH_ELEMENTS {
         return None;
     }
+
     match elements::change::<A>(table::TABLE, &removed, &added) {
         Ok(()) => Some(report),
         Err(error) => {

@@ -134,6 +134,7 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
             set("set", &format!("pods_{number}_{policy}"), "ipv4_addr");
         }
     }
+
     for group in 0..policies.groups.len() {
         set("set", &format!("group_{group}"), "ipv4_addr");
     }
@@ -143,6 +144,7 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     for (number, chain) in policies.chains.iter().enumerate() {
         write_policy_chain(&mut text, number, chain);
     }
+
     // Drop packets from a pod that have a spoofed source address. Egress policies are selected by source address, so
     // such packets would otherwise be evaluated against another pod's policies, or against no policy at all.
     let _ = write!(
@@ -298,6 +300,7 @@ mod tests {
             groups: vec![[address(3)].into()],
             ports: vec![[(address(2), 53)].into()],
         };
+
         let text = rules(&policies);
         let (_, chains) = text.split_once("\tchain gate_0").unwrap();
         let (chains, _) = chains.split_once("\tchain leaving").unwrap();
@@ -315,6 +318,7 @@ mod tests {
 \t}
 "
         );
+
         let script = script(&text, &elements(&policies));
         assert!(
             script.ends_with(
@@ -328,6 +332,7 @@ add element ip trireme_policies port_0 { 10.42.0.2 . 53, }
             ),
             "{script}"
         );
+
         // Adding a pod to a policy changes only set elements, so the rendered nftables rules stay the same.
         policies.chains[0].policies[0].pods.insert(address(4));
         assert_eq!(rules(&policies), text);
@@ -359,6 +364,7 @@ add element ip trireme_policies port_0 { 10.42.0.2 . 53, }
                 ..Policies::default()
             }
         };
+
         let render = |policies: &Policies<Ipv6Addr>| script(&rules(policies), &elements(policies));
         let some = render(&peers("2001:db8::/32", &["2001:db8::/33"]));
         let rule = "ip6 daddr { 2001:db8:8000::-2001:db8:ffff:ffff:ffff:ffff:ffff:ffff } accept";

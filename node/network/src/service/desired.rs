@@ -171,6 +171,7 @@ impl<A: Address> Desired<A> {
                 Chain::Discard
             },
         };
+
         let (candidates, clients) = match (rule.external_local, local.as_slice()) {
             (false, _) => (all, Clients::Masqueraded),
             // `externalTrafficPolicy` is `Local`, but this node has no local endpoints. Forward only the traffic of
@@ -196,6 +197,7 @@ impl<A: Address> Desired<A> {
                 internal,
             );
         }
+
         for address in &rule.external_ips {
             let front = front(Some(*address), rule.port);
             if rule.restricted_ips.contains(address)
@@ -211,6 +213,7 @@ impl<A: Address> Desired<A> {
                 self.conflicts.push(conflict);
             }
         }
+
         for address in &rule.host_ips {
             let key = Key::HostPort(front(Some(*address), rule.port));
             self.add_frontend(rule, key, external);
@@ -218,6 +221,7 @@ impl<A: Address> Desired<A> {
         if let Some(node_port) = rule.node_port {
             self.add_frontend(rule, Key::Frontend(front(None, node_port)), external);
         }
+
         if !rule.sources.is_empty() {
             let filters = rule.restricted_ips.iter().map(|address| SourceFilter {
                 address: *address,
@@ -244,6 +248,7 @@ impl<A: Address> Desired<A> {
             ));
             return;
         }
+
         let chain = match u32::try_from(choice.candidates.len()) {
             Ok(0) | Err(_) => choice.no_endpoints,
             Ok(count) => Chain::Pick {

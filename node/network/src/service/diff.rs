@@ -197,6 +197,7 @@ mod tests {
                 assert_eq!(updated.conflicts, fresh.conflicts, "seed {seed}");
             }
         }
+
         assert!(
             partial_updates > 1000 && full_updates > 300,
             "{partial_updates} and {full_updates}"

@@ -226,6 +226,7 @@ impl<A: Address> ServiceRules<A> {
         {
             return self.rebuild(desired);
         }
+
         if (!removed.is_empty() || !added.is_empty())
             && let Err(error) =
                 elements::change::<A>(TABLE, &encode_elements(removed), &encode_elements(added))
@@ -235,6 +236,7 @@ impl<A: Address> ServiceRules<A> {
             tracing::warn!(%error, "failed to update Service maps, rebuilding the table");
             return self.rebuild(desired);
         }
+
         let mut report = SyncReport {
             added: added.len(),
             removed: removed.len(),
@@ -263,6 +265,7 @@ impl<A: Address> ServiceRules<A> {
             );
             nft::apply("the Service rules", &script)
         };
+
         let sticky = elements
             .keys()
             .any(|key| matches!(key, Key::AffinityMark(..)));
@@ -279,6 +282,7 @@ impl<A: Address> ServiceRules<A> {
             }
             applied => applied?,
         }
+
         let mut report = SyncReport {
             rebuilt: true,
             added: elements.len(),

@@ -317,6 +317,7 @@ pub(super) fn script<A: Address>(
         }
         script.push_str("\t}\n");
     }
+
     let _ = write!(
         script,
         "\tmap {AFFINITY} {{
@@ -327,6 +328,7 @@ pub(super) fn script<A: Address>(
     if !affinity.is_empty() {
         let _ = writeln!(script, "\t\telements = {{ {affinity} }}");
     }
+
     script.push_str("\t}\n");
     let guarded = write_source_filters(&mut script, source_filters);
     // Masquerade the node's own traffic, because other nodes may have no route back to its source address.
@@ -342,6 +344,7 @@ pub(super) fn script<A: Address>(
     for chain in chains.iter() {
         write_chain(&mut script, &chain);
     }
+
     let is_ipv4 = A::FAMILY == Ipv4Addr::FAMILY;
     let unknown = match is_ipv4 {
         true => "forward priority 0",
@@ -350,6 +353,7 @@ pub(super) fn script<A: Address>(
         false => "prerouting priority -90",
     };
     let marked = format!("meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK}");
+
     // Packets that are marked for masquerading are normally SNATed to the node's address. If that address is in the pod
     // CIDR, hosts outside the cluster have no route back to it. In that case, use nftables `masquerade` for
     // destinations outside the cluster CIDR, which SNATs to the outgoing interface's address instead.
@@ -362,11 +366,13 @@ pub(super) fn script<A: Address>(
         crate::wireguard::INTERFACE
     );
     let return_mark = format!("meta mark set meta mark | {:#x}", return_path::MARK);
+
     // Match packets that enter the VXLAN tunnel with a source address that is neither a pod address nor this node's
     // primary address. The peer node would not send the replies to such packets back through the tunnel, because it
     // does so only for those two kinds of address.
     let unroutable_source =
         format!("oifname {tunnels} ip saddr != {cluster_cidr} ip saddr != {node_ip}");
+
     // The `pod_leaks` chain drops packets that would leave the cluster network while still carrying a pod address. This
     // can happen in two ways: a packet that conntrack considers invalid bypasses NAT, or a packet that is addressed to
     // a deleted pod follows the default route.
@@ -475,6 +481,7 @@ fn write_source_filters<A: Address>(
             let _ = write!(allowed, " {frontend} . {source},");
         }
     }
+
     let mut rules = String::new();
     for (protocol, (guarded, allowed)) in by_protocol {
         let _ = writeln!(

@@ -89,6 +89,7 @@ impl Connection {
             last_stream: 0,
             liveness: liveness.clone(),
         };
+
         let driver = async move {
             let (input, output) = tokio::io::split(io);
             let reader = async {
@@ -214,6 +215,7 @@ impl FrameReader {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 Err(error) => return Err(error),
             }
+
             self.liveness.record_activity();
             match read_header(header) {
                 FrameHeader::Data {

@@ -96,6 +96,7 @@ impl Client {
                 }
                 FrameHeader::Control { kind, length, .. } => (length, kind),
             };
+
             let mut body = vec![0; length];
             self.io.read_exact(&mut body).await.unwrap();
             let first = u32::from_be_bytes(body[..4].try_into().unwrap());
@@ -184,6 +185,7 @@ async fn flow_control_starts_with_first_window_update() {
     client.open(1, "stdout").await;
     let stream = accept(&mut connection).await;
     assert_eq!(client.receive().await, Received::Reply(1));
+
     // Send far more data than the initial window allows. The server ignores the window until the peer uses flow
     // control.
     for _ in 0..4 {
@@ -194,16 +196,19 @@ async fn flow_control_starts_with_first_window_update() {
             .unwrap();
         assert!(matches!(client.receive().await, Received::Data(1, ..)));
     }
+
     // The first window update enables flow control, and the data already sent counts against the window. The stream's
     // window is now 64 KiB - 128 KiB + 1 byte, which is negative, so sending blocks.
     client.numbers(WINDOW_UPDATE, &[1, 1]).await;
     client.numbers(PING, &[1]).await;
     assert_eq!(client.receive().await, Received::Ping(1));
+
     let sender = stream.sender.clone();
     let sending = tokio::spawn(async move { sender.send(Bytes::from_static(b"later")).await });
     client.numbers(WINDOW_UPDATE, &[1, 64 * 1024]).await;
     client.numbers(PING, &[3]).await;
     assert_eq!(client.receive().await, Received::Ping(3));
+
     // The blocked send continues only after the client has also enlarged the connection-level flow control window,
     // which has stream ID 0.
     client.numbers(WINDOW_UPDATE, &[0, 128 * 1024]).await;

@@ -175,6 +175,7 @@ impl Decoder {
                 }
                 Err(error) => return Err(HeaderError::Compression(error.to_string())),
             }
+
             let now_used = (self.decompress.total_in() - start) as usize;
             if now_used == block.len() && out.len() < out.capacity() {
                 break;

@@ -107,6 +107,7 @@ impl Balancer {
             ClusterStats::inc(&stats.lb_recalculate_zone_structures);
             *state = Some(next);
         }
+
         let state = state.as_mut()?;
         let by_hash = matches!(self.policy, LbPolicy::RingHash(_) | LbPolicy::Maglev(_));
         let hash = if by_hash {
@@ -127,6 +128,7 @@ impl Balancer {
                 return host;
             }
         }
+
         // Every selection attempt returned a host that should be avoided. Envoy would now use the last selected host.
         // This proxy first searches for a host that need not be avoided, because retrying on the same host is pointless
         // while another host is available.
@@ -150,6 +152,7 @@ impl Balancer {
             }
             return priority_state.all.choose(&self.policy, now, rng).cloned();
         }
+
         let (localities, source) = if degraded {
             (
                 &mut priority_state.degraded_localities,

@@ -43,6 +43,7 @@ impl MaglevTable {
         if shares.is_empty() || length < 2 {
             return MaglevTable::default();
         }
+
         let mut permutations: Vec<Permutation> = shares
             .iter()
             .map(|(host, share)| {
@@ -56,6 +57,7 @@ impl MaglevTable {
                 }
             })
             .collect();
+
         let mut entries = vec![FREE; length];
         let mut filled = 0;
         let mut round = 1.0;
@@ -85,6 +87,7 @@ impl MaglevTable {
             }
             round += 1.0;
         }
+
         MaglevTable {
             entries,
             hosts: shares.iter().map(|(host, _)| host.clone()).collect(),

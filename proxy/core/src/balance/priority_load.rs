@@ -190,6 +190,7 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
             degraded: vec![0; degraded.len()],
         };
     }
+
     let mut remaining = 100;
     let mut distribute = |availability: &[u32]| -> Vec<u32> {
         availability
@@ -203,6 +204,7 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
     };
     let mut healthy = distribute(health);
     let mut degraded_loads = distribute(degraded);
+
     // Integer division can leave some percentage points unassigned. Give them to the first priority that has available
     // hosts.
     if remaining > 0 {
@@ -212,6 +214,7 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
             degraded_loads[first] += remaining;
         }
     }
+
     PriorityLoads {
         healthy,
         degraded: degraded_loads,

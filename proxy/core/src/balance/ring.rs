@@ -63,6 +63,7 @@ impl Ring {
                 current += 1.0;
             }
         }
+
         entries.sort_unstable_by_key(|(hash, _)| *hash);
         Ring {
             entries,

@@ -74,6 +74,7 @@ impl Subsets {
             ClusterStats::inc(&stats.lb_subsets_selected);
             return Some(host);
         }
+
         let fallback = selector
             .and_then(|selector| selector.fallback)
             .unwrap_or(settings.fallback);

@@ -130,6 +130,7 @@ impl Exchange {
             return;
         };
         self.advance_time(context.now);
+
         let denial = |status, details: &'static str| {
             LocalReply::new(status, "", details).flags(Flags::UNAUTHORIZED_EXTERNAL)
         };

@@ -83,10 +83,12 @@ impl Exchange {
         if exchange.reject_invalid_request(&hcm, effects) {
             return exchange;
         }
+
         exchange.select_route(configuration.as_ref());
         if exchange.reject_disallowed_upgrade(&hcm, effects) {
             return exchange;
         }
+
         // After a protocol upgrade, the client keeps sending data, so the request does not end here. Do not start the
         // timeouts that are measured from the end of the request.
         if ended && exchange.upgrade.is_none() {
@@ -214,6 +216,7 @@ impl Exchange {
                     .iter()
                     .find(|upgrade| upgrade.kind.eq_ignore_ascii_case(requested))
             });
+
         let allowed = by_route
             .or_else(|| {
                 hcm.upgrades

@@ -110,6 +110,7 @@ impl Exchange {
         else {
             return FilterStatus::Continue;
         };
+
         let mut policies = matched.cors();
         if policies.is_empty() {
             policies.extend(filter_default);
@@ -227,6 +228,7 @@ impl Exchange {
         if !limit.enabled.covers(context.rng.next_u64()) {
             return FilterStatus::Continue;
         }
+
         let descriptors = match &self.matched_route {
             _ if limit.descriptors.is_empty() => Vec::new(),
             matched if !limit.rate_limits.is_empty() => ratelimit::descriptors(
@@ -249,6 +251,7 @@ impl Exchange {
             ),
             None => Vec::new(),
         };
+
         let allowance = if limit.per_connection {
             self.connection_limit(&limit)
                 .take(&limit, &descriptors, context.now)
@@ -261,6 +264,7 @@ impl Exchange {
         if allowance.allowed {
             return FilterStatus::Continue;
         }
+
         if !limit.enforced.covers(context.rng.next_u64()) {
             let changes = crate::config::HeaderChanges {
                 request_add: limit.request_headers_to_add.clone(),
@@ -271,6 +275,7 @@ impl Exchange {
             self.head = head;
             return FilterStatus::Continue;
         }
+
         let grpc = limit
             .rate_limited_as_resource_exhausted
             .then_some(RESOURCE_EXHAUSTED);

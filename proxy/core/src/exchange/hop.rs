@@ -135,12 +135,14 @@ pub(super) fn mutate_request_headers(
             is_hop_by_hop(name) || (!upgrades && (name == CONNECTION || name == UPGRADE))
         });
     }
+
     if present.te {
         keep_trailers_only(headers);
     }
     if present.has_control_headers {
         headers.remove(&INTERNAL);
     }
+
     let scheme = HeaderValue::from_static(if connection.tls { "https" } else { "http" });
     let hops = hcm.xff_num_trusted_hops as usize;
     let (address, is_single_hop) = if hcm.use_remote_address {
@@ -170,6 +172,7 @@ pub(super) fn mutate_request_headers(
     if !present.forwarded_proto && !hcm.use_remote_address {
         headers.insert(FORWARDED_PROTO, scheme);
     }
+
     // HTTP/1 requests carry no scheme. Take the scheme from the `x-forwarded-proto` header of a trusted proxy, or else
     // derive the scheme from the connection.
     if connection.protocol != Protocol::Http2
@@ -181,11 +184,13 @@ pub(super) fn mutate_request_headers(
             _ => connection.tls,
         };
     }
+
     if let Scheme::Overwritten { https } = hcm.scheme {
         head.https = https;
         let scheme = if https { "https" } else { "http" };
         headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme));
     }
+
     let internal = is_single_hop
         && address.is_some_and(|address| {
             hcm.internal_addresses
@@ -210,18 +215,21 @@ pub(super) fn mutate_request_headers(
             headers.remove(name);
         }
     }
+
     if edge
         && let Some(address) = address
         && let Ok(value) = HeaderValue::from_str(&address.to_string())
     {
         headers.insert(EXTERNAL_ADDRESS, value);
     }
+
     append_via(headers, hcm.via.as_deref());
     if hcm.generate_request_id
         && ((edge && !hcm.preserve_external_request_id) || !present.request_id)
     {
         headers.insert(REQUEST_ID, request_id(rng));
     }
+
     if present.client_cert || connection.peer_certificate.is_some() {
         client_certificate(connection, headers);
     }
@@ -250,6 +258,7 @@ pub(super) fn mutate_response_headers(
         let upgrades = upgrade_of(&request.headers).is_some() && upgrade_of(headers).is_some();
         headers.remove_all(|name| is_hop_by_hop(name) || (!upgrades && name == CONNECTION));
     }
+
     let server = match hcm.server_header {
         ServerHeader::Overwrite => true,
         ServerHeader::AppendIfAbsent => !headers.contains_key(SERVER),
@@ -267,6 +276,7 @@ pub(super) fn mutate_response_headers(
             headers.insert(SERVER, name);
         }
     }
+
     if hcm.always_set_request_id_in_response
         && let Some(id) = request.headers.get(&REQUEST_ID)
     {

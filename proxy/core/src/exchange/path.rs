@@ -43,18 +43,21 @@ pub(super) fn normalize(target: &str, rules: NormalizationRules) -> Normalized {
             }
         }
     }
+
     if rules.normalize {
         match canonical(&next) {
             Some(path) => next = path,
             None => return Normalized::Rejected,
         }
     }
+
     if rules.merge_slashes {
         next = merge_slashes(&next);
     }
     if next == path {
         return Normalized::Unchanged;
     }
+
     if let Some(query) = query {
         next.push('?');
         next.push_str(query);

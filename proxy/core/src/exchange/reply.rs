@@ -169,6 +169,7 @@ impl Exchange {
                 change_response(changes, &mut headers, &info);
             }
         }
+
         for (name, value) in &local.headers {
             headers.append(name.clone(), value.clone());
         }
@@ -179,11 +180,13 @@ impl Exchange {
         {
             headers.insert(ATTEMPT_COUNT, HeaderValue::from(self.attempts().max(1)));
         }
+
         let mut status = local.status;
         let mut body = local.body;
         if !local.is_plain {
             self.apply_local_reply_rules(&mut status, &mut body, &mut headers, local.flags);
         }
+
         let grpc = self.grpc && !local.is_plain;
         if grpc {
             grpc_headers(&mut headers, status, &body, local.grpc_status);
@@ -201,11 +204,13 @@ impl Exchange {
         } else if !headers.contains_key(CONTENT_TYPE) {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         }
+
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let bodiless = status == StatusCode::NO_CONTENT || status.is_informational();
         if !bodiless {
             headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
         }
+
         self.add_filter_headers(&mut headers);
         hop::mutate_response_headers(&self.connection, &self.head, &mut headers);
         Reply {
@@ -240,12 +245,14 @@ impl Exchange {
         let Some(mapper) = hcm.local_replies.iter().find(is_match) else {
             return;
         };
+
         let text = String::from_utf8_lossy(body).into_owned();
         let info = |code: u16| crate::format::StreamInfo {
             response_code: Some(code),
             local_reply_body: Some(&text),
             ..self.stream_info(None)
         };
+
         // Add the rule's headers before changing the status, and format the body afterwards. The header values thus see
         // the original status code, and the body sees the new one.
         add_to_response(&mapper.headers_to_add, headers, &info(*status));
@@ -255,6 +262,7 @@ impl Exchange {
         if let Some(format) = &mapper.body {
             *body = Cow::Owned(format.render(&info(*status)).into_bytes());
         }
+
         if let Some(kind) = &mapper.content_type
             && let Ok(value) = HeaderValue::from_str(kind)
         {

@@ -34,6 +34,7 @@ impl Exchange {
         let Some(forwarding) = &mut self.forwarding else {
             return;
         };
+
         let Some(host) = forwarding
             .current
             .as_ref()
@@ -67,6 +68,7 @@ impl Exchange {
                 return;
             }
         }
+
         self.forward_head(head, grpc, context);
         let failed = status >= 500;
         ClusterStats::inc(if failed {
@@ -106,12 +108,14 @@ impl Exchange {
                 current.per_try_deadline = None;
             }
         }
+
         if let Some(ended) = self.request_ended
             && !self.connection.hcm.router().suppress_envoy_headers
         {
             let millis = u64::try_from(context.now.since(ended).as_millis()).unwrap_or(u64::MAX);
             head.headers.insert(SERVICE_TIME, headers::number(millis));
         }
+
         if let Some(matched) = &self.matched_route {
             for changes in matched.header_changes() {
                 change_response(changes, &mut head.headers, &self.stream_info(None));
@@ -121,6 +125,7 @@ impl Exchange {
                     .insert(ATTEMPT_COUNT, HeaderValue::from(self.attempts()));
             }
         }
+
         // A response that is not gRPC, such as an error page, passes unchanged.
         self.grpc_web = self.grpc_web.filter(|_| {
             head.headers

@@ -87,6 +87,7 @@ impl Exchange {
             );
             return;
         };
+
         let mut set_cookies = Vec::new();
         let request_hash = hash::route_hash(
             matched,
@@ -113,6 +114,7 @@ impl Exchange {
         if self.maybe_drop_overload(context, effects) {
             return;
         }
+
         let Some(host) = self.choose(context) else {
             self.no_healthy_upstream(effects);
             return;
@@ -200,6 +202,7 @@ impl Exchange {
                 .headers
                 .insert(ATTEMPT_COUNT, HeaderValue::from_static("1"));
         }
+
         let connection = self.connection.clone();
         let mut has_control_headers = self.has_control_headers;
         for changes in matched.header_changes() {
@@ -222,6 +225,7 @@ impl Exchange {
             };
             change_request(changes, &mut self.head, &info);
         }
+
         rewrite::rewrite_authority(matched, &mut self.head, envoy_headers);
         rewrite::rewrite_path(forward, matched.route(), &mut self.head, envoy_headers);
         forwarding.retries = RetryState::of(policy, &mut self.head, has_control_headers);
@@ -261,6 +265,7 @@ impl Exchange {
                 }
                 _ => &mirror.cluster,
             };
+
             let Some(cluster) = context.live.cluster(name, context.now).cloned() else {
                 continue;
             };
@@ -271,6 +276,7 @@ impl Exchange {
             if !mirror.disable_shadow_host_suffix {
                 shadow_authority(&mut head);
             }
+
             head.headers
                 .insert(INTERNAL, HeaderValue::from_static("true"));
             if let Ok(host_address) =
@@ -278,6 +284,7 @@ impl Exchange {
             {
                 head.headers.append(FORWARDED_FOR, host_address);
             }
+
             let timeout = self
                 .forwarding
                 .as_ref()
@@ -286,6 +293,7 @@ impl Exchange {
                 // A mirror also needs the request body, so buffer the body if it is still arriving.
                 forwarding.buffers_body |= self.request_ended.is_none();
             }
+
             effects.push(Effect::Mirror(MirrorRequest {
                 cluster,
                 host,
@@ -345,6 +353,7 @@ impl Exchange {
                 envoy_headers,
             );
         }
+
         let Some(forwarding) = &mut self.forwarding else {
             return;
         };
@@ -392,11 +401,13 @@ impl Exchange {
         if ended {
             current.per_try_deadline = timeouts.per_try.map(|timeout| context.now.after(timeout));
         }
+
         let host = current.host.clone();
         forwarding.last_host = Some(host.clone());
         if let Some(retries) = &mut forwarding.retries {
             retries.record_host(&host);
         }
+
         let change = forwarding
             .cluster
             .report(&host, Outcome::Connected, context.now, context.rng);
@@ -440,6 +451,7 @@ impl Exchange {
         let Some(current) = forwarding.current.take() else {
             return;
         };
+
         let started = current.lease.is_some();
         let host = current.host.clone();
         drop(current);
@@ -452,12 +464,14 @@ impl Exchange {
                     .report(&host, Outcome::ConnectFailed, context.now, context.rng);
             effects.extend(change.map(Effect::Ejected));
         }
+
         if !started && let Some(retries) = &mut forwarding.retries {
             retries.record_host(&host);
         }
         if !streaming && self.maybe_retry_reset(reason, started, context) {
             return;
         }
+
         let Some(forwarding) = &self.forwarding else {
             return;
         };
@@ -469,6 +483,7 @@ impl Exchange {
         if !streaming {
             forwarding.cluster.stats.record_response(status);
         }
+
         let retried = if forwarding.attempts > 1 {
             "retried and the latest "
         } else {
@@ -483,6 +498,7 @@ impl Exchange {
         } else {
             "upstream_reset_before_response_started"
         };
+
         let detail_suffix = if detail.is_empty() {
             String::new()
         } else {
@@ -493,6 +509,7 @@ impl Exchange {
         if !detail.is_empty() {
             self.transport_failure = Some(detail.replace(char::is_whitespace, "_").into());
         }
+
         let mut reply = LocalReply::new(status, body, details)
             .flags(reset_flag(reason))
             .attempt();
@@ -555,6 +572,7 @@ impl Exchange {
             }
             None => None,
         };
+
         let Some(host) = host else {
             self.no_healthy_upstream(effects);
             return;
@@ -566,6 +584,7 @@ impl Exchange {
                 .headers
                 .insert(ATTEMPT_COUNT, HeaderValue::from(number));
         }
+
         let elapsed = self
             .request_ended
             .map_or(std::time::Duration::ZERO, |ended| context.now.since(ended));

@@ -228,6 +228,7 @@ impl Exchange {
             );
             effects.extend(change.map(Effect::Ejected));
         }
+
         self.cancel(effects);
         if !streaming && self.maybe_retry_reset(ResetReason::LocalReset, true, context) {
             return;

@@ -42,6 +42,7 @@ fn operator(text: &str) -> Result<(Segment, &str), String> {
     if name.is_empty() {
         return Err(format!("missing operator name before {rest:?}"));
     }
+
     let mut argument = None;
     if let Some(inner) = rest.strip_prefix('(') {
         let end = inner
@@ -50,6 +51,7 @@ fn operator(text: &str) -> Result<(Segment, &str), String> {
         argument = Some(&inner[..end]);
         rest = &inner[end + 1..];
     }
+
     let mut max_length = None;
     if let Some(inner) = rest.strip_prefix(':') {
         let end = inner
@@ -62,6 +64,7 @@ fn operator(text: &str) -> Result<(Segment, &str), String> {
         );
         rest = &inner[end..];
     }
+
     let rest = rest
         .strip_prefix('%')
         .ok_or_else(|| format!("no closing % after {name}"))?;

@@ -24,6 +24,7 @@ impl Detector {
         if now < state.next_sweep {
             return changes;
         }
+
         state.next_sweep = now.after(self.config.interval);
         let hosts = state.hosts.clone();
         let mut external = Vec::new();
@@ -36,6 +37,7 @@ impl Detector {
             external.extend(rate(host, host.monitor.take_external()));
             local.extend(rate(host, host.monitor.take_local()));
         }
+
         self.eject_outliers(
             &mut state,
             &external,
@@ -80,6 +82,7 @@ impl Detector {
         {
             return;
         }
+
         // Returns the hosts that had at least `volume` requests and are not ejected. This includes hosts that were
         // un-ejected earlier in this same call.
         let with_volume = |volume: u32| -> Vec<&Rate> {
@@ -110,6 +113,7 @@ impl Detector {
                 }
             }
         }
+
         if !by_failure.is_empty()
             && by_failure.len() >= config.failure_percentage_minimum_hosts as usize
         {

@@ -81,12 +81,14 @@ impl LimitState {
                 Some((index, entries))
             })
             .collect();
+
         // Check the bucket with the lowest fill rate first, because it is the most likely to be empty. The sooner a
         // request is rejected, the fewer tokens it takes from the other buckets.
         matched.sort_by(|(one, _), (other, _)| {
             rate(&limit.descriptors[*one].bucket)
                 .total_cmp(&rate(&limit.descriptors[*other].bucket))
         });
+
         let mut first = None;
         for (index, entries) in &matched {
             let bucket = limit.descriptors[*index].bucket;
@@ -100,6 +102,7 @@ impl LimitState {
                 };
             }
         }
+
         if (matched.is_empty() || limit.always_consume_default_bucket)
             && let Some(bucket) = limit.bucket
         {
@@ -114,6 +117,7 @@ impl LimitState {
                 },
             };
         }
+
         LimitDecision {
             allowed: true,
             status: first,

@@ -60,11 +60,13 @@ impl Index {
             index.unindexed.extend(0..policies.len());
             return index;
         }
+
         let mut uses = KeyCounts::default();
         for policy in policies {
             uses.count(&policy.permissions);
             uses.count(&policy.principals);
         }
+
         let mut by_key = BTreeMap::<IndexKey, Vec<usize>>::new();
         for (number, policy) in policies.iter().enumerate() {
             let sides = [&policy.permissions, &policy.principals].into_iter();
@@ -76,6 +78,7 @@ impl Index {
                 by_key.entry(key).or_default().push(number);
             }
         }
+
         for ((attribute, prefix), policies) in by_key {
             let entries = index.entries.entry(attribute).or_default();
             let parent = matching_prefixes(entries, &prefix).next();

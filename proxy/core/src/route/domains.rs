@@ -53,6 +53,7 @@ impl Domains {
                 }
             }
         }
+
         domains.exact = NameIndex::new(exact.keys().cloned());
         domains.exact_hosts = exact.into_values().collect();
         domains

@@ -73,6 +73,7 @@ pub fn find_with(
     let Some(host) = configuration.domains().find(authority) else {
         return Lookup::NoVirtualHost;
     };
+
     // Indexing cannot panic, because `host` comes from the domain lookup in the same configuration.
     let virtual_host = &configuration.virtual_hosts[host];
     let host = u32::try_from(host).unwrap_or(u32::MAX);
@@ -84,6 +85,7 @@ pub fn find_with(
     if requires_tls && !is_https(head) {
         return Lookup::NeedsTls(host);
     }
+
     let found = virtual_host.routes.iter().position(|route| {
         matches_route(&route.matches, head, random_value)
             && route.matches.metadata.iter().all(|it| it.matches(metadata))

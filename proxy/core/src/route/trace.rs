@@ -97,6 +97,7 @@ pub fn explain_with(
         );
         return (lookup, trace);
     }
+
     for (index, route) in host.routes.iter().enumerate() {
         let subject = if route.name.is_empty() {
             format!("route {}", index + 1)
@@ -114,6 +115,7 @@ pub fn explain_with(
         );
         return (lookup, trace);
     }
+
     trace.add(
         format!("virtual host {}", host.name),
         "no route matches: 404".to_owned(),
@@ -162,6 +164,7 @@ fn mismatch(
             describe::path(&matches.path)
         ));
     }
+
     if let Some(fraction) = matches.runtime_fraction
         && !fraction.covers(random_value)
     {
@@ -170,6 +173,7 @@ fn mismatch(
             fraction.numerator, fraction.denominator
         ));
     }
+
     if let Some(matcher) = matches.metadata.iter().find(|it| !it.matches(metadata)) {
         let value = metadata.get(&matcher.filter, &matcher.path);
         let value = value.map_or_else(|| "absent".to_owned(), ToString::to_string);
@@ -178,6 +182,7 @@ fn mismatch(
             matcher.path.join(".")
         ));
     }
+
     if matches.grpc && !head.is_grpc() {
         return Some("is not a gRPC request".to_owned());
     }
@@ -194,6 +199,7 @@ fn mismatch(
             describe::header(matcher)
         ));
     }
+
     matches
         .query
         .iter()

@@ -134,6 +134,7 @@ pub fn connect(
             _host: host,
         })
     };
+
     let connection = open().or_else(|| {
         ClusterStats::inc(&cluster.stats.upstream_cx_overflow);
         let has_no_connections =

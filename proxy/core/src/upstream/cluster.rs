@@ -69,6 +69,7 @@ impl ClusterState {
             }
             (None, _) => Arc::new(HostSet::default()),
         };
+
         let generation = previous.map_or_else(Arc::default, |previous| previous.generation.clone());
         let detector = config.outlier.map(|settings| {
             let hosts: Vec<Arc<Host>> = members.iter().cloned().collect();
@@ -85,6 +86,7 @@ impl ClusterState {
             // forever.
             members.iter().for_each(|host| host.monitor.release());
         }
+
         let counts: Arc<Counts> =
             previous.map_or_else(Arc::default, |previous| previous.breaker.counts().clone());
         ClusterState {

@@ -74,6 +74,7 @@ impl HostSet {
             },
             weighted_priority_health: endpoints.weighted_priority_health,
         };
+
         let mut seen = BTreeMap::new();
         for group in &endpoints.localities {
             let priority = group.priority.min(MAX_PRIORITIES - 1);
@@ -90,6 +91,7 @@ impl HostSet {
                 if seen.insert(address, ()).is_some() {
                     continue;
                 }
+
                 let host = match existing.remove(&address) {
                     Some(host) if host.matches_endpoint(endpoint, &locality, priority) => {
                         host.refresh(endpoint);
@@ -110,6 +112,7 @@ impl HostSet {
                 };
                 target.hosts.push(host);
             }
+
             let range = start..target.hosts.len();
             target.localities.push(LocalityHosts {
                 locality,
@@ -117,6 +120,7 @@ impl HostSet {
                 range,
             });
         }
+
         for host in existing.values() {
             host.mark_removed();
         }

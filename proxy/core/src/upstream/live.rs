@@ -80,6 +80,7 @@ impl LiveConfig {
         } else {
             Arc::new(NameIndex::new(snapshot.clusters.keys().cloned()))
         };
+
         let slots = snapshot
             .clusters
             .values()

@@ -489,6 +489,7 @@ fn slow_start_ramps_up_new_hosts() {
     config.lb = LbPolicy::RoundRobin {
         slow_start: Some(slow),
     };
+
     let old = state(config.clone());
     // Add a third host long after the first two.
     let later = Nanos::from_secs(1000);
@@ -509,6 +510,7 @@ fn slow_start_ramps_up_new_hosts() {
             })
             .count()
     };
+
     let share = |at: Nanos| count(at) as f64 / 2_100.0;
     assert!((share(later) - 0.1 / 2.1).abs() < 0.01);
     let half = later.after(Duration::from_secs(50));
@@ -540,6 +542,7 @@ fn localities_receive_traffic_by_weight_and_health() {
                 .collect(),
         }
     };
+
     let mut all = Endpoints::new("c");
     // Half of the second locality's hosts are healthy, so it gets 1.4 × 0.5 = 0.7 of its weight.
     all.localities = vec![locality("a", 1, 1..3, 0), locality("b", 2, 10..20, 15)];
@@ -575,6 +578,7 @@ fn subsets_and_their_fallbacks() {
         ],
         ..LocalityEndpoints::default()
     });
+
     let cluster = |fallback| {
         state(Cluster {
             endpoints: Some(Arc::new(all.clone())),
@@ -590,6 +594,7 @@ fn subsets_and_their_fallbacks() {
             ..Cluster::new("c", ClusterKind::Static)
         })
     };
+
     let choose = |cluster: &ClusterState, version: &str| {
         let labels = [(Arc::from("version"), Arc::from(version))];
         cluster
@@ -603,6 +608,7 @@ fn subsets_and_their_fallbacks() {
             )
             .map(|host| host.address)
     };
+
     let none = cluster(SubsetFallback::NoFallback);
     assert_eq!(choose(&none, "v2"), Some(address(2)));
     assert_eq!(choose(&none, "v3"), None);

@@ -58,6 +58,7 @@ proptest! {
                 prop_assert!(breaker.current(Priority::Default, resource) <= max);
             }
         }
+
         drop(held);
         for resource in RESOURCES {
             prop_assert_eq!(breaker.current(Priority::Default, resource), 0);
@@ -116,6 +117,7 @@ fn third_request_overflows_one_connection_and_one_pending() {
     else {
         panic!("the first request should be queued and open a connection");
     };
+
     // Once the connection is established, the first request uses it. The second request is queued without opening
     // another connection.
     drop(first);
@@ -128,6 +130,7 @@ fn third_request_overflows_one_connection_and_one_pending() {
         admit(&cluster, &host, Priority::Default, pool),
         Admission::Overflow
     ));
+
     let stats: std::collections::BTreeMap<_, _> = cluster.stats.iter().collect();
     assert_eq!(stats["upstream_rq_pending_overflow"], 1);
     assert_eq!(stats["upstream_cx_overflow"], 1);

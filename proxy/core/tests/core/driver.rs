@@ -164,6 +164,7 @@ impl Driver {
                 value.parse().expect("test input should be valid"),
             );
         }
+
         let mut head = ResponseHead {
             status: StatusCode::from_u16(status).expect("test input should be valid"),
             headers: map,
@@ -475,6 +476,7 @@ impl Driver {
             },
             "an attempt started on an unhealthy host outside panic mode"
         );
+
         let tracked = &self.requests[request];
         let avoids = tracked
             .exchange

@@ -81,6 +81,7 @@ fn all_routes() -> Vec<Route> {
         append_header("x-mix", "a-%REQ(nope)%-b"),
         append_header("x-remote", "%DOWNSTREAM_REMOTE_ADDRESS%"),
     ];
+
     let mut mix = forward_route("/mix", |_| {});
     let mut add = |name: &str, value: &str, action| {
         mix.headers
@@ -92,6 +93,7 @@ fn all_routes() -> Vec<Route> {
     add("x-c", "3", AppendAction::OverwriteIfExists);
     add("x-d", "4", AppendAction::AppendIfExistsOrAdd);
     mix.headers.request_remove = vec![HeaderName::from_static("x-e")];
+
     let limit = LocalRateLimit {
         ratelimit_headers: true,
         response_headers_to_add: vec![append_header("x-lrl", "true")],
@@ -231,6 +233,7 @@ fn configuration() -> Snapshot {
         ..RouteParts::default()
     })
     .expect("test input should be valid");
+
     let empty = Cluster {
         endpoints: Some(Arc::new(Endpoints::new("empty"))),
         ..Cluster::new("empty", ClusterKind::Static)
@@ -245,6 +248,7 @@ fn configuration() -> Snapshot {
         },
         ..cluster("uo", 1)
     };
+
     let ring = Cluster {
         lb: LbPolicy::RingHash(RingHash::default()),
         ..cluster("ring", 1)
@@ -404,12 +408,14 @@ fn upstream_resets_match_envoy() {
             "503 UF upstream_reset_before_response_started{{remote_connection_failure|delayed_connect_error:_Connection_refused}}\ncontent-length: 98\ncontent-type: text/plain\nx-envoy-attempt-count: 1\nx-rc: rc-0-UF\nx-vh: vh\n{RESET}reset reason: remote connection failure"
         ),
     );
+
     let request = driver.get("/retry");
     for attempt in 1..=3 {
         assert_eq!(driver.requests[request].attempts.len(), attempt);
         driver.reset_upstream(request, ResetReason::RemoteConnectionFailure, "");
         driver.advance(Duration::from_millis(250));
     }
+
     golden(
         "/retry",
         format_response(&driver, request),
@@ -417,6 +423,7 @@ fn upstream_resets_match_envoy() {
             "503 URX,UF upstream_reset_before_response_started{{remote_connection_failure}}\ncontent-length: 121\ncontent-type: text/plain\nx-envoy-attempt-count: 3\nx-rc: rc-0-URX,UF\nx-vh: vh\n{RESET}retried and the latest reset reason: remote connection failure"
         ),
     );
+
     let request = driver.get("/reset");
     driver.reset_upstream(request, ResetReason::ConnectionTermination, "");
     golden(
@@ -498,6 +505,7 @@ fn cors() {
         head.method = method;
         head
     };
+
     let request = driver.begin(request_for(Method::GET, "http://a"), true);
     driver.respond(request, 200, &[], true);
     golden(
@@ -505,12 +513,14 @@ fn cors() {
         format_response(&driver, request),
         "200 - via_upstream\naccess-control-allow-credentials: true\naccess-control-allow-origin: http://a\naccess-control-expose-headers: e\nx-envoy-attempt-count: 1\nx-envoy-upstream-service-time: 0\nx-rc: rc-200--\nx-vh: vh",
     );
+
     let request = driver.begin(request_for(Method::OPTIONS, "http://a"), true);
     golden(
         "OPTIONS",
         format_response(&driver, request),
         "200 - cors_response\naccess-control-allow-credentials: true\naccess-control-allow-headers: h\naccess-control-allow-methods: GET,POST\naccess-control-allow-origin: http://a\naccess-control-expose-headers: e\naccess-control-max-age: 10\ncontent-length: 0",
     );
+
     // A preflight request from an origin that the CORS policy does not allow is forwarded to the upstream.
     let request = driver.begin(request_for(Method::OPTIONS, "http://b"), true);
     assert_eq!(driver.requests[request].attempts.len(), 1);
@@ -607,6 +617,7 @@ fn generated_hash_cookie_matches_envoy() {
         .split_once(';')
         .expect("the cookie should have attributes");
     assert_eq!(rest, " Max-Age=60; Path=/p; HttpOnly");
+
     let digits = value.trim_start_matches("sid=\"").trim_end_matches('"');
     assert_eq!(digits.len(), 16, "{cookie}");
     // A client that sends the cookie back is hashed to the same host and gets no new cookie.
@@ -617,6 +628,7 @@ fn generated_hash_cookie_matches_envoy() {
             .parse()
             .expect("test input should be valid"),
     );
+
     let request = driver.begin(follow_up, true);
     driver.respond(request, 200, &[], true);
     assert!(
@@ -658,6 +670,7 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
         random_value_header: None,
     }));
     weighted.host_rewrite = Some(HostRewrite::Literal(Arc::from("rr")));
+
     let mut split = route("/w", RouteAction::Forward(Box::new(weighted)));
     split.headers.request_add = vec![overwrite_header("x-o", "r")];
     let host = catch_all_host(vec![
@@ -678,6 +691,7 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
         split,
         forward_route("/echo", |_| {}),
     ]);
+
     let mut hcm = hcm();
     hcm.normalize_path = true;
     hcm.merge_slashes = true;
@@ -699,6 +713,7 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
         content_type: Some(Arc::from("text/x")),
         headers_to_add: vec![append_header("x-m", "%RESPONSE_CODE%")],
     }];
+
     let clusters = vec![cluster("echo", 1)];
     let mut driver = Driver::new(
         snapshot(clusters, crate::fixtures::routes(vec![host])),
@@ -721,6 +736,7 @@ fn faults_mappers_and_header_sanitizing_match_envoy() {
         }
         format_response(&driver, request)
     };
+
     let text = "content-length: 18\ncontent-type: text/plain\nfault filter abort";
     for (path, headers, expected) in [
         (

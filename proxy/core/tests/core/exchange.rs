@@ -184,6 +184,7 @@ fn retry_conditions_match_only_their_failures() {
         let attempts = driver.requests[request].attempts.len();
         assert_eq!(attempts, 1 + usize::from(retried), "{on} {reason:?}");
     }
+
     for (on, status, headers, retried) in [
         ("retriable-4xx", 409, &[][..], true),
         ("retriable-4xx", 404, &[], false),
@@ -228,11 +229,13 @@ fn in_flight_retries_count_against_the_limit() {
         },
         ..cluster("c", 3)
     };
+
     let mut driver = driver_of(vec![limited], action, Vec::new());
     let first = driver.get("/");
     driver.respond(first, 500, &[], true);
     driver.advance(Duration::from_millis(25));
     assert_eq!(driver.requests[first].attempts.len(), 2);
+
     let second = driver.get("/");
     driver.respond(second, 500, &[], true);
     assert_eq!(
@@ -241,6 +244,7 @@ fn in_flight_retries_count_against_the_limit() {
     );
     assert_eq!(status(&driver, second), Some(500));
     driver.respond(first, 200, &[], true);
+
     let third = driver.get("/");
     driver.respond(third, 500, &[], true);
     driver.advance(Duration::from_millis(25));
@@ -313,6 +317,7 @@ fn delays_and_aborts_are_independent() {
             ..FaultPolicy::default()
         }),
     };
+
     let mut driver = driver_of(vec![cluster("c", 1)], forward("c"), vec![fault]);
     let mut counts = [0f64; 4];
     for _ in 0..4_000 {
@@ -326,11 +331,13 @@ fn delays_and_aborts_are_independent() {
             + usize::from(flags.contains(Flags::FAULT_INJECTED));
         counts[kind] += 1.0;
     }
+
     let chi: f64 = counts
         .iter()
         .zip([0.35, 0.35, 0.15, 0.15])
         .map(|(seen, share)| (seen - share * 4_000.0).powi(2) / (share * 4_000.0))
         .sum();
+
     // The chi-squared critical value for three degrees of freedom at the 1% level.
     assert!(chi < 11.34, "{chi} {counts:?}");
     driver.close();
@@ -372,11 +379,13 @@ fn global_rate_limit_follows_service_response() {
             disable_x_envoy_ratelimited_header: false,
         }),
     };
+
     let mut action = forward("c");
     action.rate_limits = vec![RateLimit {
         stage: 0,
         actions: vec![DescriptorAction::DestinationCluster],
     }];
+
     let mut driver = driver_of(vec![cluster("c", 1)], action, vec![filter]);
     let request = driver.get("/");
     assert_eq!(
@@ -391,6 +400,7 @@ fn global_rate_limit_follows_service_response() {
         },
     );
     driver.respond(request, 200, &[], true);
+
     let rejected = driver.get("/");
     driver.rate_limit(
         rejected,
@@ -399,10 +409,12 @@ fn global_rate_limit_follows_service_response() {
             body: Vec::new(),
         },
     );
+
     let reply = &driver.requests[rejected].replies[0];
     assert_eq!(reply.status.as_u16(), 429);
     assert_eq!(reply.headers["x-envoy-ratelimited"], "true");
     assert_eq!(reply.flags, Flags::RATE_LIMITED);
+
     // The call to the rate limit service times out, and `failure_mode_deny` rejects the request.
     let late = driver.get("/");
     driver.advance(Duration::from_millis(20));
@@ -471,6 +483,7 @@ fn ejection_causes_local_reply_that_names_its_origin() {
         origin: Some(origin.clone()),
         ..cluster("c", 1)
     };
+
     let mut driver = driver_of(vec![with_outlier_detection], forward("c"), Vec::new());
     let request = driver.get("/");
     driver.respond(request, 500, &[], true);
@@ -485,6 +498,7 @@ fn ejection_causes_local_reply_that_names_its_origin() {
     driver.advance(Duration::from_secs(31));
     assert_eq!(driver.requests[driver.requests.len() - 1].attempts.len(), 0);
     driver.advance(Duration::from_secs(10));
+
     let after_unejection = driver.get("/");
     driver.respond(after_unejection, 200, &[], true);
     assert_eq!(status(&driver, after_unejection), Some(200));

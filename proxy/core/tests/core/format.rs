@@ -40,6 +40,7 @@ fn operators_render_like_envoy() {
     ] {
         assert_eq!(Format::parse(format).expect(format).render(&info), expected);
     }
+
     let mut out = String::new();
     Format::parse(DEFAULT_ACCESS_LOG)
         .expect("the default format should parse")

@@ -121,12 +121,14 @@ fn ejection_time_grows_and_decays() {
         }
         assert_eq!(now.since(ejected_at), Duration::from_secs(expected_secs));
     };
+
     // Each ejection here starts at the time of a periodic outlier check (sweep), so it lasts a whole number of sweep
     // intervals. Successive ejections last 30 s, 60 s and then the maximum of 70 s.
     expect_ejection_for(30);
     expect_ejection_for(60);
     expect_ejection_for(70);
     expect_ejection_for(70);
+
     // Starting one interval after the un-ejection, each sweep decrements the ejection time multiplier.
     for _ in 0..3 {
         now = cluster
@@ -135,6 +137,7 @@ fn ejection_time_grows_and_decays() {
             .next_sweep();
         sweep(&cluster, now);
     }
+
     assert!(fail(&cluster, &host, 5, now).is_some());
     assert_eq!(
         host.monitor
@@ -184,6 +187,7 @@ fn gateway_and_local_failures_are_counted_separately() {
     let all = hosts(&cluster);
     let report =
         |host: &Arc<Host>, outcome| cluster.report(host, outcome, Nanos::ZERO, &mut rng(0));
+
     // The 500 response between the gateway failures resets the count of consecutive gateway failures.
     for status in [503, 503, 500, 502, 504] {
         assert!(report(&all[0], Outcome::Status(status)).is_none());
@@ -280,6 +284,7 @@ fn removed_host_loses_its_ejection_state() {
     );
     let host = hosts(&before)[9].clone();
     assert!(fail(&before, &host, 5, Nanos::ZERO).is_some());
+
     let nine = Arc::new(endpoints("c", &[1; 9]));
     let without = ClusterState::new(
         before.config.clone(),
@@ -295,6 +300,7 @@ fn removed_host_loses_its_ejection_state() {
         0
     );
     assert!(host.is_removed());
+
     let ten = Arc::new(endpoints("c", &[1; 10]));
     let readded = ClusterState::new(
         before.config.clone(),

@@ -137,6 +137,7 @@ fn every_planted_bug_is_found() {
         (Bug::BudgetOverflow, retries_stay_within_budget),
         (Bug::NonAtomicSubsetSwitch, update_is_atomic),
     ];
+
     // Detecting these bugs requires TLS and control plane servers, so the simulator covers them instead of this test.
     let simulator_only = [
         Bug::AnyServerIdentity,

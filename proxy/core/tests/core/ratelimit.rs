@@ -124,6 +124,7 @@ fn actions_generate_descriptors() {
             actions: vec![DescriptorAction::RemoteAddress],
         },
     ];
+
     let make =
         |head: &RequestHead, stage| descriptors(&limits, stage, head, remote, "cluster", "own");
     assert!(make(&head, 0).is_empty());

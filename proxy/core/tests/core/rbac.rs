@@ -172,6 +172,7 @@ fn hundred_policies_evaluate_quickly() {
                 AccessMatch::OneOf(vec![unique_condition]),
             )
         });
+
         let rules = AccessRules::new(AccessAction::Allow, policies(sides));
         let nanos = as_caller("team-99", |context| {
             measure(&format!("100 policies by {kind}"), || {

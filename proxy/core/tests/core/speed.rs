@@ -56,6 +56,7 @@ fn a_request_costs_microseconds_at_most() {
         )];
         all.push(other);
     }
+
     let mut action = forward("c");
     action.retry_policy = Some(Arc::new(RetryPolicy {
         retry_on: RetryOn::parse_any("connect-failure,refused-stream,unavailable,cancelled"),
@@ -65,6 +66,7 @@ fn a_request_costs_microseconds_at_most() {
         ..RetryPolicy::default()
     }));
     all.push(route("/", RouteAction::Forward(Box::new(action))));
+
     let config = Cluster {
         lb: LbPolicy::LeastRequest(LeastRequest::default()),
         outlier: Some(OutlierDetection::default()),
@@ -86,6 +88,7 @@ fn a_request_costs_microseconds_at_most() {
     ] {
         head.headers.insert(name, HeaderValue::from_static(value));
     }
+
     let mut effects = Vec::new();
     let cluster = live
         .cluster("c", Nanos::ZERO)
@@ -136,6 +139,7 @@ fn a_request_costs_microseconds_at_most() {
             assert!(exchange.is_done());
         },
     );
+
     let choose = measure("least request selection among ten hosts", || {
         std::hint::black_box(cluster.choose(&LbContext::default(), Nanos::ZERO, &mut rng));
     });

@@ -32,12 +32,14 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
         .iter()
         .take_while(|byte| byte.is_ascii_hexdigit())
         .count();
+
     // 15 hex digits are enough for any real size and cannot overflow.
     if digits == 0 || digits > 15 {
         return Err(BodyError::Chunk(
             "the chunk size is not a hexadecimal number",
         ));
     }
+
     match line.get(digits) {
         None | Some(b';') => {}
         Some(_) => {
@@ -46,6 +48,7 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
             ));
         }
     }
+
     if line[digits..]
         .iter()
         .any(|byte| *byte < 0x20 && *byte != b'\t' || *byte == 0x7f)
@@ -54,6 +57,7 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
             "a chunk extension has a control character",
         ));
     }
+
     let mut size = 0_u64;
     for digit in &line[..digits] {
         let value = match digit {

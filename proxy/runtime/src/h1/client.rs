@@ -252,6 +252,7 @@ impl Future for ResponseFuture {
                     upgrade: None,
                 }));
             }
+
             match transport.poll_fill(context) {
                 Poll::Ready(Ok(0)) => {
                     return Poll::Ready(Err(SendError::Closed(std::io::ErrorKind::UnexpectedEof)));
@@ -315,6 +316,7 @@ impl Incoming {
                 Poll::Ready(Err(_)) | Poll::Pending => {}
             }
         }
+
         loop {
             match self.decoder.step(&mut transport.input) {
                 Ok(Step::Data(data)) => {

@@ -83,6 +83,7 @@ pub(super) fn response_head(
     output.extend_from_slice(status.canonical_reason().unwrap_or("Unknown").as_bytes());
     output.extend_from_slice(b"\r\n");
     headers.remove(TRANSFER_ENCODING);
+
     let bodiless = *request_method == Method::HEAD
         || status.is_informational()
         || status == StatusCode::NO_CONTENT
@@ -130,6 +131,7 @@ pub(super) fn request_head(
     output.extend_from_slice(b" HTTP/1.1\r\nhost: ");
     output.extend_from_slice(head.authority.as_bytes());
     output.extend_from_slice(b"\r\n");
+
     let framing = if let Some(length) = content_length(&head.headers) {
         Framing::Length(length)
     } else if !has_body {
@@ -157,6 +159,7 @@ pub(super) fn request_head(
             put_header(output, name, value);
         }
     }
+
     if let Some((name, value)) = extra {
         put_header(output, name, value);
     }

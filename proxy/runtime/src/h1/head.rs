@@ -304,6 +304,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     } else {
         &mut storage[..]
     };
+
     let mut parsed = httparse::Request::new(&mut []);
     match parsed.parse_with_uninit_headers(head, storage) {
         Ok(httparse::Status::Complete(length)) if length == head.len() => {}
@@ -314,6 +315,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
         }
         Err(error) => return Err(parser_error(error)),
     }
+
     let (Some(method), Some(target), Some(version)) = (parsed.method, parsed.path, parsed.version)
     else {
         return Err(HeadError::Malformed("the request line is incomplete"));
@@ -327,6 +329,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     if headers.len() > limits.headers {
         return Err(HeadError::TooMany);
     }
+
     let http_10 = version == 0;
     if http_10 && !limits.accept_http_10 {
         return Err(HeadError::Version);
@@ -336,6 +339,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
             "Transfer-Encoding is not allowed in HTTP/1.0",
         ));
     }
+
     let hosts = headers.get_all(HOST).count();
     if hosts == 0 && !http_10 {
         return Err(HeadError::Malformed("missing Host header"));
@@ -343,6 +347,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     if hosts > 1 {
         return Err(HeadError::Malformed("more than one Host header is set"));
     }
+
     let body = match framing(&headers)? {
         Framing::None => Decoder::length(0),
         Framing::Length(length) => Decoder::length(length),
@@ -362,6 +367,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     } else {
         (false, false)
     };
+
     let close = close || (http_10 && !has_token(&headers, &CONNECTION, "keep-alive"));
     Ok(RequestHead {
         method,
@@ -425,6 +431,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
         }
         Err(error) => return Err(parser_error(error)),
     }
+
     let (Some(code), Some(minor)) = (parsed.code, parsed.version) else {
         return Err(HeadError::Malformed("the status line is incomplete"));
     };
@@ -432,6 +439,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
         .map_err(|_| HeadError::Malformed("the status code is malformed"))?;
     let headers = headers_from(head, parsed.headers)?;
     let framing = framing(&headers)?;
+
     // 1xx and 204 responses have no body (RFC 9110 §8.6). If such a response declares a body, its framing is ambiguous.
     if (status.is_informational() || status == StatusCode::NO_CONTENT)
         && matches!(framing, Framing::Chunked | Framing::Length(1..))
@@ -440,6 +448,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
             "a 1xx or 204 response declares a body",
         ));
     }
+
     let empty = *request_method == Method::HEAD
         || status.is_informational()
         || status == StatusCode::NO_CONTENT
@@ -455,6 +464,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
     } else {
         Version::HTTP_11
     };
+
     let close = body.ends_with_connection()
         || match headers.contains_key(CONNECTION) {
             true if version == Version::HTTP_10 => !has_token(&headers, &CONNECTION, "keep-alive"),

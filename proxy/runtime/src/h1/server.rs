@@ -425,6 +425,7 @@ where
         };
         deadline.set(None);
         served += 1;
+
         let method = head.method.clone();
         let upgrade_requested = head.upgrade;
         let mut close = head.close;
@@ -444,6 +445,7 @@ where
                 sequence,
             })
         };
+
         let request = Request {
             method: head.method,
             uri: head.uri,
@@ -457,6 +459,7 @@ where
             }
             return Ended::Aborted;
         };
+
         let Response {
             status,
             mut headers,
@@ -500,11 +503,13 @@ where
             drop(body);
             return Ended::Upgraded;
         }
+
         close |= reply.close
             || options.drain.is_draining()
             || options.max_requests.is_some_and(|max| served >= max)
             || !shared.borrow().decoder.is_done()
             || shared.borrow().failed.is_some();
+
         let framing = {
             let body_length = if body.is_end_stream() {
                 Some(0)
@@ -526,6 +531,7 @@ where
         if let WriteResult::Aborted = write_body(&shared, framing, body).await {
             return Ended::Aborted;
         }
+
         if close {
             linger(&shared).await;
             return Ended::Closed;

@@ -156,11 +156,13 @@ impl Sender {
         let at = frame::begin_headers(output);
         encoder.begin(output);
         encoder.method(output, &head.method);
+
         // CONNECT requests have no `:scheme` or `:path` (RFC 9113 §8.5).
         if head.method != Method::CONNECT {
             encoder.scheme(output, https);
             encoder.path(output, head.path.as_str().as_bytes());
         }
+
         if !head.authority.is_empty() {
             encoder.authority(output, head.authority.as_bytes());
         }
@@ -169,12 +171,14 @@ impl Sender {
                 encoder.header(output, name, value);
             }
         }
+
         if let Some(length) = length
             && !end
             && !head.headers.contains_key(CONTENT_LENGTH)
         {
             encoder.header(output, &CONTENT_LENGTH, &HeaderValue::from(length));
         }
+
         if let Some((name, value)) = extra {
             encoder.header(output, name, value);
         }
@@ -182,6 +186,7 @@ impl Sender {
         if let Some(stream) = connection.streams.get_mut(&stream_id) {
             stream.sent = end;
         }
+
         connection.wake_driver();
         let handle = Handle {
             connection: self.0.clone(),
@@ -215,6 +220,7 @@ impl Future for ResponseFuture {
                 Poll::Pending => {}
             }
         }
+
         match std::task::ready!(handle.poll_head(context)) {
             Err(lost) => {
                 this.stream = None;
@@ -262,22 +268,26 @@ impl Driver {
                 }
                 Poll::Ready(Ok(_)) | Poll::Pending => {}
             }
+
             let busy = !connection.streams.is_empty();
             let clock = self.timers.poll(&mut connection, busy, context);
             if let Poll::Ready(Err(_) | Ok(Ended::TimedOut | Ended::Closed)) = clock {
                 return Poll::Ready(());
             }
+
             if !self.coalescer.should_defer(&connection, context)
                 && let Poll::Ready(Err(_)) = connection.poll_flush(context)
             {
                 return Poll::Ready(());
             }
+
             // If this I/O task holds the only reference to the connection, every `Sender` has been dropped and no new
             // requests can be sent.
             let unreferenced = Rc::strong_count(&self.shared) == 1;
             if connection.streams.is_empty() && (unreferenced || connection.is_closing()) {
                 return Poll::Ready(());
             }
+
             reads += 1;
             if read.is_pending() && (!paused || connection.is_read_paused()) {
                 if connection.streams.is_empty() {
@@ -285,6 +295,7 @@ impl Driver {
                 }
                 return Poll::Pending;
             }
+
             if reads == MAX_READS_PER_POLL {
                 context.waker().wake_by_ref();
                 return Poll::Pending;

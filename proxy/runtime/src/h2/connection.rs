@@ -174,11 +174,13 @@ impl Connection {
                 settings.push((setting::ENABLE_CONNECT_PROTOCOL, 1));
             }
         }
+
         frame::put_settings(out, &settings);
         let increment = i64::from(options.connection_window) - frame::DEFAULT_WINDOW;
         if let Ok(increment @ 1..) = u32::try_from(increment) {
             frame::put_window_update(out, 0, increment);
         }
+
         Self {
             transport,
             role,
@@ -281,6 +283,7 @@ impl Connection {
             self.preface -= available;
             *at += available;
         }
+
         while let Some(head) = input[*at..].first_chunk() {
             let head = Head::read(head);
             if head.length > frame::MAX_PAYLOAD_BYTES {

@@ -150,6 +150,7 @@ impl Block {
         if let Field::Header(name, value) = field {
             return self.header(name, value);
         }
+
         let mut duplicate = false;
         match field {
             _ if !self.headers.is_empty() => {
@@ -166,6 +167,7 @@ impl Block {
                 self.malformed = Some("a field's name or value is malformed");
             }
         }
+
         if duplicate {
             self.malformed = Some("duplicate pseudo-header");
         }
@@ -202,6 +204,7 @@ impl Block {
         if self.status.is_some() {
             return malformed("a request must not have the :status pseudo-header");
         }
+
         let Some(method) = self.method else {
             return malformed("missing :method");
         };
@@ -230,6 +233,7 @@ impl Block {
                 }
             }
         };
+
         let length = content_length(&self.headers)?;
         if self.headers.contains_key(COOKIE) {
             join_cookies(&mut self.headers);

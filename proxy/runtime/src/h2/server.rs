@@ -78,6 +78,7 @@ async fn serve_stream(
         .await
     };
     resetting.set(false);
+
     let Some(response) = response else { return };
     let Response {
         status,
@@ -88,6 +89,7 @@ async fn serve_stream(
         || status == StatusCode::NO_CONTENT
         || status == StatusCode::NOT_MODIFIED;
     let end = bodiless || body.is_end_stream();
+
     // Read the body's size hint before borrowing the connection. The body may belong to the same connection, in which
     // case `size_hint` borrows the connection too.
     let length = body.size_hint().exact();
@@ -126,6 +128,7 @@ async fn serve_stream(
     if end {
         return;
     }
+
     let mut outgoing = Outgoing::new(body);
     let sent = std::future::poll_fn(|context| outgoing.poll(&handle, context)).await;
     if sent.is_err() {
@@ -195,12 +198,14 @@ impl Timers {
                 self.keepalive.set(Some(Instant::now() + self.timeout));
             }
         }
+
         let Some(timeout) = self.idle_timeout else {
             return Poll::Pending;
         };
         if std::mem::replace(&mut self.was_busy, busy) && !busy {
             self.idle.set(Some(Instant::now() + timeout));
         }
+
         while self.idle.poll(context).is_ready() {
             if !busy {
                 return Poll::Ready(Ok(Ended::TimedOut));
@@ -265,6 +270,7 @@ where
         let handling = handler(new_requests.request, body);
         serve_stream(handle, method, &config.resetting, handling)
     };
+
     let mut timers = Timers::new(
         config.idle_timeout,
         config.keepalive_interval,
@@ -276,6 +282,7 @@ where
     let drain_started = pin!(config.drain.started());
     let mut drain_started = PollOnWake::new(drain_started);
     let mut draining = false;
+
     // Protocol detection may already have read the client's first bytes.
     let mut initial_result = shared.borrow_mut().process_input();
     std::future::poll_fn(|context| {

@@ -335,6 +335,7 @@ impl Incoming {
                 Poll::Pending => {}
             }
         }
+
         let mut connection = self.connection.borrow_mut();
         let Some(stream) = connection.streams.get_mut(&self.stream_id) else {
             return Poll::Ready(Some(Err(BodyError::Cancelled)));
@@ -344,6 +345,7 @@ impl Incoming {
             connection.consumed(self.stream_id, data.len());
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
+
         if let Some(lost) = stream.lost {
             return Poll::Ready(Some(Err(lost.body())));
         }
@@ -474,6 +476,7 @@ impl Outgoing {
                 }
                 continue;
             }
+
             let trailers = match Pin::new(&mut self.body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                     Ok(data) => {

@@ -50,6 +50,7 @@ fn read<'a>(
     for method in requests {
         let _ = connection.open(method.clone());
     }
+
     let mut new_requests = Vec::new();
     let mut output = std::mem::take(&mut connection.transport.output);
     let mut error = None;
@@ -62,6 +63,7 @@ fn read<'a>(
             break;
         }
     }
+
     Decoded {
         requests: new_requests
             .into_iter()

@@ -81,6 +81,7 @@ async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
         resetting: std::rc::Rc::default(),
         drain: Drain::new(),
     };
+
     let handler = |request: h2::Request, _| {
         let mut response = handle_request(shared, &request);
         response
@@ -116,6 +117,7 @@ fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
             "the header workload.spiffe.io must be true",
         );
     }
+
     let message: fn(Identity) -> Option<Bytes> = match request.path.as_str() {
         "/SpiffeWorkloadAPI/FetchX509SVID" => svid,
         "/SpiffeWorkloadAPI/FetchX509Bundles" => bundles,
@@ -129,6 +131,7 @@ fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
     if Identity::current(shared).is_none() {
         return grpc_error(UNAVAILABLE, "the proxy has no certificate yet");
     }
+
     let (sender, receiver) = mpsc::channel(1);
     let shared = shared.clone();
     tokio::task::spawn_local(async move {

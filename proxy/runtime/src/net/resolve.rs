@@ -104,11 +104,13 @@ impl Resolver {
                 _ => {}
             }
         }
+
         if result.servers.is_empty() {
             result
                 .servers
                 .push(SocketAddr::from((Ipv4Addr::LOCALHOST, DNS_PORT)));
         }
+
         for line in hosts.lines() {
             let mut tokens = line.split('#').next().unwrap_or("").split_whitespace();
             let Some(Ok(address)) = tokens.next().map(str::parse::<IpAddr>) else {
@@ -171,6 +173,7 @@ impl Resolver {
                 ttl: None,
             });
         }
+
         let mut error = None;
         for candidate in self.candidates(name) {
             let full = Name::from_ascii(&candidate).map_err(io::Error::other)?;
@@ -191,6 +194,7 @@ impl Resolver {
                     Err(query_error) => error = Some(query_error),
                 }
             }
+
             if !addresses.is_empty() {
                 addresses.truncate(MAX_ADDRESSES);
                 return Ok(Resolved {
@@ -199,6 +203,7 @@ impl Resolver {
                 });
             }
         }
+
         // No candidate name had any address. Report `NotFound` only if no DNS query failed, because a server that timed
         // out or returned an error might know the name.
         Err(error.unwrap_or_else(|| {
@@ -257,11 +262,13 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
+
     // Use a new, connected socket for each query. Its random source port and fixed peer make spoofed responses harder
     // to inject.
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(&bytes).await?;
+
     let mut buffer = [0_u8; MAX_UDP_BYTES];
     let message = loop {
         let length = socket.recv(&mut buffer).await?;
@@ -273,6 +280,7 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
     if !message.metadata.truncation {
         return Ok(message);
     }
+
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     stream.write_all(&length.to_be_bytes()).await?;
@@ -280,6 +288,7 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
     let length = stream.read_u16().await?;
     let mut tcp_response = vec![0; length.into()];
     stream.read_exact(&mut tcp_response).await?;
+
     let message = Message::from_vec(&tcp_response).map_err(io::Error::other)?;
     match matches_query(&query, &message) {
         true => Ok(message),

@@ -51,11 +51,13 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
     };
     let socket = Socket::new(domain, Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
+
     // Each worker has its own listening socket, and the kernel distributes connections among them.
     socket.set_reuse_port(true)?;
     if address.is_ipv6() && address.ip().is_unspecified() {
         socket.set_only_v6(false)?;
     }
+
     if options.transparent {
         let v4 = socket.set_ip_transparent_v4(true);
         let v6 = if address.is_ipv6() {
@@ -70,6 +72,7 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
             tracing::debug!(%error, %address, "failed to enable transparent proxying on the listening socket");
         }
     }
+
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket)
@@ -166,6 +169,7 @@ pub(super) async fn connect(
         TcpSocket::new_v6()?
     };
     socket.set_nodelay(true)?;
+
     let inbound = |source: SocketAddr| INBOUND_SOURCES.contains(&source.ip());
     if address.ip().is_loopback() || options.source.is_some_and(inbound) {
         use_reno(&socket);
@@ -173,6 +177,7 @@ pub(super) async fn connect(
     if let Some(mark) = mark {
         SockRef::from(&socket).set_mark(mark)?;
     }
+
     if let Some(source) = options
         .source
         .and_then(|source| source_for(address, source))
@@ -191,6 +196,7 @@ pub(super) async fn connect(
             tracing::debug!(%error, transparent_error, %source, "failed to bind the source address");
         }
     }
+
     if let Some(keepalive) = options.keepalive {
         let seconds = |seconds: u32| Duration::from_secs(u64::from(seconds));
         let mut params = socket2::TcpKeepalive::new();

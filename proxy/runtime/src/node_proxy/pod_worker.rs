@@ -144,6 +144,7 @@ impl PodWorker {
                 tracing::warn!(port, %error, "failed to bind the admin port");
             }
         }
+
         crate::spawn_background(&shared, &net);
         tokio::task::spawn_local(cli::sync_clock(shared.clone()));
         let options = xds::Options {
@@ -157,6 +158,7 @@ impl PodWorker {
             node: identity.node,
         };
         tokio::task::spawn_local(xds::run_tracking_members(shared, net, options, None));
+
         let end = async {
             self.stop
                 .run_until_cancelled(self.report_readiness(&worker))

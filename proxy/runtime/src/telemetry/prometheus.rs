@@ -62,11 +62,13 @@ fn pairs(labels: &Labels, local: Option<&str>) -> Pairs {
         destination,
         &mut pairs,
     );
+
     let mut add = |name: &str, value: &str| pairs.push((name.to_owned(), value.to_owned()));
     let service = labels.service.clone().unwrap_or_default();
     add("destination_service", &service.host);
     add("destination_service_name", &service.name);
     add("destination_service_namespace", &service.namespace);
+
     let protocol = match labels.protocol {
         Protocol::Http => "http",
         Protocol::Grpc => "grpc",
@@ -82,6 +84,7 @@ fn pairs(labels: &Labels, local: Option<&str>) -> Pairs {
                 .map_or_else(String::new, |status| status.to_string()),
         );
     }
+
     add("response_flags", &labels.flags.to_string());
     add("connection_security_policy", policy);
     pairs
@@ -130,6 +133,7 @@ pub fn istio(all: &BTreeMap<Labels, Series>, local: Option<&str>, out: &mut Stri
         }
         merged
     };
+
     let mut encoder = Encoder::new(out).with_empty_braces();
     let mut counter = |name: &str, value: fn(&Series) -> u64| {
         let mut family = encoder.family(name, MetricType::Counter, "");
@@ -142,6 +146,7 @@ pub fn istio(all: &BTreeMap<Labels, Series>, local: Option<&str>, out: &mut Stri
     counter("istio_tcp_connections_closed_total", |it| it.closed);
     counter("istio_tcp_sent_bytes_total", |it| it.sent_bytes);
     counter("istio_tcp_received_bytes_total", |it| it.received_bytes);
+
     let mut histograms = |name: &str, value: fn(&Series) -> &Histogram| {
         let mut family = encoder.family(name, MetricType::Histogram, "");
         for (labels, series) in series(name) {
@@ -213,6 +218,7 @@ pub fn envoy(shared: &Shared, out: &mut String) {
             by_name.entry(name).or_default().push((index, value));
         }
     }
+
     let mut encoder = Encoder::new(out);
     for (name, samples) in by_name {
         let kind = if name.ends_with("_active") {

@@ -121,6 +121,7 @@ impl Reports {
             span: hex(span.map(|it| it.span)),
             parent: hex(span.and_then(|it| it.parent)),
         };
+
         let PendingReport {
             subscription,
             flows,
@@ -130,6 +131,7 @@ impl Reports {
             report.spans.push(call());
             self.wakeup.notify_one();
         }
+
         if subscription
             .taps
             .iter()
@@ -140,6 +142,7 @@ impl Reports {
                 false => report.skipped = report.skipped.saturating_add(1),
             }
         }
+
         if subscription.figures && (flows.len() < MAX_FLOWS || flows.contains_key(&key)) {
             let counts = flows.entry(key).or_default();
             counts.request(&label, failed, outcome.duration, bytes);
@@ -268,6 +271,7 @@ async fn send_reports(shared: &Shared, requests: &Requests) -> Result<Infallible
             reports.wakeup.notified().await;
         }
         tokio::time::sleep(REPORT_INTERVAL).await;
+
         let (metrics_requested, flows, mut report) = {
             let PendingReport {
                 subscription,
@@ -280,6 +284,7 @@ async fn send_reports(shared: &Shared, requests: &Requests) -> Result<Infallible
                 std::mem::take(report),
             )
         };
+
         let before = std::mem::replace(
             &mut last_totals,
             metrics_requested.then(|| connections(shared)),
@@ -292,6 +297,7 @@ async fn send_reports(shared: &Shared, requests: &Requests) -> Result<Infallible
             report.flows = flows.chain(tcp).take(MAX_FLOWS).collect();
             report.ejected = ejected(shared);
         }
+
         if report != Report::default() {
             requests.send(&report).await?;
         }

@@ -63,17 +63,20 @@ impl Exporter {
             }
             return;
         }
+
         let span = span(&worker.shared.peer, tracing, exchange, info, labels);
         let Some((collector, span)) = tracing.collector.as_ref().zip(span) else {
             return;
         };
         self.pending_bytes
             .set(self.pending_bytes.get() + span.encoded_len());
+
         let mut pending = self.pending.borrow_mut();
         match pending.iter_mut().find(|(known, _)| known == collector) {
             Some((_, spans)) => spans.push(span),
             None => pending.push((collector.clone(), vec![span])),
         }
+
         if !self.sending.replace(true) {
             let worker = worker.clone();
             tokio::task::spawn_local(async move {
@@ -123,12 +126,14 @@ async fn export(worker: &Worker, collector: &Collector, spans: Vec<Span>) -> Res
             }],
         }],
     };
+
     let callee = &collector.service;
     let path = collector.http_path.as_deref();
     let mut head = callout::head(callee, path.unwrap_or(PATH), &StreamInfo::default())?;
     if path.is_none() {
         return callout::grpc(worker, callee, head, &message).await;
     }
+
     head.headers.insert(
         CONTENT_TYPE,
         HeaderValue::from_static("application/x-protobuf"),
@@ -241,6 +246,7 @@ fn attributes(
         operator.write(info, &mut value);
         set(key, &value);
     }
+
     for tag in &tracing.tags {
         let value = match &tag.source {
             TagSource::Format(format) => format.render(info),

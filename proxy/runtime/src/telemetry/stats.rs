@@ -294,6 +294,7 @@ pub fn write(shared: &Shared, out: &mut String) {
             .as_ref()
             .unwrap_or(&cluster.config.name);
         let prefix = format!("cluster.{name}");
+
         // Skip the counters for status classes, such as `upstream_rq_2xx`. They are written a few lines below, together
         // with the counters for individual statuses.
         for (counter, value) in cluster
@@ -303,11 +304,13 @@ pub fn write(shared: &Shared, out: &mut String) {
         {
             let _ = writeln!(out, "{prefix}.{counter}: {value}");
         }
+
         let runtime_stats = shared.registry.cluster(&cluster.config.name);
         runtime_stats.write(&prefix, out);
         runtime_stats
             .codes()
             .write(&format!("{prefix}.upstream_rq"), out);
+
         let healthy = cluster
             .members
             .iter()
@@ -339,6 +342,7 @@ pub fn write(shared: &Shared, out: &mut String) {
                 );
             }
         }
+
         let now = |resource| {
             u64::from(cluster.breaker.current(Priority::Default, resource))
                 + u64::from(cluster.breaker.current(Priority::High, resource))
@@ -357,11 +361,13 @@ pub fn write(shared: &Shared, out: &mut String) {
             outlier(&prefix, detector, out);
         }
     }
+
     for (name, stats) in sorted_entries(&shared.registry.http) {
         let prefix = format!("http.{name}");
         stats.write(&prefix, out);
         stats.codes().write(&format!("{prefix}.downstream_rq"), out);
     }
+
     for (
         DryRunStat {
             kind,
@@ -378,6 +384,7 @@ pub fn write(shared: &Shared, out: &mut String) {
             "{kind}.{stat_prefix}.rbac.{prefix}{dot}shadow_{result}: {count}"
         );
     }
+
     for (name, stats) in sorted_entries(&shared.registry.tcp) {
         stats.write(&format!("tcp.{name}"), out);
     }

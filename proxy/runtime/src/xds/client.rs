@@ -154,6 +154,7 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
         renewal: None,
         renewing: false,
     };
+
     let mut backoff = MIN_BACKOFF;
     let mut failures = 0;
     loop {
@@ -174,11 +175,13 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
             Err(error) => error,
         };
         client.shared.xds_disconnected(&server, &error.to_string());
+
         let healthy = begin.elapsed() >= HEALTHY_STREAM_DURATION;
         if healthy {
             backoff = MIN_BACKOFF;
             failures = 0;
         }
+
         failures += 1;
         let next = servers.next(&server, healthy);
         let server = std::mem::replace(&mut server, next);
@@ -268,6 +271,7 @@ pub(super) async fn dial(
             ))
         }
     };
+
     let dialer = Dialer {
         net: net.clone(),
         address: SocketAddr::new(address, port),
@@ -334,6 +338,7 @@ impl Client {
                 _ = tokio::time::timeout(PROBE_TIMEOUT, usable.cancelled()) => {}
             }
         }
+
         self.subscribed.clear();
         let mut first = self.subscription(Kind::Cluster, &BTreeSet::new());
         let key = self.new_key(&mut first)?;
@@ -351,6 +356,7 @@ impl Client {
             .send(&self.subscription(Kind::Listener, &BTreeSet::new()))
             .await?;
         self.subscribe(&requests).await?;
+
         let shared = self.shared.clone();
         let node = self.options.node.clone();
         tokio::select! {
@@ -489,6 +495,7 @@ impl Client {
                 response.type_url
             ));
         }
+
         for resource in &response.resources {
             let parsed = match &resource.resource {
                 Some(any) => parse::resource(any).map_err(|error| error.to_string()),
@@ -516,6 +523,7 @@ impl Client {
                 }
             }
         }
+
         if let Some(kind) = kind {
             for name in &response.removed_resources {
                 self.resources.remove(kind, name);
@@ -526,6 +534,7 @@ impl Client {
             }
             self.listeners_received |= kind == Kind::Listener && errors.is_empty();
         }
+
         self.shared
             .xds_received(kind, &response.system_version_info, &errors);
         self.publish();
@@ -543,6 +552,7 @@ impl Client {
             error_detail: nack,
             ..DeltaDiscoveryRequest::default()
         };
+
         // Before ACKing clusters and listeners, subscribe to the resources that they depend on. With this order, the
         // server sends a cluster's endpoints before it sends the routes that use the cluster.
         self.subscribe(requests).await?;

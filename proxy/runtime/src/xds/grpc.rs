@@ -237,6 +237,7 @@ async fn start(
         value.set_sensitive(true);
         headers.insert(AUTHORIZATION, value);
     }
+
     let head = RequestHead {
         method: Method::POST,
         https,
@@ -256,6 +257,7 @@ async fn start(
     if let Some(error) = status(&response.headers) {
         return Err(error);
     }
+
     Ok(Responses {
         body: response.body,
         buffer: BytesMut::new(),

@@ -144,6 +144,7 @@ fn every_data_byte_returns_to_the_connection_window_once() {
         data(7),
     ]
     .concat();
+
     let mut options = options();
     options.connection_window = 65_535;
     let seen = test_decoder::decode_as_server([&bytes[..]], options);

@@ -81,6 +81,7 @@ impl ControlPlane {
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default();
         self.tokens.borrow_mut().push(token.to_owned());
+
         let (tx, rx) = mpsc::unbounded_channel::<Bytes>();
         *self.responses.borrow_mut() = Some(tx);
         let mut body = request.into_body();
@@ -101,6 +102,7 @@ impl ControlPlane {
                 }
             }
         });
+
         let frames = futures_util::stream::unfold(rx, |mut rx| async {
             let bytes = rx.recv().await?;
             Some((Ok(http_body::Frame::data(bytes)), rx))

@@ -88,6 +88,7 @@ impl Mesh {
                 tls::secret::Type::ValidationContext(validation),
             ),
         ];
+
         let secrets = secrets.map(|(name, content)| {
             (
                 name,

@@ -369,6 +369,7 @@ impl Client {
                     return Some(RawResponse { status, head, body });
                 }
             }
+
             match self.stream.read(&mut buffer).await {
                 Ok(0) | Err(_) => return None,
                 Ok(read) => self.rest.extend_from_slice(&buffer[..read]),

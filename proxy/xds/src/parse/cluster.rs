@@ -39,6 +39,7 @@ fn read(message: &proto::Cluster) -> ParseResult<Cluster> {
         cluster.eds_service_name = text(service);
         unsupported(message.load_assignment.is_some(), "load_assignment")?;
     }
+
     let by_name = matches!(kind, ClusterKind::StrictDns | ClusterKind::LogicalDns);
     if let Some(assignment) = &message.load_assignment
         && kind != ClusterKind::Eds
@@ -71,11 +72,13 @@ fn read(message: &proto::Cluster) -> ParseResult<Cluster> {
             "is required for clusters resolved by DNS",
         ));
     }
+
     cluster.dns = dns(message)?;
     load_balancing::balancing(message, &mut cluster)?;
     if let Some(breakers) = &message.circuit_breakers {
         cluster.thresholds = limits::thresholds(breakers).at("circuit_breakers")?;
     }
+
     cluster.outlier = message
         .outlier_detection
         .as_ref()
@@ -85,6 +88,7 @@ fn read(message: &proto::Cluster) -> ParseResult<Cluster> {
     cluster.http = protocol::options(message)?;
     cluster.connection = connection(message)?;
     sockets(message, &mut cluster)?;
+
     let services = metadata::services(message.metadata.as_ref());
     cluster.services = services
         .into_iter()
@@ -139,6 +143,7 @@ fn dns(message: &proto::Cluster) -> ParseResult<DnsOptions> {
         "dns_resolution_config",
     )?;
     unsupported(message.use_tcp_for_dns_lookups, "use_tcp_for_dns_lookups")?;
+
     let default = DnsOptions::default();
     let refresh_rate = positive("dns_refresh_rate", message.dns_refresh_rate.as_ref())?
         .unwrap_or(default.refresh_rate);
@@ -148,6 +153,7 @@ fn dns(message: &proto::Cluster) -> ParseResult<DnsOptions> {
             "must be greater than 1ms",
         ));
     }
+
     Ok(DnsOptions {
         refresh_rate,
         respect_ttl: message.respect_dns_ttl,

@@ -30,6 +30,7 @@ pub(super) fn endpoints(
             .localities
             .push(read.at_element("endpoints", index, "")?);
     }
+
     check_priorities(&endpoints)?;
     if let Some(policy) = &message.policy {
         let field = "policy";
@@ -114,6 +115,7 @@ fn locality_endpoints(
             ),
         ));
     }
+
     use proto::locality_lb_endpoints::LbConfig;
     #[allow(deprecated)]
     let lb_endpoints = match &message.lb_config {
@@ -126,6 +128,7 @@ fn locality_endpoints(
             ));
         }
     };
+
     let locality = message.locality.as_ref();
     let part = |part: fn(&core::Locality) -> &String| -> Arc<str> {
         locality
@@ -166,6 +169,7 @@ fn endpoint(
         !endpoint.additional_addresses.is_empty(),
         "endpoint.additional_addresses",
     )?;
+
     let Some(address) = &endpoint.address else {
         return Err(invalid_field("endpoint.address", "is required"));
     };
@@ -187,6 +191,7 @@ fn endpoint(
         other => other.unwrap_or(1),
     };
     use core::HealthStatus;
+
     let health = match HealthStatus::try_from(message.health_status) {
         Ok(HealthStatus::Unknown | HealthStatus::Healthy) => EndpointHealth::Healthy,
         Ok(HealthStatus::Unhealthy) => EndpointHealth::Unhealthy,

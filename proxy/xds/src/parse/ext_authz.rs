@@ -136,6 +136,7 @@ pub(super) fn http_filter(message: &proto::ExtAuthz) -> ParseResult<Authorizer> 
         ),
         (message.shadow_mode, "shadow_mode"),
     ])?;
+
     let service = match &message.services {
         Some(Services::GrpcService(service)) => Authorizer {
             service: grpc_service_config(service, DEFAULT_TIMEOUT).at("grpc_service")?,
@@ -149,6 +150,7 @@ pub(super) fn http_filter(message: &proto::ExtAuthz) -> ParseResult<Authorizer> 
             ));
         }
     };
+
     let only_if = message
         .filter_enabled_metadata
         .as_ref()
@@ -195,6 +197,7 @@ fn http_service(message: &proto::HttpService) -> ParseResult<Authorizer> {
             "dynamic_metadata_from_headers",
         ),
     ])?;
+
     let (mut callee, _) =
         http_service_config(message.server_uri.as_ref(), DEFAULT_TIMEOUT).at("server_uri")?;
     callee.headers = each("headers_to_add", &request.headers_to_add, header)?;
@@ -244,6 +247,7 @@ pub(super) fn network_filter(message: &network::ExtAuthz) -> ParseResult<Authori
         ),
         (message.shadow_mode, "shadow_mode"),
     ])?;
+
     let service = message
         .grpc_service
         .as_ref()

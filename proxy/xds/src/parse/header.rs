@@ -21,6 +21,7 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
     if header.key.is_empty() {
         return Err(invalid_field("header.key", "must not be empty"));
     }
+
     let lower = header.key.to_ascii_lowercase();
     let changeable = !lower.starts_with(':') || matches!(lower.as_str(), ":path" | ":authority");
     if !changeable || lower == "host" {
@@ -32,12 +33,14 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
             ),
         ));
     }
+
     let value = if header.raw_value.is_empty() {
         header.value.as_str()
     } else {
         std::str::from_utf8(&header.raw_value)
             .map_err(|_| invalid_field("header.raw_value", "must be UTF-8"))?
     };
+
     // If the deprecated `append` flag is set, it determines whether the header is appended or overwritten, and
     // `append_action` is not consulted. Envoy also prefers `append` to the default `append_action`.
     #[allow(deprecated)]
@@ -58,6 +61,7 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
             ));
         }
     };
+
     let mut addition = HeaderAddition::new(&header.key, value, action).at("header.value")?;
     if addition.key.is_none() && !lower.starts_with(':') {
         return Err(invalid_field(

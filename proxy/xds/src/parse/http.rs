@@ -54,6 +54,7 @@ pub(super) fn manager(
             ));
         }
     };
+
     let mut manager = HttpConnectionManager::new(&message.stat_prefix, routes);
     manager.codec = match hcm::CodecType::try_from(message.codec_type) {
         Ok(hcm::CodecType::Auto) => Codec::Auto,
@@ -200,6 +201,7 @@ fn headers(
         unsupported(internal.unix_sockets, "unix_sockets").at(field)?;
         manager.internal_addresses = each("cidr_ranges", &internal.cidr_ranges, cidr).at(field)?;
     }
+
     let details = message.forward_client_cert_details;
     manager.forward_client_cert = match hcm::ForwardClientCertDetails::try_from(details) {
         Ok(hcm::ForwardClientCertDetails::Sanitize) => ForwardClientCert::Sanitize,
@@ -228,11 +230,13 @@ fn headers(
             dns: details.dns,
         };
     }
+
     if let Some(transformation) = &message.scheme_header_transformation {
         manager.scheme = scheme(transformation).at("scheme_header_transformation")?;
     }
     manager.normalize_path = flag(message.normalize_path.as_ref(), false);
     manager.merge_slashes = message.merge_slashes;
+
     let action = message.path_with_escaped_slashes_action;
     manager.escaped_slashes = match hcm::PathWithEscapedSlashesAction::try_from(action) {
         Ok(
@@ -253,6 +257,7 @@ fn headers(
             ));
         }
     };
+
     let any = matches!(
         message.strip_port_mode,
         Some(hcm::StripPortMode::StripAnyHostPort(true))
@@ -309,6 +314,7 @@ fn limits(
         }
         manager.max_request_headers_bytes = kb * 1024;
     }
+
     let Some(common) = &message.common_http_protocol_options else {
         return Ok(());
     };
@@ -324,6 +330,7 @@ fn limits(
         manager.idle_timeout,
     )
     .at(field)?;
+
     let max_duration = common.max_connection_duration.as_ref();
     manager.max_connection_duration =
         positive("max_connection_duration", max_duration).at(field)?;
@@ -402,6 +409,7 @@ pub(super) fn http2(
     )
     .at(field)?;
     unsupported(message.allow_metadata, "allow_metadata").at(field)?;
+
     let window = |name: &str, configured: Option<u32>| match configured {
         Some(bytes) if !(MIN_WINDOW_BYTES..=MAX_WINDOW_BYTES).contains(&bytes) => {
             Err(invalid_field(
@@ -470,6 +478,7 @@ fn local_reply(
     if let Some(filter) = &message.filter {
         reply_filter(filter, &mut statuses, &mut flags).at("filter")?;
     }
+
     let mut body = default.cloned();
     let mut content_type = None;
     if let Some(format) = &message.body_format_override {
@@ -481,6 +490,7 @@ fn local_reply(
             std::str::from_utf8(&bytes).map_err(|_| invalid_field("body", "must be UTF-8"))?;
         body = Some(Format::text(fixed));
     }
+
     let status = number(message.status_code.as_ref());
     let status = status
         .map(super::value::status)

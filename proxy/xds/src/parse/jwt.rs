@@ -25,6 +25,7 @@ pub(super) fn rules(message: &proto::JwtAuthentication) -> ParseResult<JwtAuthen
         (message.filter_state_rules.is_some(), "filter_state_rules"),
         (message.strip_failure_response, "strip_failure_response"),
     ])?;
+
     let mut issuers = Issuers::new();
     for (name, provider) in &message.providers {
         issuers.insert(
@@ -32,6 +33,7 @@ pub(super) fn rules(message: &proto::JwtAuthentication) -> ParseResult<JwtAuthen
             Arc::new(issuer(provider).at_element("providers", 0, name)?),
         );
     }
+
     let rules = each("rules", &message.rules, |rule| {
         let matches = rule
             .r#match
@@ -117,6 +119,7 @@ fn issuer(message: &proto::JwtProvider) -> ParseResult<Issuer> {
             "failed_status_in_metadata",
         ),
     ])?;
+
     let Some(JwksSourceSpecifier::LocalJwks(keys)) = &message.jwks_source_specifier else {
         return Err(invalid_field(
             "local_jwks",

@@ -33,6 +33,7 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresh
             *slot = Some(threshold(one).at_element("thresholds", index, "")?);
         }
     }
+
     thresholds.default = default.unwrap_or_default();
     thresholds.high = high.unwrap_or_default();
     for (index, one) in message.per_host_thresholds.iter().enumerate() {
@@ -100,6 +101,7 @@ pub(super) fn outlier(message: &proto::OutlierDetection) -> ParseResult<OutlierD
         flag(message.detect_degraded_hosts.as_ref(), false),
         "detect_degraded_hosts",
     )?;
+
     let default = OutlierDetection::default();
     let count = |configured: Option<&UInt32Value>, default| number(configured).unwrap_or(default);
     let positive_or = |field: &str, configured: Option<&google::Duration>, default: Duration| {
@@ -110,6 +112,7 @@ pub(super) fn outlier(message: &proto::OutlierDetection) -> ParseResult<OutlierD
         message.base_ejection_time.as_ref(),
         default.base_ejection_time,
     )?;
+
     // If unset, `max_ejection_time` is the larger of Envoy's default and `base_ejection_time`.
     let max_ejection_time = positive_or(
         "max_ejection_time",
@@ -122,6 +125,7 @@ pub(super) fn outlier(message: &proto::OutlierDetection) -> ParseResult<OutlierD
             "must be greater than or equal to base_ejection_time",
         ));
     }
+
     Ok(OutlierDetection {
         consecutive_5xx: count(message.consecutive_5xx.as_ref(), default.consecutive_5xx),
         enforcing_consecutive_5xx: whole_percent(

@@ -51,6 +51,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
     unsupported(!message.socket_options.is_empty(), "socket_options")?;
     unsupported(flag(message.freebind.as_ref(), false), "freebind")?;
     unsupported(message.enable_mptcp, "enable_mptcp")?;
+
     let is_api_listener = message.api_listener.is_some();
     let address = match &message.address {
         Some(address) => socket_address(address).at("address")?,
@@ -68,6 +69,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
             }
         },
     )?;
+
     let mut filter_chains = Vec::with_capacity(message.filter_chains.len());
     for (index, chain) in message.filter_chains.iter().enumerate() {
         filter_chains.push(
@@ -77,6 +79,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
                 .caused_by(message.metadata.as_ref())?,
         );
     }
+
     let mut default_filter_chain = None;
     if let Some(chain) = &message.default_filter_chain {
         let read = filter_chain(chain).at("default_filter_chain");
@@ -85,6 +88,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
                 .caused_by(message.metadata.as_ref())?,
         );
     }
+
     if let Some(api) = message
         .api_listener
         .as_ref()
@@ -101,6 +105,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
             origin: None,
         });
     }
+
     if filter_chains.is_empty() && default_filter_chain.is_none() {
         return Err(invalid_field("filter_chains", "must not be empty"));
     }
@@ -192,11 +197,13 @@ fn listener_filter(
         filters.tls_inspector_disabled = disabled.unwrap_or_default();
         return Ok(());
     }
+
     if url == type_url::<HttpInspector>() {
         filters.http_inspector = true;
         filters.http_inspector_disabled = disabled.unwrap_or_default();
         return Ok(());
     }
+
     unsupported(disabled.is_some(), "filter_disabled")?;
     if url == type_url::<OriginalDst>() {
         filters.original_dst = true;
@@ -316,6 +323,7 @@ fn chain_match(message: &proto::FilterChainMatch) -> ParseResult<FilterChainMatc
             ));
         }
     }
+
     let destination_port = number(message.destination_port.as_ref());
     Ok(FilterChainMatch {
         destination_port: destination_port
@@ -368,6 +376,7 @@ fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, 
         if is_ignored(&message.name, any) {
             continue;
         }
+
         if last != Filter::Close {
             return Err(reason("must not follow a terminal filter")).at_element(
                 "filters",
@@ -375,6 +384,7 @@ fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, 
                 &message.name,
             );
         }
+
         if let Some(parsed_filters) =
             authz_filters(any)
                 .at("typed_config")
@@ -465,6 +475,7 @@ fn tcp_proxy(message: &tcp::TcpProxy) -> ParseResult<TcpProxy> {
             .is_some(),
         "max_downstream_connection_duration_jitter_percentage",
     )?;
+
     let mut cluster = Arc::from("");
     let mut weighted = Vec::new();
     match &message.cluster_specifier {
@@ -492,6 +503,7 @@ fn tcp_proxy(message: &tcp::TcpProxy) -> ParseResult<TcpProxy> {
         }
         _ => return Err(invalid_field("cluster", "is required")),
     }
+
     let max_connect_attempts = number(message.max_connect_attempts.as_ref()).unwrap_or(1);
     if max_connect_attempts == 0 {
         return Err(invalid_field(
@@ -499,6 +511,7 @@ fn tcp_proxy(message: &tcp::TcpProxy) -> ParseResult<TcpProxy> {
             "must be greater than 0",
         ));
     }
+
     Ok(TcpProxy {
         stat_prefix: message.stat_prefix.as_str().into(),
         cluster,

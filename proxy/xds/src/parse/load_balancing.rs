@@ -33,6 +33,7 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Pars
         let subsets = subsets(config).at("lb_subset_config")?;
         cluster.subsets = (!subsets.selectors.is_empty()).then(|| Arc::new(subsets));
     }
+
     if let Some(policy) = &message.load_balancing_policy {
         // `load_balancing_policy` takes precedence over the legacy `lb_policy`.
         return extension(policy, cluster).at("load_balancing_policy");
@@ -231,6 +232,7 @@ fn common_lb(config: &cluster_proto::CommonLbConfig) -> ParseResult<CommonLb> {
     if let Some(percent) = panic {
         out.panic_threshold = PanicThreshold { percent };
     }
+
     match &config.locality_config_specifier {
         Some(LocalityConfigSpecifier::LocalityWeightedLbConfig(_)) => {
             out.locality = LocalityLb::Weighted;
@@ -241,11 +243,13 @@ fn common_lb(config: &cluster_proto::CommonLbConfig) -> ParseResult<CommonLb> {
         }
         None => {}
     }
+
     out.close_connections_on_host_set_change = config.close_connections_on_host_set_change;
     if let Some(hashing) = &config.consistent_hashing_lb_config {
         out.use_hostname_for_hashing = hashing.use_hostname_for_hashing;
         unsupported(hashing.hash_balance_factor.is_some(), "hash_balance_factor")?;
     }
+
     if let Some(set) = &config.override_host_status {
         use core::HealthStatus;
         // Reject `override_host_status` unless it lists only the default health statuses, `UNKNOWN` and `HEALTHY`.
@@ -270,6 +274,7 @@ fn subsets(config: &cluster_proto::LbSubsetConfig) -> ParseResult<SubsetLb> {
     )?;
     unsupported(config.locality_weight_aware, "locality_weight_aware")?;
     unsupported(config.scale_locality_weight, "scale_locality_weight")?;
+
     let fallback = match LbSubsetFallbackPolicy::try_from(config.fallback_policy) {
         Ok(LbSubsetFallbackPolicy::NoFallback) => SubsetFallback::NoFallback,
         Ok(LbSubsetFallbackPolicy::AnyEndpoint) => SubsetFallback::AnyEndpoint,
@@ -300,6 +305,7 @@ fn subsets(config: &cluster_proto::LbSubsetConfig) -> ParseResult<SubsetLb> {
             index,
             "",
         )?;
+
         let mut keys: Vec<Arc<str>> = selector
             .keys
             .iter()
@@ -309,6 +315,7 @@ fn subsets(config: &cluster_proto::LbSubsetConfig) -> ParseResult<SubsetLb> {
         keys.dedup();
         selectors.push(SubsetSelector { keys, fallback });
     }
+
     let default_subset = config
         .default_subset
         .as_ref()

@@ -111,6 +111,7 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> ParseResult<HeaderMatche
             ignore_case: false,
         })
     };
+
     // Accept the deprecated header match fields, such as `exact_match`, because configurations still use them as well
     // as the newer `string_match`.
     #[allow(deprecated)]
@@ -140,6 +141,7 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> ParseResult<HeaderMatche
             end: range.end,
         },
     };
+
     let mut out = HeaderMatcher::new(&matcher.name, specifier);
     if out.key.is_none() && !out.name.starts_with(':') && &*out.name != "host" {
         return Err(invalid_field(
@@ -147,6 +149,7 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> ParseResult<HeaderMatche
             format!("{:?} is not a valid header name", matcher.name),
         ));
     }
+
     out.invert = matcher.invert_match;
     out.treat_missing_as_empty = matcher.treat_missing_header_as_empty;
     Ok(out)

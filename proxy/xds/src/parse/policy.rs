@@ -36,6 +36,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
         "retry_options_predicates",
     )?;
     unsupported(message.refresh_cluster_on_retry, "refresh_cluster_on_retry")?;
+
     let mut avoid_previous_hosts = false;
     let mut omit_canary_hosts = false;
     for predicate in &message.retry_host_predicate {
@@ -50,6 +51,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
             }
         }
     }
+
     let back_off = message.retry_back_off.as_ref();
     let base_interval = match back_off {
         Some(back_off) => positive(
@@ -72,6 +74,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
             "must be greater than or equal to the base_interval",
         ));
     }
+
     let limited = message.rate_limited_retry_back_off.as_ref();
     Ok(RetryPolicy {
         retry_on: RetryOn::parse_any(&message.retry_on),
@@ -334,6 +337,7 @@ pub(super) fn redirect(message: &route::RedirectAction) -> ParseResult<Redirect>
             ));
         }
     };
+
     let mut https = false;
     let mut scheme = None;
     match &message.scheme_rewrite_specifier {
@@ -341,6 +345,7 @@ pub(super) fn redirect(message: &route::RedirectAction) -> ParseResult<Redirect>
         Some(SchemeRewriteSpecifier::SchemeRedirect(value)) => scheme = text(value),
         None => {}
     }
+
     let mut path = None;
     let mut prefix = None;
     let mut regex = None;
@@ -358,6 +363,7 @@ pub(super) fn redirect(message: &route::RedirectAction) -> ParseResult<Redirect>
         }
         None => {}
     }
+
     let port = match message.port_redirect {
         0 => None,
         configured => Some(port(configured).at("port_redirect")?),

@@ -98,6 +98,7 @@ fn extension(
     if let Some(upstream) = &message.upstream_http_protocol_options {
         self::upstream(upstream, options).at("upstream_http_protocol_options")?;
     }
+
     let mut apply_options = |one: Option<&core::Http1ProtocolOptions>,
                              two: Option<&core::Http2ProtocolOptions>|
      -> ParseResult<()> {

@@ -75,6 +75,7 @@ pub(super) fn local(message: &local_proto::LocalRateLimit) -> ParseResult<LocalR
             || message.vh_rate_limits == common::VhRateLimitsOptions::Ignore as i32,
         "vh_rate_limits",
     )?;
+
     let default_bucket = message.token_bucket.as_ref().map(bucket).transpose();
     Ok(LocalRateLimit {
         stat_prefix: message.stat_prefix.as_str().into(),
@@ -146,6 +147,7 @@ pub(super) fn global(message: &global_proto::RateLimit) -> ParseResult<RateLimit
         message.enable_retry_after_header,
         "enable_retry_after_header",
     )?;
+
     let service = message.rate_limit_service.as_ref();
     let target = service
         .and_then(|service| service.grpc_service.as_ref())

@@ -35,6 +35,7 @@ pub(super) fn configuration(
         message.ignore_path_parameters_in_path_matching,
         "ignore_path_parameters_in_path_matching",
     )?;
+
     let limit = message.max_direct_response_body_size_bytes.as_ref();
     let limits = Limits {
         direct_body_bytes: limit.and_then(|limit| usize::try_from(limit.value).ok()),
@@ -47,6 +48,7 @@ pub(super) fn configuration(
                 .caused_by(host.metadata.as_ref())?,
         );
     }
+
     let parts = RouteParts {
         name: message.name.as_str().into(),
         virtual_hosts,
@@ -103,6 +105,7 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> ParseResult<Vi
     for domain in &message.domains {
         check_domain(domain).at("domains")?;
     }
+
     let require_tls = match TlsRequirementType::try_from(message.require_tls) {
         Ok(TlsRequirementType::None) => TlsRequirement::None,
         Ok(TlsRequirementType::ExternalOnly) => TlsRequirement::ExternalOnly,
@@ -122,6 +125,7 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> ParseResult<Vi
                 .caused_by(one.metadata.as_ref())?,
         ));
     }
+
     #[allow(deprecated)]
     let old_limit = message.per_request_buffer_limit_bytes.as_ref();
     #[allow(deprecated)]
@@ -201,6 +205,7 @@ fn route(message: &proto::Route, limits: &Limits) -> ParseResult<Route> {
         }
         None => return Err(reason("must have an action")),
     };
+
     #[allow(deprecated)]
     let old_limit = message.per_request_buffer_limit_bytes.as_ref();
     Ok(Route {
@@ -334,6 +339,7 @@ fn template_expression(template: &str) -> ParseResult<String> {
                 }
             }
         }
+
         if !is_named && segment.is_empty() && end == rest.len() {
             break;
         }
@@ -399,6 +405,7 @@ fn forward(message: &proto::RouteAction) -> ParseResult<RouteForward> {
         "internal_redirect_action",
     )?;
     policy::reject_hedging(message.hedge_policy.as_ref())?;
+
     let cluster = match &message.cluster_specifier {
         Some(Proto::Cluster(name)) if name.is_empty() => {
             return Err(invalid_field("cluster", "must not be empty"));
@@ -427,6 +434,7 @@ fn forward(message: &proto::RouteAction) -> ParseResult<RouteForward> {
         }
         None => return Err(reason("must have a cluster")),
     };
+
     let mut forward = RouteForward::new(cluster);
     forward.cluster_not_found_status =
         match ClusterNotFoundResponseCode::try_from(message.cluster_not_found_response_code) {

@@ -98,6 +98,7 @@ fn collector(provider: &trace::tracing::Http) -> ParseResult<Collector> {
         (!message.resource_detectors.is_empty(), "resource_detectors"),
         (message.sampler.is_some(), "sampler"),
     ])?;
+
     let (external_service, http_path) = match (&message.grpc_service, &message.http_service) {
         (Some(service), None) => (
             grpc_service_config(service, EXPORT_TIMEOUT).at("grpc_service")?,

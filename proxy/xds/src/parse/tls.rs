@@ -118,6 +118,7 @@ fn validation(message: &proto::CertificateValidationContext) -> ParseResult<Vali
         message.trust_chain_verification == TrustChainVerification::AcceptUntrusted as i32,
         "trust_chain_verification",
     )?;
+
     let mut names = each(
         "match_typed_subject_alt_names",
         &message.match_typed_subject_alt_names,
@@ -132,6 +133,7 @@ fn validation(message: &proto::CertificateValidationContext) -> ParseResult<Vali
     #[allow(deprecated)]
     let untyped = &message.match_subject_alt_names;
     names.extend(each("match_subject_alt_names", untyped, matcher::string)?);
+
     let trusted_ca = message.trusted_ca.as_ref().map(data_source).transpose();
     Ok(ValidationContext {
         trusted_ca: trusted_ca.at("trusted_ca")?,
@@ -178,6 +180,7 @@ fn common(message: Option<&proto::CommonTlsContext>) -> ParseResult<Common> {
         let name = sds_source(config).at("tls_certificate_sds_secret_configs")?;
         common.certificates.push((name.clone(), name));
     }
+
     common.validation = validation_of(message)?;
     common.alpn = texts(&message.alpn_protocols);
     if let Some(parameters) = &message.tls_params {

@@ -189,12 +189,14 @@ pub(super) fn host_and_port(address: &core::Address) -> ParseResult<(&str, u16)>
             "only TCP is supported by this proxy",
         ));
     }
+
     if !socket.resolver_name.is_empty() || !socket.network_namespace_filepath.is_empty() {
         return Err(invalid_field(
             "socket_address",
             "resolver_name and network_namespace_filepath are not supported by this proxy",
         ));
     }
+
     let number = match &socket.port_specifier {
         Some(PortSpecifier::PortValue(value)) => port(*value).at("socket_address.port_value")?,
         Some(PortSpecifier::NamedPort(_)) => {

@@ -96,6 +96,7 @@ fn compare(
         }
         return;
     };
+
     let removed = old_map.keys().filter(|field| !new_map.contains_key(*field));
     for field in new_map.keys().chain(removed) {
         let is_server_set =

@@ -323,6 +323,7 @@ impl<'a> Review<'a> {
         {
             defaults::zeros::normalize(kind, new, self.old);
         }
+
         match (self.old, self.write.target.subresource_name()) {
             (None, "") => {
                 defaults::apply(kind, new);

@@ -50,6 +50,7 @@ async fn cached_document(
     {
         return previous.clone();
     }
+
     let root = remote.root();
     let path = match document_name {
         RESOURCES => root.as_str(),
@@ -66,6 +67,7 @@ async fn cached_document(
     if let Err(error) = &result {
         tracing::debug!(name = remote.name, document_name, %error, "failed to fetch a document from an extension API server");
     }
+
     let entry = Entry {
         fetched_at: Instant::now(),
         is_current: result.is_ok(),

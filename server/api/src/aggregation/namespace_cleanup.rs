@@ -57,6 +57,7 @@ async fn delete_from_server(
         {
             continue;
         }
+
         let path = format!("{root}/namespaces/{namespace}/{plural}");
         let page = format!("{path}?limit={PAGE_SIZE}");
         if supports("deletecollection") {
@@ -77,6 +78,7 @@ async fn delete_from_server(
                 .await?;
             }
         }
+
         if let Some(remaining) = list(aggregator, remote, &page, "items").await?.first() {
             result = Err(format!(
                 "{plural}.{} {:?} still exists",

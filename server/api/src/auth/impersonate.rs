@@ -56,12 +56,14 @@ impl Impersonation {
                     .push(text(value)?);
             }
         }
+
         if !impersonation.user.is_empty() {
             return Ok(Some(impersonation));
         }
         if impersonation == Impersonation::default() {
             return Ok(None);
         }
+
         Err(Status::bad_request(
             "requested impersonation of groups, uid or extra values without a user",
         ))
@@ -93,6 +95,7 @@ impl Impersonation {
             }
             None => authorize("", "users", "", &self.user)?,
         }
+
         for group in &self.groups {
             authorize("", "groups", "", group)?;
         }
@@ -101,6 +104,7 @@ impl Impersonation {
                 authorize(AUTHENTICATION, "userextras", key, value)?;
             }
         }
+
         if !self.uid.is_empty() {
             authorize(AUTHENTICATION, "uids", "", &self.uid)?;
         }

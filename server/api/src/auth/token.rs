@@ -180,6 +180,7 @@ impl Claims {
         if meta::uid(&stored) != uid {
             return None;
         }
+
         let mut identity = Identity::of_service_account(&namespace, &name, &uid);
         let mut add_extra = |what: &str, value: String| {
             let key = format!("authentication.kubernetes.io/{what}");
@@ -188,6 +189,7 @@ impl Claims {
         if let Some(id) = &self.id {
             add_extra("credential-id", format!("JTI={id}"));
         }
+
         for (claim, kind) in BOUND_KINDS {
             let Some(bound) = private.get(claim) else {
                 continue;

@@ -69,6 +69,7 @@ async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
     for desired in aggregation::local(&kinds) {
         ensure(caller, API_SERVICE, desired).await?;
     }
+
     let (kvs, _) = registry.store.read_prefix(&API_SERVICE.prefix(None))?;
     let stored: Vec<Value> = kvs
         .iter()

@@ -108,6 +108,7 @@ pub(crate) async fn ensure(
             }
         }
     }
+
     let served = registry.crds.kinds();
     for mut object in all {
         let kind = served
@@ -126,12 +127,14 @@ pub(crate) async fn ensure(
                 .map_or(6443, SocketAddr::port);
             object["spec"]["ports"][0]["targetPort"] = port.into();
         }
+
         if *kind == *kinds::NAMESPACE && meta::name(&object) == SETTINGS_NAMESPACE {
             // Make new clusters enforce hostname ownership between namespaces, by annotating the `kube-system`
             // Namespace. The annotation is stored only if this call creates the Namespace. An upgraded or restored
             // cluster already has the Namespace, and so keeps its existing setting.
             meta::set_annotation(&mut object, MODE_ANNOTATION, ENFORCE);
         }
+
         let role = (*kind == *kinds::CLUSTER_ROLE).then(|| object.clone());
         if !ensure_object(&caller, kind, object).await?
             && let Some(role) = role
@@ -139,6 +142,7 @@ pub(crate) async fn ensure(
             rbac_reconcile::reconcile(&caller, &role).await?;
         }
     }
+
     classes::ensure(&caller, config).await?;
     service_cidr::ensure(&caller, config.service_network).await?;
     // A webhook or a full Service CIDR can fail these steps, which must not keep the controllers from starting.
@@ -147,6 +151,7 @@ pub(crate) async fn ensure(
     {
         tracing::warn!(%error, "failed to create the kube-dns Service");
     }
+
     if config.disabled.contains(&Component::LoadBalancer)
         && let Err(error) = disable::withdraw_addresses(&caller).await
     {
@@ -188,6 +193,7 @@ pub(crate) async fn publish_servers(
     };
     addresses.sort();
     addresses.dedup();
+
     // All servers of a cluster are configured with the same port.
     let port = addresses.first().map_or(6443, SocketAddr::port);
     let ips: Vec<String> = addresses
@@ -205,6 +211,7 @@ pub(crate) async fn publish_servers(
         },
         "subsets": [{ "addresses": ips.iter().map(|ip| json!({ "ip": ip })).collect::<Vec<_>>(), "ports": ports }],
     });
+
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",

@@ -37,6 +37,7 @@ pub(super) async fn ensure(caller: &Caller<'_>, client_ca: &str) -> Result<(), S
         });
         ensure_object(caller, SECRET, secret).await?;
     }
+
     let stored = store.read(&key)?;
     let stored = stored.ok_or_else(|| Status::not_found(SECRET, CA_SECRET))?;
     let ca = load_ca(&stored).map_err(Status::internal)?;
@@ -45,6 +46,7 @@ pub(super) async fn ensure(caller: &Caller<'_>, client_ca: &str) -> Result<(), S
     if existing.is_none_or(|existing| existing["data"] != configuration["data"]) {
         bootstrap::put(caller, CONFIG_MAP, configuration).await?;
     }
+
     let [role, binding] = reader();
     ensure_object(caller, ROLE, role).await?;
     ensure_object(caller, ROLE_BINDING, binding).await?;

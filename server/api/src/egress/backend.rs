@@ -106,6 +106,7 @@ pub(crate) fn for_service(
         }
         Err(_) => address.port,
     };
+
     let endpoints = slices
         .iter()
         .filter(|slice| meta::label(slice, "kubernetes.io/service-name") == Some(name))
@@ -118,6 +119,7 @@ pub(crate) fn for_service(
             let ready = endpoint.get("conditions").and_then(|it| it.get("ready"));
             ready.and_then(Value::as_bool) != Some(false)
         });
+
     let (endpoint, port) = endpoints.choose(&mut rand::rng()).ok_or_else(|| {
         Status::unavailable(format!("no endpoints available for service {name:?}"))
     })?;
@@ -129,6 +131,7 @@ pub(crate) fn for_service(
             port,
         });
     }
+
     let address = list(endpoint, &["addresses"]).find_map(Value::as_str);
     Ok(Backend::Host {
         address: address.unwrap_or_default().to_owned(),
@@ -214,6 +217,7 @@ mod tests {
             json!({"metadata": {"labels": {"kubernetes.io/service-name": "s"}},
                 "ports": [{"name": "metrics", "port": 9090}], "endpoints": [{"addresses": ["192.0.2.1"]}]}),
         ];
+
         let of = |target: &str| for_service(&Address::parse(target).unwrap(), &service, &slices);
         let pod = Backend::Pod {
             node: "n1".to_owned(),

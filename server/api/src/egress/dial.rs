@@ -39,6 +39,7 @@ pub(crate) async fn dial(
         }
         return dialled;
     }
+
     let (slices, _) = egress
         .store
         .read_prefix(&ENDPOINT_SLICE.prefix(Some(namespace)))?;

@@ -99,22 +99,26 @@ fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
             out.push(byte);
             return (at + 1, element);
         }
+
         if byte.is_ascii_whitespace() || byte == b'/' {
             out.push(byte);
             at += 1;
             continue;
         }
+
         let name_end = word(at + 1, b"=/>");
         let name = lower(&text[at..name_end]);
         let mut value = name_end;
         while text.get(value).is_some_and(u8::is_ascii_whitespace) {
             value += 1;
         }
+
         if text.get(value) != Some(&b'=') {
             out.extend_from_slice(&text[at..name_end]);
             at = name_end;
             continue;
         }
+
         value += 1;
         while text.get(value).is_some_and(u8::is_ascii_whitespace) {
             value += 1;
@@ -127,6 +131,7 @@ fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
             _ => word(value, b">"),
         };
         out.extend_from_slice(&text[at..value]);
+
         let address = &text[value..end];
         let to = std::str::from_utf8(address)
             .ok()

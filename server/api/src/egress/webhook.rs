@@ -57,6 +57,7 @@ impl Address {
                 },
             });
         }
+
         let url = text(config, "url");
         let uri: Uri = url
             .parse()
@@ -65,6 +66,7 @@ impl Address {
         if host.is_empty() || uri.scheme_str() != Some("https") {
             return Err(format!("url {url:?}: must use https and have a host"));
         }
+
         Ok(Address {
             location: Location::Host(host.to_owned()),
             port: uri.port_u16().unwrap_or(DEFAULT_PORT),
@@ -139,18 +141,21 @@ async fn post(
             node_client::handshake(node_client::tls(&tls, &address.name, stream).await?).await?
         }
     };
+
     let mut request = Request::new(Full::new(Bytes::from(payload.to_string())));
     *request.method_mut() = Method::POST;
     *request.uri_mut() = address
         .path
         .parse()
         .map_err(|error| format!("path: {error}"))?;
+
     let headers = request.headers_mut();
     let json = HeaderValue::from_static("application/json");
     headers.insert(header::ACCEPT, json.clone());
     headers.insert(header::CONTENT_TYPE, json);
     let host = HeaderValue::from_str(&address.host()).map_err(|error| error.to_string())?;
     headers.insert(header::HOST, host);
+
     let response = sender
         .send_request(request)
         .await
@@ -164,6 +169,7 @@ async fn post(
     if !code.is_success() {
         return Err(format!("the server responded with {code}"));
     }
+
     offload::if_large(body.len()).await;
     serde_json::from_slice(&body)
         .map_err(|error| format!("the response is not valid JSON: {error}"))

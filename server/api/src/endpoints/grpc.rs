@@ -76,6 +76,7 @@ pub(crate) fn status(status: &Status) -> GrpcStatus {
         504 => Code::DeadlineExceeded,
         _ => Code::Internal,
     };
+
     let mut metadata = MetadataMap::new();
     let json = status.to_value().to_string();
     metadata.insert_bin(STATUS_KEY, MetadataValue::from_bytes(json.as_bytes()));

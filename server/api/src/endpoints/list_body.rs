@@ -59,6 +59,7 @@ pub(super) async fn respond(
         }
         Encoding::Protobuf => (MEDIA_TYPE, protobuf::kubernetes_list(cursor).await?),
     };
+
     let mut response = Response::new(Streaming::for_request(handler, request).list(parts, permit));
     let content_type = HeaderValue::from_static(content_type);
     let headers = response.headers_mut();

@@ -55,6 +55,7 @@ pub(crate) async fn serve(
     if is_expensive(kinds, &route) {
         offload::leave_runtime().await;
     }
+
     match route {
         Route::Health { ready: true } => {
             let verdict = handler.registry.store.health().await;
@@ -226,6 +227,7 @@ fn health(request: &Request<Bytes>, checks: &[Check], verdict: &Health) -> Respo
     if is_ready && !verbose {
         return respond::text(StatusCode::OK, "ok");
     }
+
     let mut body = String::from("[+]ping ok\n");
     for check in checks {
         let name = check.as_str();
@@ -235,6 +237,7 @@ fn health(request: &Request<Bytes>, checks: &[Check], verdict: &Health) -> Respo
             Some((Severity::Unready, message)) => format!("[-]{name} failed: {message}\n"),
         };
     }
+
     let mut segments = request.uri().path().split('/');
     let name = segments.find(|it| !it.is_empty()).unwrap_or("healthz");
     let (code, result) = match is_ready {

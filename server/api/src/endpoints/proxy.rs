@@ -76,6 +76,7 @@ async fn forward(
     })?;
     let registry = caller.registry;
     registry.store.ensure_fresh(Freshness::Linearizable).await?;
+
     let read = |name: &str| {
         registry
             .store
@@ -109,6 +110,7 @@ async fn forward(
             .collect();
         for_service(&address, &object, &slices)?
     };
+
     let mut sender = open(&registry.egress, target.namespace(), &backend, address.tls).await?;
     let (client, upstream) = upstream_request(request, Some(&prefix))?;
     let reply = sender
@@ -231,6 +233,7 @@ fn upstream_request(
     *upstream.uri_mut() = uri.parse().map_err(|_| {
         Status::bad_request("cannot proxy the request because its path is not a valid URI")
     })?;
+
     let upgrades = parts.headers.contains_key(header::UPGRADE);
     let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {
@@ -239,6 +242,7 @@ fn upstream_request(
             headers.append(name, value.clone());
         }
     }
+
     // If the client is a browser, request an uncompressed response, so that the links in the HTML can be rewritten.
     let accepts_html = headers
         .get(header::ACCEPT)
@@ -246,12 +250,14 @@ fn upstream_request(
     if accepts_html {
         headers.remove(header::ACCEPT_ENCODING);
     }
+
     // An HTTP/2 request carries the host in the URI authority. Copy it to the `Host` header for the HTTP/1.1 backend.
     if let Some(host) = parts.uri.authority()
         && let Ok(host) = HeaderValue::from_str(host.as_str())
     {
         headers.insert(header::HOST, host);
     }
+
     if !headers.contains_key(header::HOST) {
         headers.insert(header::HOST, HeaderValue::from_static("localhost"));
     }

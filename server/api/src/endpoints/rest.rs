@@ -86,6 +86,7 @@ pub(crate) async fn handle(
         classification: None,
         audit_entry: None,
     };
+
     // For watches and other streaming responses, the request timeout covers only the time until the response headers
     // are ready.
     let limit = handler.limits.request_timeout;
@@ -103,6 +104,7 @@ pub(crate) async fn handle(
             .requests
             .record_termination(&record.resource, 504);
     }
+
     let mut response = match result {
         Ok(Ok(response)) => response,
         Ok(Err(status)) => respond::failure(&status),
@@ -123,6 +125,7 @@ pub(crate) async fn handle(
     if let Some(classification) = &record.classification {
         flowcontrol::add_classification_headers(response.headers_mut(), classification);
     }
+
     if let Some(mut entry) = record.audit_entry.take() {
         entry.annotate(annotations);
         response = entry.observe_response(response).await;
@@ -347,6 +350,7 @@ impl ResourceRequest<'_> {
             } = self;
             return Box::pin(stream_proxy::connect(&caller, &target, &params, request)).await;
         }
+
         if self.target.subresource_name() == proxy::SUBRESOURCE {
             record.verb = "connect";
             return Box::pin(proxy::connect(&self.caller, &self.target, self.request)).await;
@@ -355,12 +359,14 @@ impl ResourceRequest<'_> {
             .verb(watch)
             .ok_or_else(Status::method_not_allowed_here)?;
         record.verb = verb;
+
         let info = RequestInfo::of(verb, &self.target);
         // A watch holds its API Priority and Fairness seats only during initialization.
         let flow_control = &self.handler.flow_control;
         let permit = record
             .acquire_seats(flow_control, &self.caller, &info, self.seats(verb))
             .await?;
+
         // Box the future of each verb handler. Without boxing, every request would need as much memory as the largest
         // handler's future.
         match verb {
@@ -497,6 +503,7 @@ impl ResourceRequest<'_> {
                 vec![error],
             ));
         }
+
         let limit = self.params.number("limit")?.unwrap_or(0);
         let request = ListRequest {
             target: self.target.clone(),
@@ -554,6 +561,7 @@ impl ResourceRequest<'_> {
         self.caller
             .begin_write("create", &self.target, body)
             .await?;
+
         let decoded = body::decode_for_kind(&self.target.kind, self.headers(), body)?;
         let options = self.write_options("CreateOptions")?;
         let binds = self.target.kind == *kinds::BINDING && self.target.name.is_empty();
@@ -562,6 +570,7 @@ impl ResourceRequest<'_> {
             let duplicates = decoded.duplicates.clone();
             schema::check_parsed(&self.target.kind, &mut copy, duplicates, options.validation)?;
         }
+
         if self.target.kind.is_virtual() && !binds {
             let result_object =
                 auth_review::evaluate(&self.caller, &self.target, decoded.object).await?;
@@ -571,6 +580,7 @@ impl ResourceRequest<'_> {
                 &result_object,
             ));
         }
+
         let target = self.target.clone();
         if binds || target.subresource.is_some() {
             let caller = &self.caller;
@@ -590,6 +600,7 @@ impl ResourceRequest<'_> {
             respond::warn(&mut response, &outcome.warnings);
             return Ok(response);
         }
+
         if !target.name.is_empty() {
             return Err(Status::method_not_allowed_here());
         }
@@ -632,6 +643,7 @@ impl ResourceRequest<'_> {
         self.caller
             .begin_write("patch", &self.target, self.request.body())
             .await?;
+
         let options = self.write_options("PatchOptions")?;
         let target = self.target.clone();
         let media_type = body::media_type(self.headers());
@@ -690,6 +702,7 @@ impl ResourceRequest<'_> {
                 vec![error],
             ));
         }
+
         let decoded = body::decode_json(self.request.body())?;
         let request = PatchRequest {
             target,

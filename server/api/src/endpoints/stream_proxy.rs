@@ -154,6 +154,7 @@ fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, St
         }
         return Ok(with_query(format!("/portForward/{pod_path}"), query));
     }
+
     let container = container(params.text("container"), pod)?;
     if subresource == "log" {
         log_query(params, &mut query)?;
@@ -162,6 +163,7 @@ fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, St
             query,
         ));
     }
+
     // Translate the API parameters to the names that the kubelet API uses.
     for (requested, upstream) in [
         ("stdin", "input"),
@@ -175,6 +177,7 @@ fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, St
             query.append_pair(upstream, "1");
         }
     }
+
     if subresource == "exec" {
         if params.all("command").is_empty() {
             return Err(Status::bad_request(
@@ -185,6 +188,7 @@ fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, St
             query.append_pair("command", command);
         }
     }
+
     Ok(with_query(
         format!("/{subresource}/{pod_path}/{container}"),
         query,
@@ -206,6 +210,7 @@ fn log_query(params: &Params, query: &mut Serializer<'_, String>) -> Result<(), 
             query.append_pair(flag, "true");
         }
     }
+
     for number in ["tailLines", "sinceSeconds", "limitBytes"] {
         let text = params.text(number);
         if text.is_empty() {
@@ -228,6 +233,7 @@ fn log_query(params: &Params, query: &mut Serializer<'_, String>) -> Result<(), 
             }
         }
     }
+
     let since = params.text("sinceTime");
     if !since.is_empty() {
         if since.parse::<jiff::Timestamp>().is_err() {
@@ -270,6 +276,7 @@ fn container(requested: &str, pod: &Value) -> Result<String, Status> {
             "container {requested} is not valid for pod {name}"
         )));
     }
+
     let default = meta::annotation(pod, "kubectl.kubernetes.io/default-container");
     if let Some(default) = default.filter(|default| containers.iter().any(|one| one == default)) {
         return Ok(default.to_owned());

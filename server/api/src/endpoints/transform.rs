@@ -174,6 +174,7 @@ mod tests {
             remaining: Some(7),
             items,
         };
+
         let read = of(values.collect());
         let spliced = of(items.to_vec());
         for shape in [Shape::Full, Shape::Table, Shape::Metadata] {
@@ -191,6 +192,7 @@ mod tests {
                 }
             }
         }
+
         let table = list(Shape::Table, &spliced, "", now).unwrap();
         let table: Value = serde_json::from_slice(&table).unwrap();
         let row = &table["rows"][0];

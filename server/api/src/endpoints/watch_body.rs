@@ -37,6 +37,7 @@ pub(crate) fn respond(
     streaming: Streaming,
 ) -> Result<Response<Body>, Status> {
     let starts_large = watcher.starts_large;
+
     let lines = WatchEncoder {
         watcher,
         shape,
@@ -53,6 +54,7 @@ pub(crate) fn respond(
         };
         Some((bytes, lines))
     });
+
     let mut response = Response::new(match starts_large {
         true => streaming.with_stall_timeout(Box::pin(stream)),
         false => streaming.without_timeout(Box::pin(stream)),

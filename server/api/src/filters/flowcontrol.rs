@@ -243,6 +243,7 @@ impl FlowControl {
             verb,
             target,
         };
+
         let now_us = self.queues.now_us();
         let arrived = self
             .queues

@@ -52,6 +52,7 @@ fn write_storage(encoder: &mut Encoder<'_>, measurements: &Measurements) {
             measurements.sync_counts.iter().sum(),
         );
     }
+
     for (name, kind, help, value) in [
         (
             "trireme_store_size_bytes",

@@ -169,6 +169,7 @@ async fn decide(
             .unwrap_or("")
             .to_owned()
     };
+
     let decision = match (resource, path) {
         (Some(requested), None) => {
             let verb = text(requested, "verb");
@@ -209,6 +210,7 @@ async fn decide(
             return Err(Status::invalid(kind, "", vec![error]));
         }
     };
+
     let mut status = json!({ "allowed": decision.allowed });
     if !decision.reason.is_empty() {
         status["reason"] = decision.reason.into();
@@ -223,6 +225,7 @@ fn rules(caller: &Caller<'_>, namespace: &str) -> Value {
         resource_rules.push(json!({ "verbs": ["*"], "apiGroups": ["*"], "resources": ["*"] }));
         path_rules.push(json!({ "verbs": ["*"], "nonResourceURLs": ["*"] }));
     }
+
     for rule in caller
         .registry
         .authorizer

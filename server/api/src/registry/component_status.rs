@@ -68,6 +68,7 @@ fn components(store: &Store) -> Result<Vec<Value>, Status> {
         .then_some("the cluster has no leader");
     let parts = LEADER_COMPONENTS.map(|name| component(name, leaderless));
     let mut components = Vec::from(parts);
+
     // Read the EndpointSlice of the `kubernetes` Service. The leader keeps it up to date with the servers that are
     // reachable.
     let slice = ENDPOINT_SLICE.key(API_NAMESPACE, API_SERVICE);

@@ -98,6 +98,7 @@ impl<'a> Caller<'a> {
             field_selector: selection.map(|selection| &selection.fields),
             label_selector: selection.map(|selection| &selection.labels),
         };
+
         let authorizer = &self.registry.authorizer;
         let decision = authorizer
             .check_with_graph(self.identity, &attributes)
@@ -105,6 +106,7 @@ impl<'a> Caller<'a> {
         if decision.is_ok() || self.identity.node().is_none() {
             return decision;
         }
+
         // The Node authorizer grants access based on the pods that are bound to the node. The node may have learned of
         // a new pod from a server that is more up to date than this server. Wait for this server to catch up, and then
         // authorize the request again.

@@ -82,6 +82,7 @@ impl DeleteOptions {
                 options.set_orphan(orphan)?;
             }
         }
+
         options.dry_run |= params::dry_run("DeleteOptions", params.all("dryRun"))?;
         // A negative grace period is treated as one second, which is the shortest grace period of a graceful deletion.
         options.grace_seconds = options.grace_seconds.map(|it| if it < 0 { 1 } else { it });

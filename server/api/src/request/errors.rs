@@ -37,6 +37,7 @@ pub fn forbidden_resource(
     } else {
         format!("{resource}.{group}")
     };
+
     let subject = if name.is_empty() {
         group_resource
     } else {
@@ -49,6 +50,7 @@ pub fn forbidden_resource(
     if !group.is_empty() {
         details["group"] = group.into();
     }
+
     let user = &identity.user;
     let message = format!(
         "{subject} is forbidden: User {user:?} cannot {verb} resource {full:?} in API group {group:?} {scope}"

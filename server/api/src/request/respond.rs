@@ -133,6 +133,7 @@ fn choose(headers: &HeaderMap, has_rows: bool) -> Result<Accepted, Status> {
             beta,
         });
     }
+
     let is_full_protobuf = |range: &MediaRange<'_>| {
         range.media_type == protobuf::MEDIA_TYPE && range.parameter("as").is_empty()
     };

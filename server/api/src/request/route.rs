@@ -259,6 +259,7 @@ fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<
         [plural, name, "proxy", ..] => ("", *plural, *name, "proxy"),
         _ => return Err(Status::path_not_found()),
     };
+
     let target = Target::build(kinds, group, version, plural, namespace, name, subresource)?;
     // The path of a namespaced object must include a namespace, and the path of a cluster-scoped object must not.
     let misplaced = if target.kind.is_namespaced() {

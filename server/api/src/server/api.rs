@@ -87,6 +87,7 @@ impl Api {
             node_port_range: config.node_port_range,
             cluster_domain: config.cluster_domain.clone(),
         };
+
         let flow_control = FlowControl::start(store.clone(), &config.limits);
         let registry = Arc::new(Registry {
             store: store.clone(),
@@ -105,6 +106,7 @@ impl Api {
             quorum: QuorumMonitor::start(store.clone()),
             closing: CancellationToken::new(),
         });
+
         let handler = Arc::new(Handler {
             registry,
             auditor: Auditor::new(authenticator.clone(), authorizer),

@@ -103,6 +103,7 @@ pub async fn serve<L: Listener>(
                 continue;
             }
         };
+
         let port = Port {
             peer: Some(Peer(peer.ip())),
             ..port.clone()
@@ -117,6 +118,7 @@ pub async fn serve<L: Listener>(
         // Reap finished connections on each accept, so that the set does not grow.
         while connections.try_join_next().is_some() {}
     }
+
     drop(listener);
     api.handler.registry.closing.cancel();
     let drained = async { while connections.join_next().await.is_some() {} };
@@ -172,11 +174,13 @@ async fn serve_tls(
             .client_certificates
             .observe(&Default::default(), remaining as f64);
     }
+
     let identity = trusted_chain
         .and_then(|chain| chain.first())
         .map(|certificate| authenticate::from_certificate(certificate));
     let identity = identity.transpose()?;
     let http2 = session.alpn_protocol() == Some(b"h2");
+
     // Only an authenticated HTTP/2 client may open a connection and leave it idle. Every other client must send its
     // first request within the header timeout. This is enforced separately from hyper's header timeout, which starts
     // only after the first byte.
@@ -238,6 +242,7 @@ impl Port {
             .timer(TokioTimer::new())
             .header_read_timeout(limits.header_timeout)
             .max_buf_size(limits.max_header_bytes);
+
         // Unread data consumes the connection window. Make the connection window large enough to cover all stream
         // windows, so that stalled requests cannot block other requests on the connection.
         let connection_window = STREAM_WINDOW_BYTES
@@ -252,6 +257,7 @@ impl Port {
             .max_header_list_size(u32::try_from(limits.max_header_bytes).unwrap_or(u32::MAX))
             .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
             .keep_alive_timeout(KEEP_ALIVE_INTERVAL);
+
         let first_request = CancellationToken::new();
         let replica = api.handler.registry.store.replica().clone();
         let failover = Failover::new(move || replica.has_lost_quorum());
@@ -282,6 +288,7 @@ impl Port {
                 }
             })
         };
+
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
         tokio::pin!(connection);
         let idle_timeout = async {
@@ -299,6 +306,7 @@ impl Port {
                 () = close.cancelled() => Ok(()),
             }
         };
+
         // Wrap `early_end` in a `FuturesUnordered`, so that it is polled only when its own waker fires instead of on
         // every wakeup of the connection.
         let mut early_end = FuturesUnordered::from_iter([early_end]);
@@ -364,6 +372,7 @@ async fn handle_rest(
             }
         }
     };
+
     let request = Request::from_parts(parts, bytes);
     let result = dashboard::handle_http(api, pages, identity, request).await;
     result.unwrap_or_else(|status| respond::failure(&status))
@@ -400,6 +409,7 @@ async fn handle_grpc(
         }
         other => other,
     };
+
     let response = match identity {
         Ok(identity) => {
             let entry = audit::begin_cluster_call(

@@ -62,6 +62,7 @@ async fn slow_plugin_blocks_only_its_own_request() {
                 .await
         })
     };
+
     let slow = send("slow-1");
     let cancelled = send("slow-2");
     gate.entered.acquire_many(2).await.unwrap().forget();
@@ -83,10 +84,12 @@ async fn slow_plugin_blocks_only_its_own_request() {
         )
         .await
         .ok();
+
     let listed = cluster.get(CONFIG_MAPS).await.ok();
     assert_eq!(listed["items"].as_array().unwrap().len(), 1);
     cluster.call("DELETE", A, Value::Null).await.ok();
     assert!(!slow.is_finished() && !cancelled.is_finished());
+
     // A client that disconnects cancels only its own plugin call.
     cancelled.abort();
     gate.exited.acquire().await.unwrap().forget();
@@ -126,6 +129,7 @@ async fn decision_is_reused_while_the_change_is_the_same() {
     let merge = json!({"data": {"key": "2"}});
     let steps = json!([{"op": "replace", "path": "/data/key", "value": "2"}]);
     let full_object = config_map("a", "2");
+
     // Each case has the patch type, the body, a concurrent write, and the expected number of plugin calls.
     let cases = [
         ("merge-patch+json", &merge, &other_field, 1),
@@ -148,6 +152,7 @@ async fn decision_is_reused_while_the_change_is_the_same() {
             2,
         ),
     ];
+
     let other = Identity::new("other", [MASTERS]);
     for (patch_type, body, rival, times) in cases {
         let case = format!("{patch_type} {body} against {rival}");
@@ -167,6 +172,7 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         assert_eq!(object["data"]["key"], "2", "{case}");
         assert_eq!(object["metadata"]["labels"]["admitted"], "yes", "{case}");
     }
+
     // A PUT of a Deployment does not replace its status. A concurrent status write therefore does not invalidate the
     // admission plugin's decision, and the plugin is not called again.
     let path = format!("{DEPLOYMENTS}/d");
@@ -174,6 +180,7 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         .as_user(&other, "POST", DEPLOYMENTS, deployment("d"))
         .await
         .ok();
+
     let status = json!({"status": {"replicas": 2}});
     one.inject_conflicts([vec![patch(&format!("{path}/status"), status)]]);
     let mut full_object = deployment("d");
@@ -326,6 +333,7 @@ async fn plugins_run_in_order_and_additions_are_defaulted() {
     let created = cluster.call("POST", PODS, pod("p")).await.ok();
     let object = |hook: &Hook| hook.calls()[0]["object"].clone();
     let containers = |object: &Value| object["spec"]["containers"].as_array().unwrap().len();
+
     // The built-in admission plugins run before the external ones, so the first external plugin already sees the
     // default service account and priority.
     assert_eq!(object(&first)["spec"]["serviceAccountName"], "default");
@@ -341,6 +349,7 @@ async fn plugins_run_in_order_and_additions_are_defaulted() {
     );
     assert_eq!(object(&last)["metadata"]["labels"]["admitted"], "yes");
     assert_eq!(object(&last)["spec"], created["spec"]);
+
     let added = &created["spec"]["containers"][1];
     assert_eq!(added["imagePullPolicy"], "IfNotPresent");
     assert_eq!(
@@ -428,17 +437,20 @@ async fn plugin_additions_are_unowned_and_bump_generation() {
         .await
         .ok();
     assert_eq!(created["spec"]["replicas"], 2);
+
     let labels = json!({"metadata": {"labels": {"x": "y"}}});
     let changed = cluster.patch(&path, "merge-patch+json", labels).await;
     assert_eq!(changed.headers["warning"], "299 - \"it grew\"");
     let changed = changed.ok();
     assert_eq!(changed["spec"]["replicas"], 7);
+
     // The request itself does not change the spec, but the mutating admission plugin does, so the generation is
     // incremented.
     assert_eq!(changed["metadata"]["generation"], 2);
     let managers = changed["metadata"]["managedFields"].to_string();
     assert!(managers.contains("f:x"), "{managers}");
     assert!(!managers.contains("f:grown"), "{managers}");
+
     let request_body = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"annotations": {"grown": "no"}}});
     let path = format!("{path}?fieldManager=other");
     let headers = [("content-type", "application/apply-patch+yaml")];
@@ -465,6 +477,7 @@ async fn every_write_reaches_plugins_with_dry_run_flag() {
         .await
         .ok();
     cluster.call("POST", PODS, pod("p")).await.ok();
+
     let deployment = format!("{DEPLOYMENTS}/d");
     let one_pod = format!("{PODS}/p");
     let scale = json!({"spec": {"replicas": 5}});
@@ -472,6 +485,7 @@ async fn every_write_reaches_plugins_with_dry_run_flag() {
     let binding = json!({"target": {"kind": "Node", "name": "n"}});
     let before = cluster.replica.revision();
     one.inject_conflicts([]);
+
     let merge = "merge-patch+json";
     cluster
         .call("POST", &dry(CONFIG_MAPS), config_map("a", "1"))
@@ -501,6 +515,7 @@ async fn every_write_reaches_plugins_with_dry_run_flag() {
         .call("DELETE", &dry(&one_pod), Value::Null)
         .await
         .ok();
+
     let calls: Vec<String> = one
         .calls()
         .iter()
@@ -517,6 +532,7 @@ async fn every_write_reaches_plugins_with_dry_run_flag() {
             )
         })
         .collect();
+
     let expected = [
         "Create configmaps/ a \"CreateOptions\"",
         "Update deployments/ d \"UpdateOptions\"",

@@ -83,6 +83,7 @@ async fn arbitrary_input_never_causes_a_server_error() {
         .call("POST", DEPLOYMENTS, deployment("a"))
         .await
         .ok();
+
     let paths = paths();
     let bodies = bodies();
     let exists = |path: &&String| path.starts_with(PODS) || path.starts_with(DEPLOYMENTS);
@@ -106,6 +107,7 @@ async fn arbitrary_input_never_causes_a_server_error() {
                 _ => body[at] = random.random(),
             }
         }
+
         let headers = [("content-type", content_type)];
         let response = cluster
             .send(Some(admin()), method, &path, &headers, body)

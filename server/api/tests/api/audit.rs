@@ -196,6 +196,7 @@ async fn policy_annotations_and_unknown_paths_are_audited() {
         "validations": [{"expression": "object.data.key == 'good'"}],
         "auditAnnotations": [{"key": "seen", "valueExpression": "'%s %d'.format([string(object.data.key), 1])"}]}});
     cluster.call("POST", policies, policy).await.ok();
+
     let binding = json!({"metadata": {"name": "p"}, "spec": {"policyName": "p", "validationActions": ["Deny"]}});
     cluster
         .call(
@@ -218,6 +219,7 @@ async fn policy_annotations_and_unknown_paths_are_audited() {
             format!("{value} 1")
         );
     }
+
     cluster.get("/apis/example.com/v1/tabs").await;
     assert_eq!(
         summarize(&lines.take()).pop().unwrap(),

@@ -55,6 +55,7 @@ async fn role_binding_changes_take_effect_immediately() {
         .as_user(&eve, "GET", PODS, Value::Null)
         .await
         .assert_error(403, "Forbidden", "");
+
     // Every authenticated user can use discovery.
     cluster
         .as_user(&eve, "GET", "/apis", Value::Null)
@@ -78,6 +79,7 @@ async fn privilege_escalation_is_rejected() {
         )
         .await
         .ok();
+
     let role = |resources: Value| {
         json!({"metadata": {"name": "r"}, "rules": [
         {"verbs": ["get"], "apiGroups": [""], "resources": resources}]})
@@ -254,6 +256,7 @@ async fn access_reviews_report_permissions() {
         .call("POST", BINDINGS, bind("eve", "ClusterRole", "view", "eve"))
         .await
         .ok();
+
     let reviews = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
     let review_for = |verb: &str| json!({"spec": {"resourceAttributes": {"verb": verb, "resource": "pods", "namespace": "default"}}});
     let response = cluster
@@ -274,6 +277,7 @@ async fn access_reviews_report_permissions() {
             .ok()["status"]["allowed"],
         false
     );
+
     let of_eve = json!({"spec": {"user": "eve", "resourceAttributes": {"verb": "get", "resource": "pods", "namespace": "default"}}});
     let all = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
     assert_eq!(
@@ -284,6 +288,7 @@ async fn access_reviews_report_permissions() {
         .as_user(&eve, "POST", all, of_eve.clone())
         .await
         .assert_error(403, "Forbidden", "subjectaccessreviews");
+
     let local = |namespace: &str| {
         format!("/apis/authorization.k8s.io/v1/namespaces/{namespace}/localsubjectaccessreviews")
     };
@@ -295,6 +300,7 @@ async fn access_reviews_report_permissions() {
         .call("POST", &local("kube-system"), of_eve.clone())
         .await
         .assert_error(422, "Invalid", "must match metadata.namespace");
+
     let rules = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
     let rules = cluster
         .as_user(
@@ -306,6 +312,7 @@ async fn access_reviews_report_permissions() {
         .await
         .ok();
     assert!(rules["status"]["resourceRules"].as_array().unwrap().len() > 3);
+
     let self_review = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
     let self_review = cluster
         .as_user(&eve, "POST", self_review, json!({}))

@@ -561,6 +561,7 @@ async fn bad_input_gets_kubernetes_errors_and_changes_nothing() {
         .call("POST", DEPLOYMENTS, deployment("there"))
         .await
         .ok();
+
     let before = cluster.replica.revision();
     let mut failures = Vec::new();
     for case in cases() {
@@ -582,6 +583,7 @@ async fn bad_input_gets_kubernetes_errors_and_changes_nothing() {
             ));
         }
     }
+
     assert!(
         failures.is_empty(),
         "{} cases failed:\n{}",

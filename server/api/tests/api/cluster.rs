@@ -115,6 +115,7 @@ impl Cluster {
             limits: Limits::default(),
         };
         adjust(&mut config);
+
         let api = Api::with_admission_plugins(config, plugins).unwrap();
         tokio::time::timeout(TEST_TIMEOUT, api.ensure_bootstrap())
             .await

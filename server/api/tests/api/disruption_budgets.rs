@@ -81,16 +81,19 @@ async fn rejected_eviction_reports_its_cause() {
         "TooManyRequests",
         "Cannot evict pod as it would violate",
     );
+
     // After its spec changes, a PodDisruptionBudget allows no evictions until the disruption controller has processed
     // the change.
     let change = json!({"spec": {"minAvailable": 1}});
     let path = format!("{BUDGETS}/web");
     cluster.patch(&path, "merge-patch+json", change).await.ok();
+
     let rejected = evict(&cluster, "a").await;
     assert_eq!(
         (rejected.code, &rejected.headers["retry-after"]),
         (429, &"10".parse().unwrap())
     );
+
     // A pod that is covered by two PDBs cannot be evicted.
     budget(&cluster, "second", 5, 5).await;
     evict(&cluster, "a").await.assert_error(

@@ -68,6 +68,7 @@ async fn change(cluster: &Cluster, path: &str, write_method: &str, pointer: &str
     for field in ["apiVersion", "kind"] {
         part[field] = old[field].clone();
     }
+
     meta::set_name(&mut part, meta::name(&old));
     meta::set_uid(&mut part, meta::uid(&old));
     let path = format!("{path}?fieldValidation=Strict");
@@ -300,6 +301,7 @@ async fn validation_errors_name_their_fields() {
             .await
             .assert_error(422, "Invalid", message);
     }
+
     let mut pod = pod("a");
     pod["spec"]["containers"][0]["resources"] = json!({"claims": [{"name": "gpu"}]});
     cluster.call("POST", PODS, pod).await.assert_error(
@@ -370,6 +372,7 @@ async fn only_one_racing_claim_gets_the_device() {
             .await
             .ok();
     }
+
     let responses =
         futures_util::future::join_all(names.map(|name| status(&cluster, name, allocated(false))))
             .await;
@@ -378,11 +381,13 @@ async fn only_one_racing_claim_gets_the_device() {
         .zip(responses)
         .partition(|it| it.1.code == 200);
     assert_eq!(won.len(), 1);
+
     let winner = won[0].0;
     let next = lost[0].0;
     for (_, response) in lost {
         response.assert_error(409, "Conflict", "example.com/n/d is already allocated");
     }
+
     status(&cluster, winner, json!({"allocation": {"devices": null}}))
         .await
         .assert_error(422, "Invalid", "immutable");
@@ -392,6 +397,7 @@ async fn only_one_racing_claim_gets_the_device() {
         "Invalid",
         "must be an allocated device",
     );
+
     let applied = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": winner}, "status": report});
     cluster
         .apply(
@@ -447,6 +453,7 @@ async fn a_quota_counts_devices_by_class() {
         .call("POST", CLAIMS, named("a", claim_spec(json!({"count": 2}))))
         .await
         .ok();
+
     let quotas = "/api/v1/namespaces/default/resourcequotas";
     let hard = json!({"hard": {"gpu.deviceclass.resource.k8s.io/devices": "3"}});
     cluster
@@ -513,6 +520,7 @@ async fn node_can_access_its_slices_and_its_pods_claims() {
         .call("POST", CLAIMS, named("used", claim_spec(json!({}))))
         .await
         .ok();
+
     let mut pod = pod("a");
     pod["spec"]["nodeName"] = "n".into();
     pod["spec"]["resourceClaims"] = json!([{"name": "gpu", "resourceClaimName": "used"}]);

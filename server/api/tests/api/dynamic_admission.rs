@@ -69,6 +69,7 @@ async fn mutating_webhook_patches_the_object() {
     })
     .await;
     register(&cluster, MUTATING, vec![webhook(&server, |_| {})]).await;
+
     let created = cluster.call("POST", MAPS, map("a")).await.ok();
     assert_eq!(created["data"], json!({"a": "b", "seen": "yes"}));
     let path = format!("{MAPS}/a");
@@ -76,6 +77,7 @@ async fn mutating_webhook_patches_the_object() {
     let requests = requests.lock().unwrap();
     let operations: Vec<&Value> = requests.iter().map(|it| &it["operation"]).collect();
     assert_eq!(operations, ["CREATE", "DELETE"]);
+
     let first = &requests[0];
     assert_eq!(
         first["kind"],
@@ -155,12 +157,14 @@ async fn hung_webhook_blocks_only_matching_requests() {
         it["objectSelector"] = json!({"matchLabels": {"ask": "yes"}});
     });
     register(&cluster, VALIDATING, vec![hanging]).await;
+
     let user = Identity::new("jane", [""; 0]);
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
         "metadata": {"name": "jane"}, "subjects": [{"kind": "User", "name": "jane", "apiGroup": "rbac.authorization.k8s.io"}],
         "roleRef": {"kind": "ClusterRole", "name": "cluster-admin", "apiGroup": "rbac.authorization.k8s.io"}});
     let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
     cluster.call("POST", bindings, role).await.ok();
+
     let mut labelled_map = map("asked");
     labelled_map["metadata"]["labels"] = json!({"ask": "yes"});
     let waits = cluster.as_user(&user, "POST", MAPS, labelled_map);
@@ -176,6 +180,7 @@ async fn hung_webhook_blocks_only_matching_requests() {
         short < long,
         "the unaffected request took {short:?}, the blocked one {long:?}"
     );
+
     let message = "failed calling webhook \"maps.example.com\": failed to call webhook: Post \"https://127.0.0.1:";
     assert!(
         waited.body["message"]
@@ -309,6 +314,7 @@ async fn validating_policy_uses_its_params() {
         .call("POST", &format!("{namespaces}/settings/configmaps"), params)
         .await
         .ok();
+
     let spec = json!({"paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}, "validations": [
         {"expression": "size(object.data) <= int(params.data.fields)", "message": "too many fields"}]});
     let reference =
@@ -317,6 +323,7 @@ async fn validating_policy_uses_its_params() {
         json!({"policyName": "test", "paramRef": reference, "validationActions": ["Deny"]});
     policy(&cluster, "ValidatingAdmissionPolicy", spec, binding).await;
     cluster.call("POST", MAPS, map("few")).await.ok();
+
     let mut many = map("many");
     many["data"]["c"] = json!("d");
     let message = "configmaps \"many\" is forbidden: ValidatingAdmissionPolicy 'test' with binding 'test' denied request: too \
@@ -325,11 +332,13 @@ async fn validating_policy_uses_its_params() {
         .call("POST", MAPS, many.clone())
         .await
         .assert_error(422, "Invalid", message);
+
     // When the policy binding's action is `Warn`, an object that fails the ValidatingAdmissionPolicy is admitted with a
     // warning.
     let path = format!("{GROUP}/validatingadmissionpolicybindings/test");
     let warns = json!({"spec": {"validationActions": ["Warn"]}});
     cluster.patch(&path, "merge-patch+json", warns).await.ok();
+
     let created = cluster.call("POST", MAPS, many).await;
     let warning = created.headers["warning"].to_str().unwrap();
     assert!(

@@ -106,6 +106,7 @@ async fn default_flow_schemas_and_levels_exist() {
             .collect();
         (columns.join(" "), table["rows"].as_array().unwrap().clone())
     };
+
     let cells = |rows: &[Value], name: &str| {
         let row = rows.iter().find(|row| row["cells"][0] == name).unwrap();
         row["cells"].as_array().unwrap().clone()
@@ -116,6 +117,7 @@ async fn default_flow_schemas_and_levels_exist() {
         "Name PriorityLevel MatchingPrecedence DistinguisherMethod Age MissingPL"
     );
     assert_eq!(rows.len(), 11);
+
     let accounts = cells(&rows, "service-accounts");
     let expected = json!(["service-accounts", "workload-low", 9000, "ByUser"]);
     assert_eq!(json!(accounts[..4]), expected);
@@ -125,6 +127,7 @@ async fn default_flow_schemas_and_levels_exist() {
         "Name Type NominalConcurrencyShares Queues HandSize QueueLengthLimit Age"
     );
     assert_eq!(rows.len(), 8);
+
     let expected = json!(["workload-low", "Limited", 100, 128, 6, 50]);
     assert_eq!(json!(cells(&rows, "workload-low")[..6]), expected);
     // The spec of the mandatory `catch-all` FlowSchema cannot be changed.
@@ -171,6 +174,7 @@ async fn flooding_client_does_not_starve_another() {
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
+
     let cluster = Arc::new(cluster);
     let completed = Arc::new(AtomicUsize::new(0));
     let done = Arc::new(AtomicBool::new(false));
@@ -188,11 +192,13 @@ async fn flooding_client_does_not_starve_another() {
             }
         });
     }
+
     let level = "global-default";
     let waiting = async || metric_value(&cluster, "current_inqueue_requests", level, level).await;
     while waiting().await.unwrap_or_default() < LOOPS as u64 / 2 {
         tokio::task::yield_now().await;
     }
+
     let quiet = user("quiet");
     for _ in 0..20 {
         let before = completed.load(Ordering::Acquire);
@@ -209,6 +215,7 @@ async fn flooding_client_does_not_starve_another() {
             "{meanwhile} requests completed first"
         );
     }
+
     done.store(true, Ordering::Release);
     while let Some(ended) = loops.join_next().await {
         ended.unwrap();

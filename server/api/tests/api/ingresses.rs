@@ -60,6 +60,7 @@ async fn dangling_references_produce_warnings() {
             ]}}],
         },
     });
+
     let created = cluster.call("POST", INGRESSES, manifest.clone()).await;
     let actual = warnings(&created);
     created.ok();
@@ -79,12 +80,14 @@ async fn dangling_references_produce_warnings() {
             "{actual} does not contain {expected}"
         );
     }
+
     // An Ingress served by another controller gets no warnings.
     let class =
         json!({"metadata": {"name": "nginx"}, "spec": {"controller": "k8s.io/ingress-nginx"}});
     cluster.call("POST", CLASSES, class).await.ok();
     let mut manifest = manifest;
     manifest["metadata"]["name"] = "b".into();
+
     let created = cluster.call("POST", INGRESSES, manifest).await;
     assert_eq!(warnings(&created), [""; 0]);
     created.ok();

@@ -135,6 +135,7 @@ async fn a_streamed_list_equals_its_pages_in_every_format() {
         // `assert_eq!` would print megabytes.
         assert!(decode(response).await == expected, "{accept} {query}");
     }
+
     let pretty = open(&cluster, &format!("{CONFIG_MAPS}?pretty=true"), JSON).await;
     let pretty = pretty.into_body().collect().await.unwrap().to_bytes();
     assert!(pretty.starts_with(b"{\n  \"kind\": \"ConfigMapList\",\n"));

@@ -28,6 +28,7 @@ async fn pages_are_consistent_under_concurrent_writes() {
             .await
             .ok();
     }
+
     let first = cluster.get(&format!("{CONFIG_MAPS}?limit=3")).await.ok();
     assert_eq!(names(&first), ["c0", "c1", "c2"]);
     assert_eq!(first["metadata"]["remainingItemCount"], 7);
@@ -48,6 +49,7 @@ async fn pages_are_consistent_under_concurrent_writes() {
             .call("POST", CONFIG_MAPS, config_map(&format!("c5{round}"), "1"))
             .await
             .ok();
+
         let page = cluster
             .get(&format!("{CONFIG_MAPS}?limit=3&continue={token}"))
             .await
@@ -57,6 +59,7 @@ async fn pages_are_consistent_under_concurrent_writes() {
             first["metadata"]["resourceVersion"]
         );
         seen.extend(names(&page));
+
         let left = Some(10 - seen.len() as u64).filter(|left| *left > 0);
         let remaining = &page["metadata"]["remainingItemCount"];
         assert_eq!(remaining.as_u64(), left);
@@ -102,17 +105,20 @@ async fn expired_continue_token_returns_a_new_token() {
             .await
             .ok();
     }
+
     let first = cluster.get(&format!("{CONFIG_MAPS}?limit=2")).await.ok();
     cluster
         .call("POST", CONFIG_MAPS, config_map("c9", "1"))
         .await
         .ok();
+
     let revision = cluster.replica.revision();
     cluster
         .replica
         .propose(Command::Compact { revision })
         .await
         .unwrap();
+
     let expired = cluster
         .get(&format!(
             "{CONFIG_MAPS}?limit=2&continue={}",
@@ -121,6 +127,7 @@ async fn expired_continue_token_returns_a_new_token() {
         .await;
     assert_eq!(expired.body["reason"], "Expired");
     assert_eq!(expired.code, 410);
+
     let on = token(&expired.body).unwrap();
     let rest = cluster
         .get(&format!("{CONFIG_MAPS}?continue={on}"))

@@ -61,6 +61,7 @@ async fn object_is_served_in_every_version() {
         .await;
     assert_eq!(created.code, 201);
     assert!(warnings(&created).is_empty());
+
     let created = created.body;
     assert_eq!(created["apiVersion"], "networking.istio.io/v1alpha3");
     assert_eq!(created["metadata"]["generation"], 1);
@@ -77,6 +78,7 @@ async fn object_is_served_in_every_version() {
         assert_eq!(list["kind"], "VirtualServiceList");
         assert_eq!(list["items"][0]["spec"], created["spec"]);
     }
+
     // Watch the object in one API version and change it in another.
     let mut watch = cluster
         .watch(&format!(
@@ -109,6 +111,7 @@ async fn object_is_served_in_every_version() {
         assert_eq!(seen["apiVersion"], expected);
         assert_eq!(seen["metadata"]["generation"], 2);
     }
+
     cluster
         .call(
             "DELETE",
@@ -141,6 +144,7 @@ async fn deprecated_fields_are_converted_with_a_warning() {
             }},
         })
     };
+
     let collection = format!(
         "{}?fieldValidation=Strict",
         path("v1alpha3", "destinationrules")
@@ -155,6 +159,7 @@ async fn deprecated_fields_are_converted_with_a_warning() {
              spec.trafficPolicy.outlierDetection.consecutive5xxErrors instead\"",
         ]
     );
+
     let item = format!("{}/b", path("v1alpha3", "destinationrules"));
     let expected = |errors: i64| {
         json!({
@@ -163,12 +168,14 @@ async fn deprecated_fields_are_converted_with_a_warning() {
         })
     };
     assert_eq!(created.body["spec"]["trafficPolicy"], expected(1));
+
     // Writing the deprecated `consecutiveErrors` field of a DestinationRule overwrites the newer field that superseded
     // it, and causes a warning.
     let patch = json!({"spec": {"trafficPolicy": {"outlierDetection": {"consecutiveErrors": 3}}}});
     let patched = cluster.patch(&item, "merge-patch+json", patch).await;
     assert_eq!(warnings(&patched).len(), 1);
     assert_eq!(patched.ok()["spec"]["trafficPolicy"], expected(3));
+
     let applied = cluster.apply(&item, "k", true, rule(5)).await;
     assert_eq!(applied.ok()["spec"]["trafficPolicy"], expected(5));
     // Repeating the same server-side apply writes nothing, so the store's revision does not change.
@@ -202,6 +209,7 @@ async fn validation_errors_match_istio() {
         )
         .await
         .assert_error(400, "BadRequest", "unknown field \"spec.http[0].timeuot\"");
+
     let warned = cluster.call("POST", &collection, object).await;
     assert_eq!(warned.code, 201);
     assert_eq!(
@@ -260,6 +268,7 @@ async fn tables_have_istios_columns() {
         )
         .await
         .ok();
+
     let table = cluster
         .send(
             Some(admin()),
@@ -277,6 +286,7 @@ async fn tables_have_istios_columns() {
         .map(|column| column["name"].as_str().unwrap())
         .collect();
     assert_eq!(names, ["Name", "Gateways", "Hosts", "Age"]);
+
     let cells = &table["rows"][0]["cells"];
     assert_eq!(cells[0], "b");
     assert_eq!(cells[1], Value::Null);
@@ -300,6 +310,7 @@ async fn discovery_lists_three_versions_and_prefers_v1() {
         found["categories"],
         json!(["istio-io", "networking-istio-io"])
     );
+
     let old = cluster.get("/apis/networking.istio.io/v1alpha3").await.ok();
     let names: Vec<&str> = old["resources"]
         .as_array()
@@ -308,12 +319,14 @@ async fn discovery_lists_three_versions_and_prefers_v1() {
         .filter_map(|each| each["name"].as_str())
         .collect();
     assert!(names.contains(&"envoyfilters") && names.contains(&"gateways/status"));
+
     // Older clients validate manifests against the OpenAPI v2 document, so that document must include Istio's
     // deprecated fields.
     let document = cluster.get("/openapi/v2").await.ok();
     let definitions = &document["definitions"];
     let policy = &definitions["io.istio.networking.TrafficPolicy"]["properties"];
     assert!(policy.get("tcp").is_some());
+
     let delay = &definitions["io.istio.networking.HTTPFaultDelay"]["properties"];
     assert!(delay["percentage"].get("type").is_none());
     let openapi_document = cluster
@@ -356,10 +369,12 @@ async fn pods_are_injected_in_labelled_namespaces() {
     label_default(&cluster, json!({"istio-injection": "enabled"})).await;
     let created = cluster.call("POST", PODS, pod("meshed")).await.ok();
     assert_eq!(proxies(&created), 1);
+
     let proxy = &created["spec"]["initContainers"][0];
     assert_eq!(proxy["restartPolicy"], "Always");
     assert_eq!(proxy["imagePullPolicy"], "IfNotPresent");
     assert_eq!(created["status"]["qosClass"], "Burstable");
+
     // The injected sidecar proxy gets the service account token mount like any other container.
     let mounts: Vec<&str> = proxy["volumeMounts"]
         .as_array()
@@ -376,11 +391,13 @@ async fn pods_are_injected_in_labelled_namespaces() {
             "/var/run/secrets/kubernetes.io/serviceaccount"
         ]
     );
+
     // A copy of a pod that already has a sidecar does not get a second sidecar.
     let mut again = created.clone();
     again["metadata"] = json!({"name": "again"});
     let again = cluster.call("POST", PODS, again).await.ok();
     assert_eq!(proxies(&again), 1);
+
     let mut without = pod("without");
     without["metadata"]["labels"]["sidecar.istio.io/inject"] = "false".into();
     assert_eq!(proxies(&cluster.call("POST", PODS, without).await.ok()), 0);
@@ -407,11 +424,13 @@ async fn every_cluster_has_its_gateways() {
     for port in ingress["spec"]["ports"].as_array().unwrap() {
         assert!(port["nodePort"].as_i64().unwrap() >= 30000, "{port}");
     }
+
     let egress = cluster
         .get(&format!("{services}/istio-egressgateway"))
         .await
         .ok();
     assert_eq!(egress["spec"]["type"], "ClusterIP");
+
     let deployments = "/apis/apps/v1/namespaces/istio-system/deployments";
     let gateway = cluster
         .get(&format!("{deployments}/istio-ingressgateway"))
@@ -419,10 +438,12 @@ async fn every_cluster_has_its_gateways() {
         .ok();
     let template = &gateway["spec"]["template"];
     assert_eq!(template["metadata"]["labels"]["istio"], "ingressgateway");
+
     let container = &template["spec"]["containers"][0];
     assert_eq!(container["args"], json!(["proxy", "router"]));
     assert_eq!(container["image"], "trireme.local/proxy");
     assert!(container.get("restartPolicy").is_none());
+
     // Gateway pods do not get a sidecar, even if the namespace enables injection.
     let mut created = pod("gateway");
     created["metadata"]["labels"] = template["metadata"]["labels"].clone();
@@ -430,11 +451,13 @@ async fn every_cluster_has_its_gateways() {
     let pods = "/api/v1/namespaces/istio-system/pods";
     let created = cluster.call("POST", pods, created).await.ok();
     assert_eq!(proxies(&created), 0);
+
     let mesh = cluster
         .get("/api/v1/namespaces/istio-system/configmaps/istio")
         .await
         .ok();
     assert!(mesh["data"]["mesh"].as_str().unwrap().contains("ALLOW_ANY"));
+
     // Running bootstrap again preserves user changes.
     cluster
         .patch(
@@ -445,6 +468,7 @@ async fn every_cluster_has_its_gateways() {
         .await
         .ok();
     cluster.api.ensure_bootstrap().await.unwrap();
+
     let gateway = cluster
         .get(&format!("{deployments}/istio-ingressgateway"))
         .await
@@ -505,6 +529,7 @@ async fn dangling_references_produce_warnings() {
     object["spec"]["gateways"] = json!(["edge", "mesh"]);
     let created = cluster.call("POST", &collection, object.clone()).await;
     assert_eq!(created.code, 201);
+
     let host = "b.default.svc.cluster.local";
     assert_eq!(
         warnings(&created),
@@ -519,6 +544,7 @@ async fn dangling_references_produce_warnings() {
                 .to_owned(),
         ]
     );
+
     let rule = create_rule(&cluster, "b", &["v1"]).await;
     assert_eq!(
         warnings(&rule),
@@ -527,6 +553,7 @@ async fn dangling_references_produce_warnings() {
         )]
     );
     create_service(&cluster).await;
+
     let item = format!("{collection}/b");
     object["spec"]["gateways"] = json!([]);
     let changed = cluster.call("PUT", &item, object.clone()).await;
@@ -536,6 +563,7 @@ async fn dangling_references_produce_warnings() {
             "299 - \"spec.http[0].route[1].destination.subset: Referenced host+subset in destinationrule not found: \\\"{host}+v2\\\"\""
         )]
     );
+
     // Creating a second VirtualService for the same host succeeds with a warning that names the first one.
     object["metadata"]["name"] = "other".into();
     object["spec"]["hosts"] = json!([host]);

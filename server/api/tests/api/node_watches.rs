@@ -206,6 +206,7 @@ async fn periodic_node_status_does_not_reach_topology_watches() {
             .insert(trireme_proto::NODE_TOPOLOGY_HEADER, "true".parse().unwrap());
         client.watch(request).await.unwrap().into_inner()
     };
+
     let mut watches = Vec::new();
     for _ in 1..WATCHES {
         watches.push(open().await);
@@ -224,6 +225,7 @@ async fn periodic_node_status_does_not_reach_topology_watches() {
                 .ok(),
         )
     };
+
     let condition =
         |name, status| json!({"status": {"conditions": [{"type": name, "status": status}]}});
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
@@ -248,6 +250,7 @@ async fn periodic_node_status_does_not_reach_topology_watches() {
             json!({"type": "Ready", "lastHeartbeatTime": format!("2026-01-01T00:0{minute}:00Z")});
         assert!(patch(json!({"status": {"conditions": [ready]}})).await > changed);
     }
+
     cluster.call("DELETE", NODE, Value::Null).await.ok();
     expected.push(cluster.replica.revision());
     // This watch resumes from the start, as after a failover.
@@ -261,6 +264,7 @@ async fn periodic_node_status_does_not_reach_topology_watches() {
             assert_eq!(version(&serde_json::from_slice(&json).unwrap()), *revision);
         }
     }
+
     assert_eq!(
         counter(cluster, "trireme_watch_evaluated_events_total").await,
         WATCHES * expected.len()

@@ -93,12 +93,14 @@ async fn dry_run_returns_result_without_persisting() {
         .call("POST", CONFIG_MAPS, config_map("there", "1"))
         .await
         .ok();
+
     let before = cluster.replica.revision();
     let created = cluster
         .call("POST", &format!("{PODS}?dryRun=All"), pod("a"))
         .await
         .ok();
     assert_eq!(created["spec"]["serviceAccountName"], "default");
+
     let existing = format!("{CONFIG_MAPS}/there?dryRun=All");
     let patched = cluster
         .patch(&existing, "merge-patch+json", json!({"data": {"key": "2"}}))
@@ -136,6 +138,7 @@ async fn all_patch_types_and_status_isolation() {
         .call("POST", DEPLOYMENTS, deployment("a"))
         .await
         .ok();
+
     let path = format!("{DEPLOYMENTS}/a");
     let json_patch = json!([{"op": "replace", "path": "/spec/replicas", "value": 3}]);
     let object = cluster
@@ -149,11 +152,13 @@ async fn all_patch_types_and_status_isolation() {
         ),
         (&json!(3), &json!(2))
     );
+
     let merge = json!({"metadata": {"labels": {"x": "y"}}, "status": {"replicas": 9}});
     let object = cluster.patch(&path, "merge-patch+json", merge).await.ok();
     assert_eq!(object["metadata"]["labels"]["x"], "y");
     assert_eq!(object["metadata"]["generation"], 2);
     assert!(object["status"].get("replicas").is_none(), "{object}");
+
     let strategic =
         json!({"spec": {"template": {"spec": {"containers": [{"name": "side", "image": "s:1"}]}}}});
     let object = cluster
@@ -167,6 +172,7 @@ async fn all_patch_types_and_status_isolation() {
             .len(),
         2
     );
+
     let status = json!({"status": {"replicas": 2}, "spec": {"replicas": 7}});
     let object = cluster
         .patch(&format!("{path}/status"), "merge-patch+json", status)
@@ -185,6 +191,7 @@ async fn scale_is_read_and_written() {
         .call("POST", DEPLOYMENTS, deployment("a"))
         .await
         .ok();
+
     let path = format!("{DEPLOYMENTS}/a/scale");
     let mut scale = cluster.get(&path).await.ok();
     assert_eq!(
@@ -192,12 +199,14 @@ async fn scale_is_read_and_written() {
         (Some("Scale"), &json!(2))
     );
     scale["spec"]["replicas"] = 5.into();
+
     let scaled = cluster.call("PUT", &path, scale.clone()).await.ok();
     assert_eq!(scaled["spec"]["replicas"], 5);
     cluster
         .call("PUT", &path, scale)
         .await
         .assert_error(409, "Conflict", "modified");
+
     let patched = cluster
         .patch(&path, "merge-patch+json", json!({"spec": {"replicas": 1}}))
         .await
@@ -221,6 +230,7 @@ async fn apply_creates_updates_and_detects_conflicts() {
         .apply(&path, "one", false, config_map("a", "1"))
         .await;
     assert_eq!(created.code, 201, "{}", created.body);
+
     let before = cluster.replica.revision();
     cluster
         .apply(&path, "one", false, config_map("a", "1"))
@@ -235,11 +245,13 @@ async fn apply_creates_updates_and_detects_conflicts() {
         .apply(&path, "two", false, config_map("a", "2"))
         .await
         .assert_error(409, "Conflict", "conflict with \"one\"");
+
     let forced = cluster
         .apply(&path, "two", true, config_map("a", "2"))
         .await
         .ok();
     assert_eq!(forced["data"]["key"], "2");
+
     let mut without = config_map("a", "2");
     without.as_object_mut().unwrap().remove("data");
     let remaining = cluster.apply(&path, "two", false, without).await.ok();
@@ -290,6 +302,7 @@ async fn propagation_policy_sets_finalizers() {
             .ok();
         assert_eq!(marked["metadata"]["finalizers"], json!([finalizer]));
     }
+
     cluster
         .call("POST", DEPLOYMENTS, deployment("b"))
         .await
@@ -486,6 +499,7 @@ async fn yaml_and_table_responses_are_supported() {
         "{}",
         created.body
     );
+
     let accept = [(
         "accept",
         "application/json;as=Table;v=v1;g=meta.k8s.io,application/json",
@@ -496,6 +510,7 @@ async fn yaml_and_table_responses_are_supported() {
         .ok();
     assert_eq!(table["kind"], "Table");
     assert_eq!(table["rows"][0]["cells"][0], "a");
+
     let accept = [(
         "accept",
         "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io",
@@ -553,6 +568,7 @@ async fn create_on_update_matches_kubernetes() {
         assert_eq!(created.code, 201, "{path}: {}", created.body);
         assert!(created.body["metadata"]["uid"].is_string());
     }
+
     for (path, object) in [
         (CONFIG_MAPS, config_map("c", "1")),
         (PODS, pod("c")),
@@ -563,6 +579,7 @@ async fn create_on_update_matches_kubernetes() {
             .await
             .assert_error(404, "NotFound", "\"c\" not found");
     }
+
     // A PUT with a UID refers to one specific existing object, so the PUT does not create the object if it is missing.
     let mut deleted = lease.clone();
     deleted["metadata"]["name"] = "gone".into();
@@ -571,6 +588,7 @@ async fn create_on_update_matches_kubernetes() {
         .call("PUT", &format!("{leases}/gone"), deleted)
         .await
         .assert_error(409, "Conflict", "Precondition failed: UID");
+
     // Updating a Lease requires a resourceVersion.
     let unconditional = json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "b"}});
     cluster

@@ -13,22 +13,26 @@ async fn priority_class_sets_pod_priority() {
         .get(&format!("{CLASSES}/system-node-critical"))
         .await;
     assert_eq!(system.ok()["value"], 2_000_001_000);
+
     let path = format!("{CLASSES}/system-cluster-critical");
     let response = cluster.call("DELETE", &path, Value::Null).await;
     response.assert_error(403, "Forbidden", "this is a system priority class");
     let mut unknown = pod("a");
     unknown["spec"]["priorityClassName"] = "gold".into();
+
     let response = cluster.call("POST", PODS, unknown.clone()).await;
     response.assert_error(
         403,
         "Forbidden",
         "no PriorityClass with name gold was found",
     );
+
     let class = |name: &str, value: i32, default: bool| json!({"metadata": {"name": name}, "value": value, "globalDefault": default, "preemptionPolicy": "Never"});
     cluster
         .call("POST", CLASSES, class("gold", 7, false))
         .await
         .ok();
+
     let created = cluster.call("POST", PODS, unknown).await.ok();
     assert_eq!(
         (
@@ -41,12 +45,14 @@ async fn priority_class_sets_pod_priority() {
         .call("POST", CLASSES, class("usual", 3, true))
         .await
         .ok();
+
     let response = cluster.call("POST", CLASSES, class("other", 4, true)).await;
     response.assert_error(
         403,
         "Forbidden",
         "PriorityClass usual is already marked as default",
     );
+
     let created = cluster.call("POST", PODS, pod("b")).await.ok();
     assert_eq!(created["spec"]["priorityClassName"], "usual");
     let path = format!("{CLASSES}/gold");

@@ -63,6 +63,7 @@ async fn quota_usage_is_recomputed_on_status_writes() {
         .call("POST", PODS, pod_requesting("early", "500m"))
         .await
         .ok();
+
     let hard = json!({"cpu": "1", "pods": "3", "services.nodeports": "1"});
     let before = quota(&cluster, "all", hard.clone()).await;
     let one = json!({"cpu": "500m", "pods": "1", "services.nodeports": "0"});
@@ -87,18 +88,21 @@ async fn quota_usage_is_recomputed_on_status_writes() {
         .call("POST", PODS, pod_requesting("right", "500m"))
         .await
         .ok();
+
     let two = json!({"cpu": "1", "pods": "2", "services.nodeports": "0"});
     assert_eq!(used(&cluster, "all").await, two);
     // Write a ResourceQuota status whose usage omits the second pod, as a controller with a stale cache might. The API
     // server must still report the usage of both pods.
     let stale = json!({"hard": hard, "used": one});
     assert_eq!(status(&cluster, "all", stale.clone()).await, two);
+
     let path = format!("{PODS}/early");
     cluster.call("DELETE", &path, Value::Null).await.ok();
     assert_eq!(status(&cluster, "all", stale).await, one);
     // An update that adds node ports to a Service is charged to the quota.
     let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}});
     cluster.call("POST", SERVICES, service).await.ok();
+
     let grow = |ports: Value| json!({"spec": {"type": "NodePort", "ports": ports}});
     let path = format!("{SERVICES}/s");
     let two_ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 81}]);
@@ -106,6 +110,7 @@ async fn quota_usage_is_recomputed_on_status_writes() {
         .patch(&path, "merge-patch+json", grow(two_ports))
         .await;
     response.assert_error(403, "Forbidden", "requested: services.nodeports=2");
+
     let one_port = json!([{"port": 80}]);
     cluster
         .patch(&path, "merge-patch+json", grow(one_port))

@@ -36,6 +36,7 @@ async fn v1beta1_ingress_is_converted_and_gets_the_default_class() {
             "annotations": {"ingressclass.kubernetes.io/is-default-class": default}}});
         cluster.call("POST", &classes, class).await.ok();
     }
+
     let collection = |version: &str| format!("{NETWORKING}/{version}/namespaces/default/ingresses");
     let old = json!({"metadata": {"name": "blog"}, "spec": {"rules": [{"host": "blog.example.com", "http":
         {"paths": [{"path": "/", "backend": {"serviceName": "blog-service", "servicePort": 3000}}]}}]}});
@@ -46,6 +47,7 @@ async fn v1beta1_ingress_is_converted_and_gets_the_default_class() {
         backend(&created),
         json!({"serviceName": "blog-service", "servicePort": 3000})
     );
+
     let read = cluster
         .get(&format!("{}/blog", collection("v1")))
         .await
@@ -55,6 +57,7 @@ async fn v1beta1_ingress_is_converted_and_gets_the_default_class() {
         json!({"service": {"name": "blog-service", "port": {"number": 3000}}})
     );
     assert_eq!(read["spec"]["ingressClassName"], "mine");
+
     let empty = json!({"metadata": {"name": "empty"}, "spec": {}});
     let response = cluster.call("POST", &collection("v1"), empty).await;
     response.assert_error(422, "Invalid", "either `defaultBackend` or `rules`");

@@ -43,6 +43,7 @@ async fn racing_services_get_different_addresses_and_ports() {
                 .ok()
         });
     }
+
     let mut addresses = BTreeSet::new();
     let mut ports = BTreeSet::new();
     while let Some(created) = tasks.join_next().await {
@@ -136,6 +137,7 @@ async fn type_changes_keep_release_and_allocate_ips() {
         )
         .await
         .assert_error(422, "Invalid", "provided IP is already allocated");
+
     let path = format!("{SERVICES}/a");
     let to_port = cluster
         .patch(
@@ -148,6 +150,7 @@ async fn type_changes_keep_release_and_allocate_ips() {
     let port = to_port["spec"]["ports"][0]["nodePort"].as_i64().unwrap();
     assert!((30000..=32767).contains(&port));
     assert_eq!(to_port["spec"]["clusterIP"], "10.43.0.9");
+
     let back = cluster
         .patch(
             &path,
@@ -157,11 +160,13 @@ async fn type_changes_keep_release_and_allocate_ips() {
         .await
         .ok();
     assert!(back["spec"]["ports"][0].get("nodePort").is_none(), "{back}");
+
     let again = service(
         "b",
         json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}),
     );
     cluster.call("POST", SERVICES, again).await.ok();
+
     let external = json!({"spec": {"type": "ExternalName", "externalName": "example.com"}});
     let external = cluster
         .patch(&path, "merge-patch+json", external)
@@ -176,6 +181,7 @@ async fn type_changes_keep_release_and_allocate_ips() {
         )
         .await
         .ok();
+
     let headless = cluster
         .call("POST", SERVICES, service("d", json!({"clusterIP": "None"})))
         .await
@@ -288,6 +294,7 @@ async fn pool_address_is_exclusive_to_one_service() {
         let created = service(name, json!({"type": "LoadBalancer"}));
         cluster.call("POST", SERVICES, created).await.ok();
     }
+
     // Assign the same load balancer IP to two Services concurrently, as two leaders might if neither saw the other's
     // write. Only one assignment may succeed.
     let (one, other) = tokio::join!(
@@ -301,12 +308,14 @@ async fn pool_address_is_exclusive_to_one_service() {
     let mut codes = [one.code, other.code];
     codes.sort_unstable();
     assert_eq!(codes, [200, 409]);
+
     let message = format!("192.0.2.7 is already allocated to service default/{winner}");
     let again = assign(&cluster, loser, "192.0.2.7").await;
     again.assert_error(409, "Conflict", &message);
     // A load balancer IP is released when its Service is assigned a different IP or is deleted.
     assign(&cluster, winner, "192.0.2.8").await.ok();
     assign(&cluster, loser, "192.0.2.7").await.ok();
+
     let path = format!("{SERVICES}/{winner}");
     cluster.call("DELETE", &path, Value::Null).await.ok();
     assign(&cluster, "c", "192.0.2.8").await.ok();
@@ -327,12 +336,14 @@ async fn unmatched_selector_or_port_produces_warning() {
         let ports = json!([{"port": 80, "targetPort": port}]);
         json!({"selector": {"app": app}, "ports": ports})
     };
+
     // A selector that matches no pods yet causes no warning, because the pods may be defined later in the same
     // manifest.
     let first = service("first", to("first", "http"));
     let created = cluster.call("POST", SERVICES, first).await;
     assert_eq!(warnings(&created), [""; 0]);
     created.ok();
+
     let mut web = deployment("web");
     web["spec"]["template"]["spec"]["containers"][0]["ports"] =
         json!([{"name": "http", "containerPort": 8080}]);
@@ -340,6 +351,7 @@ async fn unmatched_selector_or_port_produces_warning() {
     let invalid = cluster.call("POST", SERVICES, service("web", to("wbe", "http")));
     let actual = warnings(&invalid.await);
     assert_eq!(actual.len(), 1);
+
     let message = "no pod has the labels app=wbe; the intended target may be Deployment web, which no Service selects and which has app=web";
     assert!(actual[0].contains(message), "{actual:?}");
     let path = format!("{SERVICES}/web");
@@ -357,6 +369,7 @@ async fn unmatched_selector_or_port_produces_warning() {
     );
     assert_eq!(change(to("web", "http")).await, "");
     assert!(change(to("gone", "http")).await.contains("app=gone"));
+
     // An update that changes only labels does not repeat the warning that the Service's selector matches no pods. The
     // Service's status condition keeps reporting that problem.
     let labels = json!({"metadata": {"labels": {"a": "b"}}});
@@ -408,6 +421,7 @@ async fn service_cidrs_are_validated_against_server_config() {
     let label = json!({"metadata": {"labels": {"a": "b"}}});
     let patched = cluster.patch(&first, "merge-patch+json", label).await.ok();
     assert_eq!(patched["spec"]["cidrs"], json!(["10.43.0.0/16"]));
+
     let deleted = cluster.call("DELETE", &first, Value::Null).await;
     deleted.assert_error(403, "Forbidden", "create another ServiceCIDR");
     let range = |cidrs: &[&str]| json!({"metadata": {"name": "more"}, "spec": {"cidrs": cidrs}});
@@ -423,6 +437,7 @@ async fn service_cidrs_are_validated_against_server_config() {
             .await
             .assert_error(422, "Invalid", message);
     }
+
     cluster
         .call("POST", SERVICE_CIDRS, range(&["10.44.0.0/24"]))
         .await
@@ -465,6 +480,7 @@ async fn ip_cannot_be_both_reserved_and_allocated() {
         let rejected = [one, other].map(|response| response.body["kind"] == "Status");
         assert_ne!(rejected[0], rejected[1], "{address}");
     }
+
     reserve("10.43.0.2").await.ok();
     create("a", json!({}))
         .await

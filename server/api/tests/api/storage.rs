@@ -68,6 +68,7 @@ async fn pvc_expansion_requires_bound_claim_and_expandable_class() {
             .await
             .ok();
     }
+
     let grown = cluster
         .patch(&format!("{CLAIMS}/a"), merge, larger())
         .await

@@ -91,6 +91,7 @@ pub async fn serve_cluster(cluster: Cluster) -> TestServer {
         .with_single_cert(certificates, key)
         .unwrap();
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = CancellationToken::new();
@@ -132,6 +133,7 @@ impl TestServer {
             .header("content-type", "application/json")
             .body(Full::new(body.into()))
             .unwrap();
+
         let response = if http2 {
             let (mut sender, connection) =
                 hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
@@ -144,6 +146,7 @@ impl TestServer {
             tokio::spawn(connection);
             sender.send_request(request).await.unwrap()
         };
+
         let code = response.status().as_u16();
         let bytes = response.into_body().collect().await.unwrap().to_bytes();
         (code, serde_json::from_slice(&bytes).unwrap_or(Value::Null))
@@ -227,6 +230,7 @@ async fn both_http_versions_carry_the_certificates_identity() {
             (code, created["metadata"]["name"].as_str()),
             (201, Some(name.as_str()))
         );
+
         let (code, rejected) = server
             .request(Some(&eve), http2, "GET", CONFIG_MAPS, "")
             .await;
@@ -245,6 +249,7 @@ async fn both_http_versions_carry_the_certificates_identity() {
             server.request(None, http2, "GET", "/readyz", "").await.0,
             200
         );
+
         let big = config_map("big", &"x".repeat(1_600_000)).to_string();
         let (code, rejected) = server
             .request(Some(&admin), http2, "POST", CONFIG_MAPS, big)
@@ -254,6 +259,7 @@ async fn both_http_versions_carry_the_certificates_identity() {
             (413, Some("RequestEntityTooLarge"))
         );
     }
+
     // A certificate from an untrusted CA fails the TLS handshake.
     let untrusted = TestCa::new().issue("root", "system:masters");
     let rejected = tokio::spawn(async move {
@@ -480,6 +486,7 @@ async fn grpc_binds_many_pods_in_one_call() {
     for name in ["a", "b"] {
         server.cluster.call("POST", PODS, pod(name)).await.ok();
     }
+
     let binding = |name: &str, node: &str| v1::Binding {
         namespace: "default".into(),
         name: name.into(),
@@ -495,6 +502,7 @@ async fn grpc_binds_many_pods_in_one_call() {
         ],
         ..Default::default()
     };
+
     let reply = client.bind(request).await.unwrap().into_inner();
     let codes = reply.refusals.iter().map(|rejection| {
         if rejection.json.is_empty() {
@@ -503,6 +511,7 @@ async fn grpc_binds_many_pods_in_one_call() {
         decode(rejection)["code"].as_u64().unwrap()
     });
     let mut codes: Vec<u64> = codes.collect();
+
     // Two bindings competed for the same pod, and either may have won, so compare the sorted result codes. Code 0 means
     // success, and the loser gets 409.
     codes.sort_unstable();
@@ -527,6 +536,7 @@ async fn grpc_pages_of_large_objects_are_short() {
         };
         client.create(create).await.unwrap();
     }
+
     let mut request = v1::ListRequest {
         resource: resource("configmaps"),
         namespace: "default".into(),
@@ -615,6 +625,7 @@ async fn idle_anonymous_client_is_disconnected() {
             .unwrap()
             .ok();
     }
+
     // An authenticated client may keep an idle connection open.
     let admin = server.ca.issue("root", "system:masters");
     let channel = server.channel(Some(&admin)).await;

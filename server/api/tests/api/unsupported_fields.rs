@@ -116,6 +116,7 @@ async fn user_namespace_excludes_host_namespaces() {
         let response = cluster.call("POST", PODS, pod).await;
         response.assert_error(422, "Invalid", &message);
     }
+
     let mut raw = pod.clone();
     raw["spec"]["volumes"] = json!([{"name": "disk", "persistentVolumeClaim": {"claimName": "d"}}]);
     raw["spec"]["containers"][0]["volumeDevices"] =
@@ -189,6 +190,7 @@ async fn yaml_accepts_utf8_and_utf16_with_bom() {
             .await;
         assert_eq!(created.ok()["data"]["a"], "é");
     }
+
     let mut cut = units(text("cut"), u16::to_le_bytes);
     cut.pop();
     let headers = [("content-type", "application/yaml")];
@@ -218,12 +220,14 @@ async fn node_cannot_set_restricted_labels() {
         .as_user(&node, "POST", NODES_PATH, object(json!({"disk": "ssd"})))
         .await
         .ok();
+
     let path = format!("{NODES_PATH}/n1");
     let labelled = json!({"metadata": {"labels": {role: ""}}});
     cluster
         .patch(&path, "merge-patch+json", labelled)
         .await
         .ok();
+
     // When a node updates its Node object, it may keep a restricted label that an administrator set, but may not remove
     // the label.
     let mut node_object = cluster.get(&path).await.ok();
@@ -255,6 +259,7 @@ async fn node_can_create_mirror_pods() {
         .as_user(&node, "POST", NODES_PATH, node_object)
         .await
         .ok();
+
     let mut mirror = pod("web-n1");
     mirror["spec"]["nodeName"] = "n1".into();
     let create = async |pod: &Value| cluster.as_user(&node, "POST", PODS, pod.clone()).await;
@@ -263,6 +268,7 @@ async fn node_can_create_mirror_pods() {
     mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "hash"});
     mirror["metadata"]["ownerReferences"] =
         json!([{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": "u", "controller": true}]);
+
     let created = create(&mirror).await.ok();
     let spec = &created["spec"];
     assert!(
@@ -271,12 +277,14 @@ async fn node_can_create_mirror_pods() {
     );
     mirror["metadata"]["name"] = "robot-n1".into();
     mirror["spec"]["serviceAccountName"] = "robot".into();
+
     let rejected = create(&mirror).await;
     rejected.assert_error(
         403,
         "Forbidden",
         "a mirror pod may not reference serviceaccounts",
     );
+
     // The mirror pod annotation cannot be removed or changed.
     let path = format!("{PODS}/web-n1");
     let other = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": null}}});
@@ -286,6 +294,7 @@ async fn node_can_create_mirror_pods() {
         "Invalid",
         "may not remove or update mirror pod annotation",
     );
+
     let resize = format!("{path}/resize");
     let more =
         json!({"spec": {"containers": [{"name": "app", "resources": {"requests": {"cpu": "1"}}}]}});
@@ -305,6 +314,7 @@ async fn bound_token_is_invalidated_with_its_object() {
     let secret = json!({"metadata": {"name": "s"}});
     cluster.call("POST", secrets, secret).await.ok();
     cluster.call("POST", PODS, pod("p")).await.ok();
+
     let request_token = async |kind: &str, name: &str, seconds: u64| {
         let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
         let bound = json!({"kind": kind, "apiVersion": "v1", "name": name});
@@ -318,6 +328,7 @@ async fn bound_token_is_invalidated_with_its_object() {
         let lifetime = claims["exp"].as_i64().unwrap() - claims["iat"].as_i64().unwrap();
         (token, lifetime)
     };
+
     // Only a token that looks automounted, which is bound to a pod and requested for 3607 seconds, has its lifetime
     // extended to one year.
     assert_eq!(request_token("Pod", "p", 3607).await.1, 365 * 24 * 3600);
@@ -350,6 +361,7 @@ async fn pod_token_has_node_claim_and_outlives_the_node() {
     let mut placed = pod("p");
     placed["spec"]["nodeName"] = "n".into();
     cluster.call("POST", PODS, placed).await.ok();
+
     let issue = async || {
         let spec = json!({"boundObjectRef": {"kind": "Pod", "apiVersion": "v1", "name": "p"}});
         let path = format!("{accounts}/default/token");
@@ -367,11 +379,13 @@ async fn pod_token_has_node_claim_and_outlives_the_node() {
         ["node-name", "node-uid", "credential-id"]
             .map(|key| extra[format!("authentication.kubernetes.io/{key}")][0].clone())
     };
+
     let first = issue().await;
     cluster
         .call("DELETE", "/api/v1/nodes/n", Value::Null)
         .await
         .ok();
+
     let [name, uid, id] = reported(&first).await;
     assert_eq!((&name, &uid), (&json!("n"), &node["metadata"]["uid"]));
     assert!(id.as_str().unwrap().starts_with("JTI="), "{id}");

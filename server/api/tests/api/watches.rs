@@ -173,12 +173,14 @@ async fn a_compacted_version_is_expired() {
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
+
     let revision = cluster.replica.revision();
     cluster
         .replica
         .propose(Command::Compact { revision })
         .await
         .unwrap();
+
     let mut watch = cluster
         .watch(&format!(
             "{CONFIG_MAPS}?watch=true&resourceVersion={}",

@@ -244,6 +244,7 @@ pub(super) fn affected_services(
     {
         pods = view.pods_on(&node.key().name).collect();
     }
+
     let mut keys = Vec::new();
     for pod in pods {
         let selects = |key: &&ObjectKey| {
@@ -257,6 +258,7 @@ pub(super) fn affected_services(
                 .cloned(),
         );
     }
+
     keys.sort();
     keys.dedup();
     keys

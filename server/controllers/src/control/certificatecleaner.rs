@@ -26,6 +26,7 @@ fn expiry(request: &CsrSummary) -> Option<(Timestamp, &'static str)> {
         .creation_timestamp
         .as_ref()
         .map(|at| at.0)?;
+
     // Add a TTL to a timestamp from the CSR's conditions. Clients set those timestamps, so guard against overflow.
     let after = |at: Timestamp, ttl| at.checked_add(ttl).unwrap_or(Timestamp::MAX);
     let condition_time = |condition: &str| {
@@ -49,6 +50,7 @@ fn expiry(request: &CsrSummary) -> Option<(Timestamp, &'static str)> {
             ),
         }),
     ];
+
     let first = expires.into_iter().flatten().min();
     first.or_else(|| {
         let is_pending = request.conditions.is_empty();

@@ -50,6 +50,7 @@ impl Controller for BootstrapSignerController {
         let Some(content) = data.get(KUBECONFIG) else {
             return plan;
         };
+
         let tokens = view.secrets(bootstrap::NAMESPACE);
         let unexpired = tokens.filter(|(_, token)| {
             token
@@ -63,6 +64,7 @@ impl Controller for BootstrapSignerController {
                 (name, signature(id, secret, content).into())
             })
             .collect();
+
         // Build a merge patch for the `cluster-info` signatures. First set every existing signature to null, which
         // removes it, and then overlay the desired signatures.
         let old = data
@@ -78,6 +80,7 @@ impl Controller for BootstrapSignerController {
         if changes.is_empty() {
             return plan;
         }
+
         plan.push(Intent::new(
             NAME,
             "the cluster-info signatures do not match the bootstrap tokens",

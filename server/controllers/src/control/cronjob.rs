@@ -117,6 +117,7 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
         })
         .collect();
     active.sort_by(|one, other| one.name.cmp(&other.name));
+
     let last = |old: Option<Time>, new: Option<Timestamp>| {
         old.map(|at| at.0)
             .max(new.map(truncate_to_seconds))
@@ -136,6 +137,7 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
     if new == old {
         return None;
     }
+
     let just_finished = |job: &&Arc<Job>| {
         let was_active = old
             .active
@@ -153,6 +155,7 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
         let message = format!("Saw completed job: {}, condition: {condition}", name(job));
         normal(cron, "SawCompletedJob", message)
     });
+
     let mut updated = CronJob::clone(cron);
     updated.status = Some(new);
     let mut intent = Intent::new(
@@ -304,10 +307,12 @@ fn start_due_job(
         let message = format!("invalid timeZone: {zone_name:?}: unknown time zone {zone_name}");
         return record_event(warning(cron, "UnknownTimeZone", message), plan);
     };
+
     let status = cron.status.as_ref();
     let last = status.and_then(|status| status.last_schedule_time.as_ref());
     let created = cron.metadata.creation_timestamp.as_ref();
     let mut since = last.or(created).map_or(now, |at| at.0);
+
     // The CronJob's status may not yet record the scheduled time of the newest Job, so check the Jobs as well.
     since = since.max(
         jobs.iter()
@@ -315,12 +320,14 @@ fn start_due_job(
             .max()
             .unwrap_or(since),
     );
+
     let starting_deadline = spec
         .starting_deadline_seconds
         .map(SignedDuration::from_secs);
     if let Some(starting_deadline) = starting_deadline {
         since = since.max(now - starting_deadline);
     }
+
     let due = schedule_times(&schedule, &zone, since, now);
     if let Some(next) = due.next {
         plan.requeue(next.duration_since(now));
@@ -333,6 +340,7 @@ fn start_due_job(
             plan,
         );
     }
+
     let running: Vec<&Arc<Job>> = jobs.iter().filter(|job| !is_finished(job)).collect();
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if !running.is_empty() => {
@@ -353,6 +361,7 @@ fn start_due_job(
         }
         _ => {}
     }
+
     let job = job(cron, spec, at, &zone);
     let created = normal(
         cron,

@@ -123,6 +123,7 @@ fn status(definition: &CrdSummary, used_names: &UsedNames, now: Timestamp) -> Op
         let kind = "KubernetesAPIApprovalPolicyConformant";
         set(kind, status, reason, message);
     }
+
     let accepted = conflict.is_none();
     let (reason, message) =
         conflict.unwrap_or_else(|| ("NoConflicts", "no conflicts found".to_owned()));
@@ -144,11 +145,13 @@ fn status(definition: &CrdSummary, used_names: &UsedNames, now: Timestamp) -> Op
         };
         set("Established", status, reason, message);
     }
+
     let conditions = object["status"]["conditions"].take();
     let same_names = old.as_object() == Some(&names);
     if same_names && conditions == definition.status["conditions"] {
         return None;
     }
+
     // Set the entries of `status.acceptedNames` that the CRD's spec no longer requests to null, so that the merge patch
     // removes them.
     for name in old.as_object().into_iter().flat_map(Map::keys) {

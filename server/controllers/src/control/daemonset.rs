@@ -58,6 +58,7 @@ impl Controller for DaemonSetController {
             }
             return view.objects.daemon_sets.keys().cloned().collect();
         }
+
         if kind != kinds::POD {
             return Vec::new();
         }
@@ -92,6 +93,7 @@ impl Controller for DaemonSetController {
                 return plan;
             }
         };
+
         let pods = parent.claim_pods(view, &spec.selector, |pod| !is_finished(pod), &mut plan);
         let hash = &revisions.current.hash;
         let placements = node_placements(view, spec, &pods, hash);
@@ -102,6 +104,7 @@ impl Controller for DaemonSetController {
         if parent.is_terminating() {
             return plan;
         }
+
         let is_live = |hash: &str| pods.iter().any(|pod| hash_of(pod) == Some(hash));
         revisions.truncate_history(
             &parent,
@@ -109,6 +112,7 @@ impl Controller for DaemonSetController {
             |old| is_live(&old.hash),
             &mut plan,
         );
+
         let wave = u32::from(!plan.is_empty());
         let steps = update::steps(view, spec, &placements, &mut plan);
         let deletions = steps.deleted.iter().take(BURST_REPLICAS);
@@ -118,6 +122,7 @@ impl Controller for DaemonSetController {
         if is_namespace_terminating(view, parent.namespace()) {
             return plan;
         }
+
         let mut names = NameGenerator::new(view, &parent, seed);
         for (number, node) in steps.created.iter().take(BURST_REPLICAS).enumerate() {
             let mut pod = parent.pod(Some(&spec.template));
@@ -155,6 +160,7 @@ fn node_placements<'v>(
             by_node.entry(node).or_default().push(pod);
         }
     }
+
     let pod_spec = placement::daemon_pod_spec(&spec.template);
     view.nodes()
         .map(|node| {
@@ -216,6 +222,7 @@ fn status(
             Err(None) => {}
         }
     }
+
     new.updated_number_scheduled = nonzero(updated);
     new.number_available = nonzero(available);
     new.number_unavailable = nonzero(new.desired_number_scheduled - available);

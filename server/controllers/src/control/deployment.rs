@@ -84,6 +84,7 @@ impl Controller for DeploymentController {
                 _ => {}
             }
         }
+
         keys.sort();
         keys.dedup();
         keys
@@ -127,6 +128,7 @@ impl Reconciliation<'_> {
             // counts cover only the ReplicaSets that this Deployment owns.
             return self.plan;
         }
+
         let mut newest = Newest::None;
         let mut collisions = self
             .deployment
@@ -171,11 +173,13 @@ impl Reconciliation<'_> {
             }
             self.update_replica_sets(&rollout);
         }
+
         let now = self.view.now();
         let outcome = status::status(self.deployment, &rollout, &newest, collisions, now);
         if let Some(after) = outcome.requeue_after {
             self.plan.requeue(after);
         }
+
         let new_revision = self.new_revision(&rollout).filter(|_| !terminating);
         if self.deployment.status.as_ref() != Some(&outcome.status) || new_revision.is_some() {
             let wave = self.plan.intents.iter().map(|it| it.wave + 1).max();
@@ -232,10 +236,12 @@ impl Reconciliation<'_> {
                 Claim::Ignore => {}
             }
         }
+
         members.sort_by_key(|member: &Member| {
             let metadata = &member.set.metadata;
             (metadata.creation_timestamp.clone(), metadata.name.clone())
         });
+
         // If several ReplicaSets match the template, pick the oldest so that the choice is stable.
         let position = members.iter().position(|member| {
             let template = member.set.spec.as_ref().and_then(|it| it.template.as_ref());
@@ -306,6 +312,7 @@ impl Reconciliation<'_> {
         ) {
             return true;
         }
+
         let set = self.new_replica_set(rollout, revision, collisions.unwrap_or(0));
         let key = ObjectKey::of(&set.metadata);
         if self.view.replica_set(&key).is_some() {
@@ -314,6 +321,7 @@ impl Reconciliation<'_> {
             *collisions = Some(collisions.unwrap_or(0) + 1);
             return true;
         }
+
         *newest = Newest::Created(key.name.clone());
         let owner = &self.deployment.metadata;
         let size = replicas_of(&set);
@@ -354,12 +362,14 @@ impl Reconciliation<'_> {
             .labels
             .get_or_insert_default();
         labels.insert(template::HASH_LABEL.to_owned(), hash.clone());
+
         let labels = labels.clone();
         let mut selector = self.spec.selector.clone();
         selector
             .match_labels
             .get_or_insert_default()
             .insert(template::HASH_LABEL.to_owned(), hash.clone());
+
         let mut set = ReplicaSet {
             metadata: ObjectMeta {
                 name: Some(format!("{}-{hash}", self.name())),
@@ -399,6 +409,7 @@ impl Reconciliation<'_> {
             } else {
                 format!("the rollout scales the ReplicaSet from {before} to {after}")
             };
+
             let mut intent = Intent::new(
                 NAME,
                 reason,
@@ -440,6 +451,7 @@ impl Reconciliation<'_> {
             let number = revision::integer_annotation(&member.set.metadata, revision::REVISION);
             (number, member.set.metadata.creation_timestamp.clone())
         });
+
         let surplus = history.len().saturating_sub(limit);
         for member in history.into_iter().take(surplus) {
             let metadata = &member.set.metadata;

@@ -74,6 +74,7 @@ fn evict(view: &View, pod: &Pod, reason: &str, plan: &mut Plan) {
         };
         plan.push(Intent::new(NAME, reason, action));
     }
+
     let ObjectKey { namespace, name } = ObjectKey::of(&pod.metadata);
     let action = Action::Delete {
         kind: kinds::POD.clone(),

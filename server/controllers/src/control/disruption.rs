@@ -61,6 +61,7 @@ impl Controller for DisruptionController {
                 .map(|(key, _)| key.clone())
                 .collect();
         }
+
         // A workload, such as a Deployment, changed. A PodDisruptionBudget's percentages are relative to the workload's
         // replica count, so enqueue the budgets only if that count changed.
         if before.and_then(scale) == after.and_then(scale) {
@@ -113,6 +114,7 @@ impl Controller for DisruptionController {
         if budget.status.as_ref() == Some(&status) {
             return plan;
         }
+
         let mut updated = PodDisruptionBudget::clone(budget);
         updated.status = Some(status);
         let intent = Intent::new(
@@ -326,6 +328,7 @@ fn compute_status(
         .iter()
         .filter(|pod| is_ready(pod) && !is_disrupted(pod));
     let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
+
     // If no pods are expected, allow no disruptions. The first pods may be created before the next reconciliation
     // counts them, and they must not be evictable in the meantime.
     let allowed = match counts.expected {

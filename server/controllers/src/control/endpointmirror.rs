@@ -109,6 +109,7 @@ impl Controller for EndpointSliceMirroringController {
                 }
             }
         }
+
         for (name, slice) in existing {
             if slice.metadata.deletion_timestamp.is_some() {
                 continue;
@@ -145,6 +146,7 @@ fn desired_slices(view: &View, key: &ObjectKey) -> Vec<EndpointSlice> {
     let (Some(list), Some(service)) = (list, service) else {
         return Vec::new();
     };
+
     let external = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
     let skipped = list
         .metadata
@@ -155,6 +157,7 @@ fn desired_slices(view: &View, key: &ObjectKey) -> Vec<EndpointSlice> {
     if skipped || external == Some("ExternalName") || backend::selector(service).is_some() {
         return Vec::new();
     }
+
     let mut slices = Vec::new();
     for (index, subset) in list.subsets.iter().flatten().enumerate() {
         for (family, is_ipv4) in [("IPv4", true), ("IPv6", false)] {
@@ -215,6 +218,7 @@ fn slice(
     let mut labels = owner.labels.clone().unwrap_or_default();
     labels.insert(SERVICE_NAME_LABEL.to_owned(), name.clone());
     labels.insert(MANAGED_BY_LABEL.to_owned(), MANAGED_BY.to_owned());
+
     let ports = subset.ports.iter().flatten().map(|port| EndpointPort {
         name: Some(port.name.clone().unwrap_or_default()),
         port: Some(port.port),

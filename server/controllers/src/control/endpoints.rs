@@ -79,6 +79,7 @@ impl Controller for EndpointsController {
         if backend::selector(service).is_none() {
             return plan;
         }
+
         let (subsets, truncated) = subsets(service, &backend::backends(view, service));
         let labels = labels(service);
         let Some(existing) = existing else {
@@ -106,6 +107,7 @@ impl Controller for EndpointsController {
             ));
             return plan;
         };
+
         let old = existing
             .subsets
             .clone()
@@ -164,6 +166,7 @@ fn subsets(service: &Service, backends: &[Backend<'_>]) -> (Option<Vec<EndpointS
         .filter(|backend| all || !backend.terminating)
         .filter(|backend| !backend.ports.is_empty() || backend::is_headless(service))
         .collect();
+
     // Sort ready addresses first, so that truncation drops them last.
     listed.sort_by_key(|backend| (!backend.ready, backend.pod.metadata.name.clone()));
     let truncated = listed.len() > MAX_ADDRESSES;
@@ -188,6 +191,7 @@ fn subsets(service: &Service, backends: &[Backend<'_>]) -> (Option<Vec<EndpointS
                 ..ObjectReference::default()
             }),
         };
+
         let mut ports = backend.ports.clone();
         ports.sort();
         let (ready, not_ready) = groups.entry(ports).or_default();
@@ -197,6 +201,7 @@ fn subsets(service: &Service, backends: &[Backend<'_>]) -> (Option<Vec<EndpointS
             not_ready.push(address);
         }
     }
+
     let subsets: Vec<EndpointSubset> = groups
         .into_iter()
         .map(|(ports, (mut ready, mut not_ready))| {

@@ -82,6 +82,7 @@ impl Controller for EndpointSliceController {
             })
             .filter(|slice| slice.metadata.deletion_timestamp.is_none())
             .collect();
+
         let service = view
             .service(key)
             .filter(|service| service.metadata.deletion_timestamp.is_none());
@@ -97,6 +98,7 @@ impl Controller for EndpointSliceController {
             }
             return plan;
         }
+
         let families = backend::ip_families(service);
         for slice in managed
             .iter()
@@ -107,6 +109,7 @@ impl Controller for EndpointSliceController {
                 "the Service does not use the EndpointSlice's IP family",
             ));
         }
+
         let backends = backend::backends(view, service);
         for family in families {
             let existing: Vec<&Arc<EndpointSlice>> = managed
@@ -245,6 +248,7 @@ fn reconcile_family(
                 .insert(identity(&endpoint), endpoint);
         }
     }
+
     let hints_event = hints::set_hints(view, service, &existing, &mut desired);
     let first = plan.intents.len();
     if desired.is_empty() {
@@ -255,11 +259,13 @@ fn reconcile_family(
             .unwrap_or_default();
         desired.insert(ports, BTreeMap::new());
     }
+
     let labels = labels(service);
     let mut slices: BTreeMap<Vec<Port>, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
     for slice in existing {
         slices.entry(ports_of(slice)).or_default().push(slice);
     }
+
     for (ports, found) in &slices {
         if !desired.contains_key(ports) {
             for slice in found {
@@ -271,6 +277,7 @@ fn reconcile_family(
             }
         }
     }
+
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
     let namespace_terminating = is_namespace_terminating(view, namespace);
     let mut random = mix(seed ^ fnv1a(family.as_bytes()));
@@ -291,11 +298,13 @@ fn reconcile_family(
                 (Some(slice), retained)
             })
             .collect();
+
         let mut unassigned = endpoints.into_values();
         for (_, content) in &mut contents {
             let capacity = MAX_ENDPOINTS_PER_SLICE.saturating_sub(content.len());
             content.extend(unassigned.by_ref().take(capacity));
         }
+
         loop {
             let content: Vec<Endpoint> =
                 unassigned.by_ref().take(MAX_ENDPOINTS_PER_SLICE).collect();
@@ -304,6 +313,7 @@ fn reconcile_family(
             }
             contents.push((None, content));
         }
+
         let filled = contents.iter().any(|(_, content)| !content.is_empty());
         let mut kept_placeholder = false;
         for (slice, content) in contents {
@@ -330,6 +340,7 @@ fn reconcile_family(
                 plan.push(delete(slice, "the EndpointSlice has no endpoints left").in_wave(1));
                 continue;
             }
+
             kept_placeholder |= content.is_empty();
             let time = trigger_time::of(
                 view,
@@ -340,6 +351,7 @@ fn reconcile_family(
             update(slice, content, &labels, time, plan);
         }
     }
+
     // Attach the Kubernetes Event about topology hints to the first planned EndpointSlice write only, so that the Event
     // is emitted once.
     if let Some(intent) = plan.intents.get_mut(first) {

@@ -58,6 +58,7 @@ impl Controller for EphemeralVolumeController {
                 continue;
             };
             let name = ephemeral_claim(&key.name, &volume.name);
+
             // Leave an existing PVC alone. If the pod does not own that PVC, the scheduler reports the conflict.
             if view
                 .claim(&ObjectKey::new(&*key.namespace, &*name))
@@ -65,6 +66,7 @@ impl Controller for EphemeralVolumeController {
             {
                 continue;
             }
+
             let metadata = template.metadata.as_ref();
             let claim = json!({
                 "apiVersion": "v1",

@@ -95,6 +95,7 @@ fn ensure_default<T: Typed + Written>(
     if meta::deletion_timestamp(&stored).is_some() {
         return None;
     }
+
     let annotation = meta::annotation(&stored, AUTO_UPDATE);
     let Some(desired) = desired else {
         let action = Action::Delete {
@@ -109,6 +110,7 @@ fn ensure_default<T: Typed + Written>(
         let reason = "the flow control object has auto-update enabled but is not one of this release's default objects";
         return (annotation == Some("true")).then(|| Intent::new(NAME, reason, action));
     };
+
     // The `exempt` priority level is mandatory, but the administrator may still configure how many seats it lends to
     // other levels.
     let is_fixed = is_mandatory(&key.name) && desired["spec"]["exempt"].is_null();
@@ -129,6 +131,7 @@ fn ensure_default<T: Typed + Written>(
             .ok()?;
         updated["spec"] = desired["spec"].clone();
     }
+
     let reason = match auto_update {
         true => {
             "the flow control object has auto-update enabled and differs from this release's default"
@@ -183,6 +186,7 @@ fn update_dangling_condition(view: &View, schema: &Arc<FlowSchema>) -> Option<In
         status: Some(status.to_owned()),
         type_: Some(type_.to_owned()),
     };
+
     let action = Action::UpdateStatus {
         kind: FLOW_SCHEMA.clone(),
         object: object_value(&updated),

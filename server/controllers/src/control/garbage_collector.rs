@@ -71,6 +71,7 @@ impl Controller for GarbageCollector {
                 uids.extend(dependents(view, metadata).filter_map(|it| uid_of(&it)));
             }
         }
+
         if let Some(before) = before {
             let same = after.is_some_and(|after| uid_of(after) == uid_of(before));
             if !same {
@@ -86,6 +87,7 @@ impl Controller for GarbageCollector {
                 }
             }
         }
+
         uids.sort();
         uids.dedup();
         uids.iter().map(|uid| uid_key(uid)).collect()
@@ -156,6 +158,7 @@ fn collect(view: &View, object: &Object, plan: &mut Plan) {
     if references.is_empty() {
         return;
     }
+
     let mut solid = Vec::new();
     let mut absent = Vec::new();
     let mut waiting = false;
@@ -166,6 +169,7 @@ fn collect(view: &View, object: &Object, plan: &mut Plan) {
             Some(Owner::Absent(absent_owner)) => absent.push(absent_owner),
         }
     }
+
     if solid.len() == references.len() {
         return;
     }
@@ -175,6 +179,7 @@ fn collect(view: &View, object: &Object, plan: &mut Plan) {
         plan.push(intent.provided_absent(absent));
         return;
     }
+
     let blocks = dependents(view, metadata).any(|dependent| {
         blocks_owner(
             dependent.metadata(),

@@ -93,6 +93,7 @@ pub(super) fn history(
         .filter(|it| controller_of(&it.metadata).is_some_and(|owner| owner.uid == owner_uid))
         .collect();
     stored.sort_by_key(|it| (it.revision, it.metadata.name.clone()));
+
     let data = data(desired);
     let is_desired = |it: &Arc<ControllerRevision>| it.data.as_ref().is_some_and(|it| it.0 == data);
     let existing = stored
@@ -117,6 +118,7 @@ pub(super) fn history(
         let current = revision(&existing);
         return Ok(History { current, old });
     }
+
     let salted = format!("{data}{collisions}");
     let hash = encode_safe(fnv1a(salted.as_bytes()));
     let name = format!("{}-{hash}", parent.name());
@@ -124,6 +126,7 @@ pub(super) fn history(
     if view.objects.controller_revisions.contains_key(&key) {
         return Err(Collision);
     }
+
     let template_labels = desired.metadata.as_ref().and_then(|it| it.labels.clone());
     let mut labels = template_labels.unwrap_or_default();
     labels.insert(HASH_LABEL.to_owned(), hash.clone());
@@ -151,6 +154,7 @@ pub(super) fn history(
             },
         ));
     }
+
     let current = Revision {
         name,
         hash,

@@ -237,6 +237,7 @@ fn compute_replicas(
             Err(failure) => failures.push(failure),
         }
     }
+
     report.status.current_metrics = (!statuses.is_empty()).then_some(statuses);
     let accepted = max_replicas
         .filter(|(max_replicas, _)| failures.is_empty() || *max_replicas >= context.replicas);
@@ -249,6 +250,7 @@ fn compute_replicas(
         report.set_condition(SCALING_ACTIVE, true, "ValidMetricFound", &message);
         return Ok((replicas, metric));
     }
+
     let Some(first) = failures.first() else {
         return Err("no metrics are specified".to_owned());
     };
@@ -258,6 +260,7 @@ fn compute_replicas(
     for failure in &failures[1..] {
         report.warn(failure.reason, &failure.message);
     }
+
     Err(format!(
         "invalid metrics ({} invalid out of {}), first error is: {}",
         failures.len(),
@@ -464,6 +467,7 @@ impl<'a> StatusBuilder<'a> {
                 }),
             },
         );
+
         let event = EventRecord::normal(kind, metadata, "SuccessfulRescale", rescale_message);
         let failure_event = EventRecord::warning(kind, metadata, "FailedRescale", failed);
         plan.push(intent.with_event(event).with_failure_event(failure_event));

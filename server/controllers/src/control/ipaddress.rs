@@ -80,6 +80,7 @@ impl Controller for IpAddressController {
             }
             return plan;
         }
+
         let owners = view.index.services_by_ip.get(&address);
         if let Some(owner) = owners.and_then(|owners| owners.first()) {
             let family = if address.is_ipv6() { "IPv6" } else { "IPv4" };

@@ -88,6 +88,7 @@ impl Controller for JobController {
         {
             return plan;
         }
+
         let parent = Parent {
             controller: NAME,
             kind: kinds::JOB,
@@ -95,6 +96,7 @@ impl Controller for JobController {
         };
         let selector = spec.selector.clone().unwrap_or_default();
         let pods = parent.claim_pods(view, &selector, |_| true, &mut plan);
+
         // Remove the tracking finalizer from all pods if the Job is finished or being deleted, or if its namespace is
         // terminating. The namespace controller deletes the Job only after all pods are gone, so the finalizers would
         // otherwise block the deletion of the namespace.
@@ -110,11 +112,13 @@ impl Controller for JobController {
             );
             return plan;
         }
+
         let tally = Tally::of(job, spec, &pods);
         let outcome = outcome(view, job, spec, &tally, &mut plan);
         let status = status(view, &parent, job, spec, &tally, outcome.as_ref());
         let wrote = status.is_some();
         plan.intents.extend(status);
+
         // If this plan updates the Job's status, run the pod writes in a later stage (wave). Terminated pods must be
         // recorded in the status before their tracking finalizers are removed.
         let wave = u32::from(wrote);
@@ -124,6 +128,7 @@ impl Controller for JobController {
                 without_finalizer(NAME, intent_reason, pod, TRACKING_FINALIZER).in_wave(wave),
             );
         }
+
         if outcome.is_some() {
             for pod in &tally.active {
                 let intent_reason = "the Job has met its success or failure criteria".to_owned();
@@ -228,6 +233,7 @@ fn status(
     if new.start_time.is_none() && !suspended {
         new.start_time = Some(now.clone());
     }
+
     let mut event = None;
     let mut conditions = old.conditions.clone().unwrap_or_default();
     let mut set = |type_: &str, status: &str, reason: &str, message: &str| {
@@ -272,6 +278,7 @@ fn status(
         new.start_time = Some(now.clone());
         event = Some(parent.normal("Resumed", "Job resumed"));
     }
+
     new.conditions = (!conditions.is_empty()).then_some(conditions);
     if job.status.as_ref() == Some(&new) {
         return None;
@@ -281,6 +288,7 @@ fn status(
     if planted::is_on(Bug::StaleJobTrusted) {
         updated.metadata.resource_version = None;
     }
+
     let mut intent = Intent::new(
         NAME,
         "the status of the Job's pods changed",

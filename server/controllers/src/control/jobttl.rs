@@ -45,12 +45,14 @@ impl Controller for TtlAfterFinishedController {
         let (Some(seconds), Some(ended), false) = (seconds, finish_time(job), terminating) else {
             return plan;
         };
+
         let remaining =
             (ended + SignedDuration::from_secs(seconds.into())).duration_since(view.now());
         if remaining.is_positive() {
             plan.requeue(remaining);
             return plan;
         }
+
         plan.push(Intent::new(
             NAME,
             format!("the Job finished more than {seconds} s ago"),

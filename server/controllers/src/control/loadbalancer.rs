@@ -143,6 +143,7 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
     if !is_load_balancer(service) {
         return exposure;
     }
+
     let metadata = &service.metadata;
     let warning = |reason, message| EventRecord::warning(kinds::SERVICE, metadata, reason, message);
     let pool_condition = |is_true, reason, message| DesiredCondition {
@@ -249,6 +250,7 @@ impl Controller for LoadBalancerController {
             }
             return own.into_iter().collect();
         }
+
         if kind == kinds::IP_ADDRESS_POOL || ports::host_ports_changed(before, after) {
             return load_balancers(view).collect();
         }
@@ -265,6 +267,7 @@ impl Controller for LoadBalancerController {
                 .map(|(key, _)| key.clone())
                 .collect();
         }
+
         if kind == kinds::ENDPOINT_SLICE {
             return [before, after]
                 .into_iter()
@@ -279,6 +282,7 @@ impl Controller for LoadBalancerController {
                 })
                 .collect();
         }
+
         if kind == kinds::NODE && addresses_of(before) != addresses_of(after) {
             return load_balancers(view).collect();
         }
@@ -295,6 +299,7 @@ impl Controller for LoadBalancerController {
         {
             return plan;
         }
+
         let Exposure {
             addresses,
             conditions: findings,
@@ -310,6 +315,7 @@ impl Controller for LoadBalancerController {
         if published == desired && conditions_current {
             return plan;
         }
+
         let mut updated = Service::clone(service);
         let ingress = desired
             .iter()
@@ -323,6 +329,7 @@ impl Controller for LoadBalancerController {
         status.conditions = conditions;
         status.load_balancer.get_or_insert_default().ingress =
             (!desired.is_empty()).then_some(ingress);
+
         let mut intent = Intent::new(
             NAME,
             format!(

@@ -63,6 +63,7 @@ impl Controller for NamespaceController {
         if !terminating || !finalizers.iter().any(|it| it == FINALIZER) {
             return plan;
         }
+
         let status = namespace.status.clone().unwrap_or_default();
         if status.phase.as_deref() != Some(TERMINATING) {
             let mut updated = Namespace::clone(namespace);
@@ -80,6 +81,7 @@ impl Controller for NamespaceController {
             ));
             return plan;
         }
+
         let remaining = delete_content(view, &key.name, &mut plan);
         if !remaining.is_empty() {
             if plan.is_empty() {
@@ -87,6 +89,7 @@ impl Controller for NamespaceController {
             }
             return plan;
         }
+
         let mut updated = Namespace::clone(namespace);
         if let Some(spec) = updated.spec.as_mut() {
             spec.finalizers = Some(
@@ -96,6 +99,7 @@ impl Controller for NamespaceController {
                     .collect(),
             );
         }
+
         plan.push(Intent::new(
             NAME,
             "the namespace is empty",

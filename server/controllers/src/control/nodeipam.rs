@@ -167,6 +167,7 @@ impl Controller for NodeIpamController {
             )
             .peekable()
         };
+
         let mut first_parts = parts(first);
         let mut second_parts = parts(second);
         for node in view.nodes().filter(|node| self.needs_cidr(node)) {
@@ -177,11 +178,13 @@ impl Controller for NodeIpamController {
             if node_cidrs.is_empty() {
                 node_cidrs.extend(first_parts.next());
             }
+
             if !node_cidrs.is_empty()
                 && second.is_some_and(|(cidr, _)| !has_family(&node_cidrs, &cidr))
             {
                 node_cidrs.extend(second_parts.next());
             }
+
             if node_cidrs.len() < 1 + usize::from(second.is_some()) {
                 plan.push(
                     Intent::new(NAME, "the cluster CIDR is exhausted", Action::Record).with_event(
@@ -197,6 +200,7 @@ impl Controller for NodeIpamController {
                     continue;
                 }
             }
+
             let is_exhausted =
                 first_parts.peek().is_none() || second.is_some() && second_parts.peek().is_none();
             let took_last_subnet = is_exhausted && node_cidrs.len() > initial_count;
@@ -214,6 +218,7 @@ impl Controller for NodeIpamController {
             for (name, value) in &self.annotations {
                 patch["metadata"]["annotations"][name] = value.as_str().into();
             }
+
             let mut intent = Intent::new(
                 NAME,
                 format!("node {name} needs a pod CIDR"),

@@ -118,6 +118,7 @@ impl Controller for NodeLifecycleController {
         if !unreachable {
             plan.requeue(grace_period(view, node) - age);
         }
+
         // `Disruption::of` scans all nodes to decide whether pod evictions must be delayed or stopped. That is
         // expensive, so call it only if this node is unhealthy.
         let unhealthy = unreachable || ready_status(node) != Some("True");
@@ -136,6 +137,7 @@ impl Controller for NodeLifecycleController {
                 return plan;
             }
         }
+
         let desired = desired_taints(node, unreachable, &disruption);
         if unreachable && !disruption.may_evict() {
             plan.requeue(RECHECK_INTERVAL);
@@ -156,6 +158,7 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
     if HEARTBEAT_CONDITIONS.iter().all(is_marked) {
         return false;
     }
+
     let now = Time(truncate_to_seconds(view.now()));
     let mut updated = Node::clone(node);
     let name = node.metadata.name.clone().unwrap_or_default();
@@ -184,6 +187,7 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
             }),
         }
     }
+
     let mut intent = Intent::new(
         NAME,
         format!(
@@ -280,11 +284,13 @@ fn desired_taints(
             desired.push((key, NO_EXECUTE));
         }
     }
+
     for (condition_type, key) in CONDITION_TAINTS {
         if condition(node, condition_type) == Some("True") {
             desired.push((key, NO_SCHEDULE));
         }
     }
+
     if node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true) {
         desired.push((UNSCHEDULABLE, NO_SCHEDULE));
     }
@@ -334,6 +340,7 @@ fn patch_taints(
             });
         }
     }
+
     if taints == old {
         return;
     }
@@ -349,6 +356,7 @@ fn patch_taints(
             keys.join(", ")
         )
     };
+
     let taints = if taints.is_empty() {
         json!(null)
     } else {

@@ -222,6 +222,7 @@ pub(crate) fn protect(
         }
         _ => return,
     };
+
     let cause = cause.to_owned();
     plan.push(set_finalizers(
         controller,

@@ -173,6 +173,7 @@ fn remove(view: &View, pod: &Arc<Pod>, reason: &str, node: Option<Absent>, plan:
         let intent = Intent::new(NAME, reason, action);
         plan.push(intent.provided_absent(node.iter().cloned().collect()));
     }
+
     // The pod was already force-deleted, and its object still exists only because of a finalizer.
     if is_terminating(pod) && pod.metadata.deletion_grace_period_seconds == Some(0) {
         return;

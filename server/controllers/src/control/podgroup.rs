@@ -84,6 +84,7 @@ fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value
     if existing_status.is_some_and(|status| status == "True") {
         return old.clone();
     }
+
     let placed = placed_in_group(view, kinds::POD_GROUP, key);
     let (status, reason, message) = if placed >= group.min_members {
         let message = format!(
@@ -96,6 +97,7 @@ fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value
     } else {
         return old.clone();
     };
+
     let since = match existing {
         Some(at) if conditions[at]["status"] == status => {
             conditions[at]["lastTransitionTime"].clone()
@@ -109,6 +111,7 @@ fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value
         Some(at) => conditions[at] = condition,
         None => conditions.push(condition),
     }
+
     let mut new = old.clone();
     new["conditions"] = conditions.into();
     new
@@ -148,6 +151,7 @@ fn coscheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Val
     } else {
         "Scheduling"
     };
+
     let mut status = json!({"phase": phase});
     for (field, count) in [
         ("running", running),
@@ -158,18 +162,21 @@ fn coscheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Val
             status[field] = count.into();
         }
     }
+
     let mut owners: Vec<String> = pods
         .first()
         .into_iter()
         .flat_map(|pod| owners(pod))
         .collect();
     owners.sort();
+
     let existing = &old["occupiedBy"];
     if phase != "Pending" && existing.is_null() && !owners.is_empty() {
         status["occupiedBy"] = owners.join(",").into();
     } else if !existing.is_null() {
         status["occupiedBy"] = existing.clone();
     }
+
     let start_time = &old["scheduleStartTime"];
     if !start_time.is_null() {
         status["scheduleStartTime"] = start_time.clone();

@@ -119,6 +119,7 @@ fn count<'v>(
             Err(None) => {}
         }
     }
+
     let number = |n: usize| i32::try_from(n).unwrap_or(i32::MAX);
     let terminating = pods
         .iter()

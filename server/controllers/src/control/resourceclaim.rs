@@ -84,6 +84,7 @@ impl Controller for ResourceClaimController {
                 (None, None) => {}
             }
         }
+
         if !created.is_empty() {
             let mut updated = Pod::clone(pod);
             let existing = updated
@@ -142,6 +143,7 @@ fn ensure_claim(
             resource_claim_name: metadata.name,
         });
     }
+
     let key = key_in_pod_namespace(pod, template);
     if is_namespace_terminating(view, &key.namespace) {
         return None;
@@ -154,6 +156,7 @@ fn ensure_claim(
             format!("PodResourceClaim {entry}: {error}"),
         )
     };
+
     let Some(found) = view.objects.resource_claim_templates.get(&key) else {
         let error = format!("resource claim template {template:?} not found");
         plan.push(Intent::new(NAME, &error, Action::Record).with_event(failure(&error)));
@@ -166,6 +169,7 @@ fn ensure_claim(
         .annotations
         .get_or_insert_default()
         .insert(POD_CLAIM_ANNOTATION.to_owned(), entry.to_owned());
+
     let claim = ResourceClaim {
         metadata,
         spec: found.spec.spec.clone(),

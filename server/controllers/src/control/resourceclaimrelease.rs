@@ -120,6 +120,7 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
     let owner = controller_of(&claim.metadata)
         .filter(|it| kinds::POD.is_named_by(&it.api_version, &it.kind));
+
     // Delete a ResourceClaim that was generated for a pod that still exists but no longer needs it. If the pod itself
     // was deleted, the garbage collector deletes the claim instead.
     if let Some(Object::Pod(pod)) = owner.and_then(|it| view.by_uid(&it.uid))
@@ -141,6 +142,7 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
             action,
         ));
     }
+
     if !is_protected(claim) {
         return None;
     }
@@ -153,6 +155,7 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
             )
         });
     }
+
     // Keep the ResourceClaim's finalizer while a pod may still need the claim. The scheduler adds the finalizer first
     // and allocates devices afterwards. Removing the finalizer from an unallocated claim could therefore undo
     // scheduling that is in progress.

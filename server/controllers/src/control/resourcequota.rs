@@ -33,6 +33,7 @@ impl Controller for ResourceQuotaController {
         if key.namespace.is_empty() {
             return Vec::new();
         }
+
         let counts = |quota: &ResourceQuota| {
             let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
             hard.is_some_and(|hard| hard.keys().any(|name| charges(kind, name)))
@@ -41,12 +42,14 @@ impl Controller for ResourceQuotaController {
             .filter(|(_, quota)| counts(quota))
             .map(|(key, _)| key.clone())
             .collect();
+
         // Most pod updates change only the status, which does not affect quota usage.
         if let (Some(Object::Pod(before)), Some(Object::Pod(after))) = (before, after)
             && quota_relevant_state(before) == quota_relevant_state(after)
         {
             keys.clear();
         }
+
         if kind == kinds::RESOURCE_QUOTA && after.is_some() && !keys.contains(&key) {
             keys.push(key);
         }
@@ -66,12 +69,14 @@ impl Controller for ResourceQuotaController {
                 count(view, kind, &key.namespace, &mut tally, &mut plan);
             }
         }
+
         let used = tally.used();
         let old = quota.status.clone().unwrap_or_default();
         // Compare parsed quantities, because the same value can be written in several ways, such as `1Gi` and `1024Mi`.
         if old.hard.unwrap_or_default() == hard && read(old.used.as_ref()) == used {
             return plan;
         }
+
         let mut updated = ResourceQuota::clone(quota);
         updated.status = Some(ResourceQuotaStatus {
             hard: Some(hard),

@@ -54,6 +54,7 @@ impl Controller for RootCaPublisher {
             ));
             return plan;
         };
+
         let data = existing.data.as_ref();
         let is_current =
             data.is_some_and(|data| data.len() == 1 && data.get(CA_KEY) == Some(&self.ca_pem));

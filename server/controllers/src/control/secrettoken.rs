@@ -98,6 +98,7 @@ impl Controller for TokensController {
             }
             return plan;
         };
+
         let encoded_ca = BASE64_STANDARD.encode(&self.ca_pem);
         if recorded_uid.is_none() || !secret.has_token {
             plan.push(Intent::new(

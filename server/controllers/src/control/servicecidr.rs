@@ -70,6 +70,7 @@ fn update_ready_condition(
         },
         message: message.clone(),
     };
+
     let mut updated = cidr.clone();
     let status = updated.status.get_or_insert_default();
     let conditions = status.conditions.get_or_insert_default();
@@ -77,6 +78,7 @@ fn update_ready_condition(
         Some(existing) => *existing = desired.into_condition(view, &cidr.metadata, Some(existing)),
         None => conditions.push(desired.into_condition(view, &cidr.metadata, None)),
     }
+
     if updated != *cidr {
         let update = Action::UpdateStatus {
             kind: kinds::SERVICE_CIDR.clone(),

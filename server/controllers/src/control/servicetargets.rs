@@ -166,6 +166,7 @@ impl Controller for ServiceTargetController {
         if metadata.deletion_timestamp.is_some() {
             return plan;
         }
+
         let mut errors = target_errors(view, &key.namespace, service);
         // Report only the first error, because several bad ports usually have the same cause.
         errors.truncate(1);
@@ -177,12 +178,14 @@ impl Controller for ServiceTargetController {
             plan.requeue(GRACE_PERIOD - age);
             return plan;
         }
+
         let desired: Vec<DesiredCondition> = errors.into_iter().map(to_condition).collect();
         let reported = desired.first().cloned();
         let new = conditions(view, service, &[SELECTOR_ERROR, PORT_ERROR], desired);
         if old == new.as_ref() {
             return plan;
         }
+
         let mut updated = Service::clone(service);
         updated.status.get_or_insert_default().conditions = new;
         let reason = match &reported {

@@ -85,6 +85,7 @@ impl Controller for StatefulSetController {
                 return plan;
             }
         };
+
         let is_member = |pod: &Pod| ordinal_of(parent.name(), pod).is_some();
         let mut pods = parent.claim_pods(view, &spec.selector, is_member, &mut plan);
         pods.retain(|pod| is_member(pod));
@@ -97,6 +98,7 @@ impl Controller for StatefulSetController {
             pods,
             current: old.current_revision.clone(),
         };
+
         let status = state.status(set, &mut plan);
         if set.status.as_ref() != Some(&status) {
             plan.push(update_status(set, status));
@@ -104,6 +106,7 @@ impl Controller for StatefulSetController {
         if parent.is_terminating() {
             return plan;
         }
+
         let used: Vec<&str> = state
             .pods
             .iter()
@@ -116,6 +119,7 @@ impl Controller for StatefulSetController {
             |old| is_live(&old.name),
             &mut plan,
         );
+
         // Apply the PVC retention policy before any pod operation. A PVC's owner reference must be in place before its
         // owner, such as a pod that is scaled down, is deleted.
         state.apply_retention_policy(&mut plan);
@@ -210,6 +214,7 @@ impl<'a> Reconciliation<'a> {
             .copied()
             .filter(|pod| !is_finished(pod))
             .collect();
+
         let count = |counts: &dyn Fn(&Pod) -> bool| {
             let counted = alive.iter().filter(|pod| counts(pod)).count();
             i32::try_from(counted).unwrap_or(i32::MAX)
@@ -232,6 +237,7 @@ impl<'a> Reconciliation<'a> {
             observed_generation: set.metadata.generation,
             conditions: old.conditions,
         };
+
         let desired = nonzero(self.spec.replicas.unwrap_or(1));
         let is_done = new.updated_replicas == desired && new.ready_replicas == desired;
         if self.is_rolling() && is_done && nonzero(new.replicas) == desired {
@@ -285,10 +291,12 @@ impl<'a> Reconciliation<'a> {
                     return;
                 }
             }
+
             if in_order {
                 return;
             }
         }
+
         if self.scale_down(in_order, wave, plan) && self.is_rolling() {
             self.rolling_update(wave, plan);
         }

@@ -98,6 +98,7 @@ fn eviction_time(
         .iter()
         .flat_map(|spec| spec.tolerations.iter().flatten())
         .collect();
+
     // Count `tolerationSeconds` from the later of two times: when the taint was added, and when the pod was scheduled.
     // A pod that was scheduled onto an already tainted node then gets its full toleration time.
     let scheduled = condition(pod, "PodScheduled").and_then(|it| it.last_transition_time.as_ref());
@@ -147,6 +148,7 @@ fn evict(view: &View, pod: &Arc<Pod>, node: &str, plan: &mut Plan) {
         };
         plan.push(Intent::new(NAME, reason.clone(), action));
     }
+
     let event = EventRecord::normal(
         kinds::POD,
         &pod.metadata,

@@ -70,6 +70,7 @@ impl Controller for AttachDetachController {
                 .map(|(key, _)| key.clone())
                 .collect();
         }
+
         if kind == kinds::NODE {
             return match (before, after) {
                 (Some(Object::Node(before)), Some(Object::Node(after)))
@@ -83,6 +84,7 @@ impl Controller for AttachDetachController {
                     .collect(),
             };
         }
+
         let volume = |name: &str| ObjectKey::cluster(name);
         sides
             .flat_map(|side| match side {
@@ -119,6 +121,7 @@ impl Controller for AttachDetachController {
             }
             return plan;
         };
+
         let disk = CsiVolume {
             volume,
             name: &key.name,
@@ -224,6 +227,7 @@ fn attach(view: &View, disk: &CsiVolume<'_>, users: &PodsByNode<'_>, plan: &mut 
             );
             continue;
         }
+
         let attachment = json!({
             "apiVersion": "storage.k8s.io/v1",
             "kind": "VolumeAttachment",
@@ -279,6 +283,7 @@ fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Ac
     if listed {
         list.push(json!({"name": disk.in_status, "devicePath": ""}));
     }
+
     let list = if list.is_empty() {
         Value::Null
     } else {
@@ -364,6 +369,7 @@ fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan
         });
         return plan.push(intent);
     };
+
     let in_use = node
         .status
         .as_ref()
@@ -373,6 +379,7 @@ fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan
     {
         return;
     }
+
     if is_reported_attached(node, disk) {
         let cause = format!("no pod on the node needs volume {}", disk.name);
         plan.push(Intent::new(

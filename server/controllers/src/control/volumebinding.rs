@@ -65,6 +65,7 @@ impl Controller for PersistentVolumeController {
             keys.push(key);
             return keys;
         }
+
         if kind == kinds::PERSISTENT_VOLUME {
             let mut keys = vec![changed.key()];
             for side in [before, after].into_iter().flatten() {
@@ -86,12 +87,14 @@ impl Controller for PersistentVolumeController {
             }
             return keys;
         }
+
         if kind == kinds::STORAGE_CLASS && after.is_some() {
             let name = changed.key().name;
             return unbound(view, |claim| {
                 class_name(claim).is_none_or(|class| class == name)
             });
         }
+
         if kind == kinds::NODE && after.is_none() {
             let name = changed.key().name;
             let volumes = view.objects.persistent_volumes.iter();

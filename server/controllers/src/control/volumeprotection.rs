@@ -109,6 +109,7 @@ impl Controller for VolumeProtectionController {
             }
             return plan;
         }
+
         if let Some(volume) = view.volume(&key.name) {
             let phase = volume.status.as_ref().and_then(|it| it.phase.as_deref());
             let used = phase == Some("Bound");
@@ -122,6 +123,7 @@ impl Controller for VolumeProtectionController {
                 &mut plan,
             );
         }
+
         let kind = kinds::VOLUME_ATTRIBUTES_CLASS;
         if let Some(class) = view.get(kind, key) {
             let used = is_class_in_use(view, key);

@@ -132,6 +132,7 @@ impl<'a> Cluster<'a> {
                     .collect(),
             });
         }
+
         let next_start = usize::try_from(seed % nodes.len().max(1) as u64).unwrap_or(0);
         Cluster {
             view,

@@ -129,6 +129,7 @@ impl Claims {
         {
             return None;
         }
+
         let variants: BTreeSet<Vec<String>> = match classes.is_empty() {
             true => [Vec::new()].into(),
             false => cluster
@@ -148,6 +149,7 @@ impl Claims {
                 }),
             );
         }
+
         let searches = pod_requests
             .values()
             .flatten()
@@ -157,6 +159,7 @@ impl Claims {
             (devices.inventory, devices.availability) =
                 (Some(Rc::new(inventory)), Rc::new(availability));
         }
+
         Some(Box::new(Claims {
             classes,
             requests: pod_requests,
@@ -259,6 +262,7 @@ impl PodRequests {
             })?;
             found.push((entry.name.as_str(), claim, template.is_some()));
         }
+
         if let Some(claim) = extended {
             let existing = devices.claim(view, &ObjectKey::of(&claim.metadata));
             found.push((
@@ -267,6 +271,7 @@ impl PodRequests {
                 true,
             ));
         }
+
         let mut pod_requests = PodRequests::default();
         for (pod_claim_name, claim, is_generated) in found {
             if let Some(cause) = unusable_reason(view, &claim, pod, is_generated) {
@@ -275,6 +280,7 @@ impl PodRequests {
                     "resourceclaim {name:?} {cause}"
                 )));
             }
+
             if pod_requests
                 .claims
                 .iter()
@@ -282,6 +288,7 @@ impl PodRequests {
             {
                 continue;
             }
+
             if allocation_of(&claim).is_none() {
                 let requests = request::requests(
                     view,

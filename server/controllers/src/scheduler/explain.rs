@@ -107,6 +107,7 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
         }
         round.schedule(&item);
     }
+
     let mut explanation = Explanation {
         pod: ObjectKey::of(&pod.metadata).to_string(),
         node: None,
@@ -120,6 +121,7 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
         explanation.help = help;
         return Some(explanation);
     }
+
     let mut decisions = round.schedule(&pod_item).into_iter();
     let decision = decisions.find(|(other, _)| Arc::ptr_eq(other, pod));
     match decision.map(|(_, decision)| decision) {
@@ -215,6 +217,7 @@ fn nodes(cluster: &mut Cluster<'_>, pod: &Arc<Pod>) -> Option<Vec<NodeExplanatio
             total: 0,
         });
     }
+
     let scores = score::scores(cluster, &profile, &feasible);
     let totals = score::totals(&profile.scheduler, &scores, feasible.len());
     // Omit plugins that do not contribute to the total.
@@ -303,6 +306,7 @@ fn reasons_of(
             )
         }
     };
+
     let reasons = rejection.reasons().into_iter().map(|reason| Reason {
         plugin: rejection.plugin(),
         reason,

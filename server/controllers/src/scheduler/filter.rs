@@ -165,11 +165,13 @@ fn run_filters<'a, B>(
     if state.unschedulable && !profile.tolerates_unschedulable {
         reject(Rejection::Unschedulable)?;
     }
+
     for taint in &state.taints {
         if !toleration::any_tolerates(profile.tolerations, taint) {
             reject(Rejection::Taint(taint))?;
         }
     }
+
     if scheduler.added_affinity.is_some() && !nodeaffinity::is_allowed_by(scheduler, state.node) {
         reject(Rejection::AddedAffinity)?;
     }
@@ -179,12 +181,14 @@ fn run_filters<'a, B>(
     if conflicting_ports(profile, state).next().is_some() {
         reject(Rejection::Ports)?;
     }
+
     if may_be_short(profile, state) {
         let insufficient = shortages(profile, state);
         if !insufficient.is_empty() {
             reject(Rejection::Resources(insufficient))?;
         }
     }
+
     if let Err(rejection) = profile.volumes.check(state.node) {
         reject(rejection)?;
     }
@@ -195,11 +199,13 @@ fn run_filters<'a, B>(
             Some(Violation::Skew) => reject(Rejection::Spread(number))?,
         }
     }
+
     if profile.pod_affinity.has_terms() {
         for rejection in profile.pod_affinity.rejections(node) {
             reject(rejection)?;
         }
     }
+
     if let Some(claims) = &profile.claims
         && let Err(failure) = claims.evaluate(state, node)
     {

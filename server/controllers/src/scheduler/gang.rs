@@ -178,12 +178,14 @@ impl<'a> Round<'a> {
         let Some(group) = gang.group else {
             return all_unschedulable(format!("{kind} {key} not found"));
         };
+
         let min_members = group.min_members;
         let placed = placed(view, gang.kind, key);
         if placed >= min_members {
             let pods = gang.waiting.iter();
             return pods.map(|pod| (*pod, self.schedule_one(pod))).collect();
         }
+
         let members = view.pods_in(gang.kind, key);
         let mut members = members.map(|pod| ObjectKey::of(&pod.metadata));
         if members.any(|pod| view.backs_off_until(&pod).is_some()) {
@@ -191,11 +193,13 @@ impl<'a> Round<'a> {
             // scheduling queue has already requested another pass for the end of the backoff.
             return Vec::new();
         }
+
         let total = placed + gang.waiting.len();
         if total < min_members {
             let message = format!("{kind} {key} requires {min_members} pods, but has only {total}");
             return all_unschedulable(message);
         }
+
         if let Some(shortage) = gang.shortage(&self.cluster, group) {
             let resource = &shortage.resource;
             let amounts = shortage.amounts();
@@ -203,6 +207,7 @@ impl<'a> Round<'a> {
                 "{kind} {key} requires more {resource} than the cluster has available: {amounts}"
             ));
         }
+
         self.equivalent_pods.reset();
         let uid = group.metadata.uid.as_deref().unwrap_or_default();
         let checkpoint = self.cluster.checkpoint(uid);
@@ -212,6 +217,7 @@ impl<'a> Round<'a> {
             self.cluster.keep_trial(checkpoint);
             return self.trial_decisions(trial, "");
         }
+
         self.cluster.rollback(checkpoint, &trial.placements());
         let message = format!(
             "{kind} {key} requires {min_members} pods, but only {} fit. For the next pod, {}",
@@ -224,6 +230,7 @@ impl<'a> Round<'a> {
             0 => BTreeSet::new(),
             _ => yielding_pods(view, gang, group),
         };
+
         let outcome = match self.cluster.yielding_pods.is_empty() && !self.may_preempt(gang) {
             true => None,
             false => self.attempt_with_preemption(gang, uid, min_members - placed, &message),
@@ -287,6 +294,7 @@ impl<'a> Round<'a> {
                     }
                     Err(diagnosis) => diagnosis,
                 };
+
                 let candidate = match preempts {
                     true => preemption::find(&mut self.cluster, pod, &self.preempted),
                     false => None,
@@ -307,6 +315,7 @@ impl<'a> Round<'a> {
                     self.reserve_devices(pod, candidate.node);
                     continue;
                 }
+
                 if trial.failure.is_empty() {
                     trial.failure = diagnosis.reasons();
                 }
@@ -314,6 +323,7 @@ impl<'a> Round<'a> {
                 failures.remember(pod, String::new(), &diagnosis);
                 trial.unplaced.push(pod);
             }
+
             // Repeat as long as each pass places at least one pod, because new placements may satisfy the pod affinity
             // of the remaining pods.
             if !may_retry || trial.placed.len() == before {

@@ -69,6 +69,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
     } else if namespaces.is_empty() {
         namespaces.extend(pod.metadata.namespace.clone());
     }
+
     let mut selector = term.label_selector.clone().unwrap_or_else(match_nothing);
     let label_value = |key: &str| {
         pod.metadata
@@ -93,6 +94,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
             }
         }
     }
+
     selector.match_expressions = Some(expressions).filter(|it| !it.is_empty());
     Scope {
         namespaces: namespaces.into_iter().collect(),
@@ -173,6 +175,7 @@ impl PodAffinityState {
                 .existing_anti_affinity
                 .push(sum_by_domain(cluster, key, nodes));
         }
+
         if !scheduler.ignore_existing_preferred_terms || !preferred_terms(pod).is_empty() {
             let weights = [scheduler.hard_pod_affinity_weight, 1];
             for (term_weight, by_key) in weights
@@ -186,6 +189,7 @@ impl PodAffinityState {
                 }
             }
         }
+
         let Some(affinity) = spec.affinity.as_ref() else {
             return state;
         };
@@ -214,6 +218,7 @@ impl PodAffinityState {
                 state.preferred.push((i64::from(weighted.weight), term));
             }
         }
+
         if let Some(pod_anti_affinity) = affinity.pod_anti_affinity.as_ref() {
             let required = pod_anti_affinity
                 .required_during_scheduling_ignored_during_execution

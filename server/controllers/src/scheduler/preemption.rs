@@ -129,6 +129,7 @@ fn select_victims<'a>(
     if lower.is_empty() {
         return None;
     }
+
     let mut trial = NodeState::clone(state);
     let demand = |pod: &Pod| cluster.demands.get(&ObjectKey::of(&pod.metadata));
     for pod in &lower {
@@ -137,18 +138,21 @@ fn select_victims<'a>(
         }
         profile.adjust(cluster, pod, node, -1);
     }
+
     if filter::check(profile, &trial, node).is_err() {
         for pod in &lower {
             profile.adjust(cluster, pod, node, 1);
         }
         return None;
     }
+
     // The pod fits once all lower-priority pods are removed, so now add back as many of them as possible. Try the pods
     // whose eviction would violate a PodDisruptionBudget first. Within each group, try the highest-priority pod first.
     lower.sort_by_key(|pod| (Reverse(priority(pod)), started(pod), uid(pod)));
     let violating = pdb_violations(cluster, &lower);
     let is_leaving = |pod: &Pod| is_terminating(pod) || preempted.contains(uid(pod));
     lower.sort_by_key(|pod| (is_leaving(pod), !violating.contains(uid(pod))));
+
     let mut evicted = Vec::new();
     for pod in lower {
         let Some(demand) = demand(pod) else { continue };
@@ -160,11 +164,13 @@ fn select_victims<'a>(
             evicted.push(pod);
         }
     }
+
     for pod in &evicted {
         profile.adjust(cluster, pod, node, 1);
     }
     let mut victims = evicted;
     victims.retain(|pod| !is_leaving(pod));
+
     let highest = victims.iter().map(|pod| priority(pod)).max();
     let of_highest = victims.iter().filter(|pod| Some(priority(pod)) == highest);
     let cost = (
@@ -234,6 +240,7 @@ pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -
         };
         intents.push(Intent::new(SCHEDULER_NAME, &reason, action));
     }
+
     let action = Action::Delete {
         kind: kinds::POD.clone(),
         namespace: key.namespace,

@@ -104,6 +104,7 @@ impl<'a> Round<'a> {
                 message: diagnosis.reasons(),
             };
         }
+
         let message = diagnosis.message();
         self.failures.remember(pod, message.clone(), &diagnosis);
         Decision::Unschedulable(message)

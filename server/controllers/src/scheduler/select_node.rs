@@ -35,6 +35,7 @@ pub(super) fn select_node<'a>(
         return Err(diagnosis);
     };
     diagnosis.has_pod_affinity = profile.pod_affinity.has_required_affinity();
+
     // Try the nominated node first, because preemption freed resources there for this pod.
     let nominated = pod
         .status
@@ -45,6 +46,7 @@ pub(super) fn select_node<'a>(
     {
         return Ok(node);
     }
+
     let enough = nodes_to_find(nodes);
     let mut feasible = Vec::with_capacity(enough);
     let mut evaluated = 0;
@@ -59,6 +61,7 @@ pub(super) fn select_node<'a>(
             break;
         }
     }
+
     if nodes > 0 {
         cluster.next_start = (cluster.next_start + evaluated) % nodes;
     }

@@ -223,6 +223,7 @@ pub(super) fn hard(
     if required.is_empty() {
         return Vec::new();
     }
+
     let all: Vec<Arc<Domains>> = required
         .iter()
         .map(|constraint| cluster.domains(&constraint.topology_key))
@@ -255,6 +256,7 @@ pub(super) fn hard(
                 counts[domain as usize] += tally.at(node);
             }
         }
+
         let eligible_domains = counted.iter().filter(|counted| **counted).count();
         let has_min_domains = constraint
             .min_domains
@@ -314,6 +316,7 @@ pub(super) fn soft(
             .collect();
         return (soft, true);
     }
+
     let Some(selector) = default_selector(cluster, pod) else {
         return (Vec::new(), false);
     };
@@ -348,6 +351,7 @@ fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
             labels.extend(selector.clone());
         }
     }
+
     let owner = controller_of(&pod.metadata)
         .filter(|owner| kinds::REPLICA_SET.is_named_by(&owner.api_version, &owner.kind))
         .and_then(|owner| {
@@ -364,6 +368,7 @@ fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
             .clone()
             .filter(|it| !it.is_empty());
     }
+
     if labels.is_empty() && expressions.is_none() {
         return None;
     }
@@ -393,6 +398,7 @@ pub(super) fn score(
                     .is_some_and(|it| it.of_node[node].is_none())
             })
     };
+
     let scored: Vec<usize> = nodes
         .iter()
         .copied()
@@ -410,12 +416,14 @@ pub(super) fn score(
             }
             continue;
         };
+
         let mut present = vec![false; domains.count];
         for node in &scored {
             if let Some(domain) = domains.of_node[*node] {
                 present[domain as usize] = true;
             }
         }
+
         let mut counts = vec![0u32; domains.count];
         let restricted = constraint
             .constraint
@@ -428,6 +436,7 @@ pub(super) fn score(
                 counts[domain as usize] += count;
             }
         }
+
         let size = present.iter().filter(|present| **present).count();
         let weight = (size as f64 + 2.0).ln();
         for (sum, node) in sums.iter_mut().zip(nodes) {
@@ -436,6 +445,7 @@ pub(super) fn score(
             }
         }
     }
+
     // A node's sum grows with the number of matching pods in its topology domains, so a lower sum is better. Invert the
     // sums and scale them to the range 0 to 100.
     let rounded: Vec<i64> = sums.iter().map(|sum| sum.round() as i64).collect();

@@ -123,6 +123,7 @@ impl<'a> Tallies<'a> {
         if let Some(id) = existing {
             return *id;
         }
+
         let mut counts = Counts {
             on_node: vec![0; nodes.len()],
             occupied: Vec::new(),
@@ -140,6 +141,7 @@ impl<'a> Tallies<'a> {
                 }
             }
         }
+
         let all: Vec<usize>;
         let placed: &[usize] = match &label {
             Some((name, value)) => self
@@ -157,6 +159,7 @@ impl<'a> Tallies<'a> {
                 counts.add(node);
             }
         }
+
         let id = self.tallies.len();
         self.tallies.push(Tally { scope, counts });
         match label {

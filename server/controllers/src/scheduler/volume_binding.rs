@@ -136,6 +136,7 @@ fn find_claim_error(view: &View, pod: &Pod) -> Option<String> {
                 "persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"
             ));
         }
+
         if claim.metadata.deletion_timestamp.is_some() {
             return Some(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
@@ -162,11 +163,13 @@ impl PodVolumes {
         if claims_of(pod).next().is_none() {
             return pod_volumes;
         }
+
         if let Some(error) = find_claim_error(view, pod) {
             pod_volumes.claim_error = Some(error.into());
             return pod_volumes;
         }
         pod_volumes.assigned = cluster.assigned_volumes.clone();
+
         // Deduplicate, because two volumes of a pod can use the same PVC.
         let claims: BTreeSet<ObjectKey> = claims_of(pod).map(|(claim, _)| claim).collect();
         for key in claims {
@@ -183,6 +186,7 @@ impl PodVolumes {
                     + view.pods_mounting(&key).filter(mounts_it).count() as i32;
                 pod_volumes.exclusive_claims.insert(key.clone());
             }
+
             if let Some(volume) = bound_volume(claim) {
                 pod_volumes.binding_in_progress |= phase_of(claim) != Some("Bound");
                 match view.volume(volume) {
@@ -201,6 +205,7 @@ impl PodVolumes {
                 });
             }
         }
+
         pod_volumes.unbound.sort_by_cached_key(|unbound| {
             let bytes = size(requested(&unbound.claim)).map(|size| size.nanos());
             (bytes, ObjectKey::of(&unbound.claim.metadata))
@@ -300,6 +305,7 @@ impl PodVolumes {
             if selected.is_some_and(|selected| node.metadata.name.as_deref() != Some(selected)) {
                 return Err(unbound);
             }
+
             let reserved = unbound
                 .candidates
                 .first()
@@ -369,6 +375,7 @@ pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Opt
             }
         }
     }
+
     // Give each write its own stage (wave), so that the writes run one after another. A scheduler with a stale cache
     // then fails at the first PVC that is already assigned to a node, and stops before it can assign the pod's next PVC
     // to a different node.

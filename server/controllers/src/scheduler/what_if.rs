@@ -129,18 +129,21 @@ pub fn simulate(
         created: 0,
         reconciliations: 0,
     };
+
     let mut inputs = Vec::new();
     for (number, (kind, object)) in objects.into_iter().enumerate() {
         let key = ObjectKey::new(meta::namespace(&object), meta::name(&object));
         simulation.apply(&kind, &key, object, number)?;
         inputs.push((kind, key));
     }
+
     loop {
         simulation.settle()?;
         if !simulation.schedule()? {
             break;
         }
     }
+
     let outcomes = inputs.into_iter().enumerate();
     let outcomes = outcomes.filter(|(_, (kind, _))| has_pods(kind));
     Ok(outcomes

@@ -355,6 +355,7 @@ impl Indexes {
         if is_finished(pod) {
             self.finished_pods.insert((created(pod), key.clone()));
         }
+
         match node_of(pod) {
             Some(node) => {
                 insert_entry(&mut self.pods_by_node, node.to_owned(), key.clone());

@@ -337,6 +337,7 @@ impl Object {
         ]);
         const CONTAINERS: (&str, Skip<'static>) = ("containers", CONTAINER);
         const INIT_CONTAINERS: (&str, Skip<'static>) = ("initContainers", CONTAINER);
+
         let lacks_storage = |text: &str| {
             ["\"persistentVolumeClaim\"", "\"ephemeral\"", "\"csi\""]
                 .iter()

@@ -185,6 +185,7 @@ impl PodDemand {
             total.extended.retain(|_, amount| *amount != 0);
             total
         };
+
         let scored = sum(true);
         let mut host_ports = Vec::new();
         let containers = spec.containers.iter().chain(
@@ -204,6 +205,7 @@ impl PodDemand {
                 host_ports.push((protocol, address, number));
             }
         }
+
         PodDemand {
             requests: sum(false),
             scored_cpu_milli: scored.cpu_milli,

@@ -420,6 +420,7 @@ fn extended_resource_uses_device_plugin_or_device_class() {
         "gpu",
         json!({"extendedResourceName": "x.io/gpu"}),
     );
+
     let container = |name, count: u32| json!({"name": name, "image": "x", "resources": {"limits": {"x.io/gpu": count}}});
     let spec = json!({"initContainers": [container("init", 2)], "containers": [container("one", 1), container("two", 1)]});
     fixture.create(kinds::POD, "p", spec.clone());
@@ -428,6 +429,7 @@ fn extended_resource_uses_device_plugin_or_device_class() {
         [fixture.node("p"), fixture.node("q")],
         [json!("a"), Value::Null]
     );
+
     let status = fixture.field(kinds::POD, "p", "/status/extendedResourceClaimStatus");
     let mappings = status["requestMappings"].as_array().unwrap().iter();
     let mappings: Value = mappings
@@ -437,6 +439,7 @@ fn extended_resource_uses_device_plugin_or_device_class() {
         mappings,
         yaml("[[init, device-0], [init, device-1], [one, device-0], [two, device-1]]")
     );
+
     let mut node = fixture.0.get(kinds::NODE, "", "b").unwrap().clone();
     node["status"]["allocatable"]["x.io/gpu"] = "2".into();
     fixture.0.update_status(kinds::NODE, node).unwrap();

@@ -157,6 +157,7 @@ fn unready_pods_are_published_only_on_request() {
     world.update_status(kinds::POD, pod).unwrap();
     world.settle();
     assert_eq!(endpoints(&world)[0]["conditions"]["ready"], false);
+
     let list = world.get(kinds::ENDPOINTS, "default", "web").unwrap();
     assert_eq!(
         at(list, "/subsets/0/notReadyAddresses")
@@ -169,6 +170,7 @@ fn unready_pods_are_published_only_on_request() {
         it["spec"]["publishNotReadyAddresses"] = json!(true)
     });
     world.settle();
+
     let conditions = endpoints(&world)[0]["conditions"].clone();
     assert_eq!(
         (&conditions["ready"], &conditions["serving"]),
@@ -188,11 +190,13 @@ fn large_services_have_many_slices_and_small_changes_touch_one() {
         .collect();
     assert_eq!(sizes.iter().sum::<usize>(), 250);
     assert!(sizes.iter().all(|size| *size <= 100), "{sizes:?}");
+
     let unique: BTreeSet<String> = endpoints(&world)
         .iter()
         .map(|it| it["targetRef"]["uid"].to_string())
         .collect();
     assert_eq!(unique.len(), 250);
+
     let versions = |world: &World| -> BTreeSet<String> {
         let slices = world.all(kinds::ENDPOINT_SLICE);
         slices
@@ -202,6 +206,7 @@ fn large_services_have_many_slices_and_small_changes_touch_one() {
     };
     let before = versions(&world);
     world.pods_get_ready = false;
+
     let name = at(&endpoints(&world)[0], "/targetRef/name")
         .as_str()
         .unwrap()
@@ -240,6 +245,7 @@ fn endpoints_get_topology_hints() {
         json!({"forNodes": [{"name": "n1"}], "forZones": zone})
     );
     assert_eq!(prefer(Value::Null), Value::Null);
+
     // Topology Aware Routing (`topology-mode: Auto`) sets no hints while all nodes are in one zone. It sets them once a
     // node in a second zone is added.
     world.edit(kinds::SERVICE, "web", |it| {
@@ -252,6 +258,7 @@ fn endpoints_get_topology_hints() {
         it["metadata"]["labels"]["topology.kubernetes.io/zone"] = json!("z2");
     });
     world.settle();
+
     let mut zones: Vec<String> = endpoints(&world)
         .iter()
         .map(|it| it["hints"]["forZones"][0]["name"].to_string())
@@ -297,6 +304,7 @@ fn selectorless_service_endpoints_are_kept_and_mirrored() {
         "subsets": [{"addresses": [{"ip": "192.0.2.1"}], "ports": [{"port": 80}]}],
     })).unwrap();
     world.settle();
+
     let own = world.get(kinds::ENDPOINTS, "default", "own").unwrap();
     assert_eq!(at(own, "/subsets/0/addresses/0/ip"), "192.0.2.1");
     // The user-managed Endpoints object `own` is mirrored into an EndpointSlice, for clients that read only

@@ -39,6 +39,7 @@ fn an_explanation_gives_every_node_its_reason_or_score() {
             pod("p", requesting("1", "1Gi")),
         ],
     );
+
     let explanation = scheduler::explain(&cluster, &ObjectKey::new("default", "p")).unwrap();
     assert_eq!(explanation.message, None);
     let names: Vec<&str> = explanation
@@ -48,10 +49,12 @@ fn an_explanation_gives_every_node_its_reason_or_score() {
         .collect();
     assert_eq!(names, ["a", "c", "b"]);
     assert!(explanation.nodes[0].total > explanation.nodes[1].total);
+
     let score = |node: usize, plugin: &str| {
         let scores = &explanation.nodes[node].scores;
         scores.iter().find(|it| it.plugin == plugin).unwrap().score
     };
+
     // `NodeResourcesFit` averages the free percentages of CPU and memory. With the pod on it, node `a` would have 1 of
     // 2 CPUs free (50%) and 3 of 4 GiB free (75%).
     assert_eq!(score(0, "NodeResourcesFit"), (50 + 75) / 2);
@@ -200,11 +203,13 @@ fn what_if_runs_workload_controllers() {
     cluster
         .update(kinds::STORAGE_CLASS, Change::Upsert(class))
         .unwrap();
+
     let mut agent = workload("agent", 0, "100m");
     agent["spec"].as_object_mut().unwrap().remove("replicas");
     let mut database = workload("db", 2, "100m");
     database["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}]);
+
     let job = json!({"metadata": {"name": "once"}, "spec": {"completions": 5, "parallelism": 2,
         "template": {"spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "web:1"}]}}}});
     let outcomes = simulate(

@@ -104,18 +104,21 @@ fn incomplete_gang_reports_what_is_missing() {
     assert_eq!(message, "PodGroup default/train not found");
     assert_eq!(help, ["create PodGroup default/train"]);
     add(&mut cluster, kinds::POD_GROUP, group("train", 3));
+
     let (message, help) = explain(&cluster, "train-1");
     assert_eq!(
         message,
         "PodGroup default/train requires 3 pods, but has only 2"
     );
     assert_eq!(help, ["PodGroup default/train needs 1 more member pod(s)"]);
+
     // A scheduler-plugins (coscheduling) PodGroup with `minResources` is scheduled only if the cluster as a whole has
     // those resources free.
     let mut plugin = group("plugin", 0);
     plugin["spec"] = json!({"minMember": 2, "minResources": {"cpu": "9"}});
     let kind = kinds::COSCHEDULING_POD_GROUP;
     add(&mut cluster, kind, plugin.clone());
+
     let mut second = pod("second", requesting("1", "1Mi"));
     second["metadata"]["labels"][POD_GROUP_LABEL] = json!("plugin");
     add(&mut cluster, kinds::POD, second);
@@ -125,6 +128,7 @@ fn incomplete_gang_reports_what_is_missing() {
     );
     plugin["spec"]["minResources"]["cpu"] = json!("4");
     add(&mut cluster, kind, plugin);
+
     let mut bound = bindings(&scheduler::plan(&cluster, 1));
     bound.sort();
     let bound: Vec<&str> = bound.iter().map(|(pod, _)| pod.as_str()).collect();
@@ -187,6 +191,7 @@ fn two_gangs_do_not_deadlock() {
         for name in ["one", "two"] {
             world.create(kinds::POD_GROUP, group(name, 3)).unwrap();
         }
+
         for (one, two) in members("one", 3).into_iter().zip(members("two", 3)) {
             world.create(kinds::POD, one).unwrap();
             world.create(kinds::POD, two).unwrap();
@@ -198,6 +203,7 @@ fn two_gangs_do_not_deadlock() {
             names.map(str::to_owned).collect::<Vec<String>>()
         };
         world.settle();
+
         let first = on_nodes(&world);
         assert_eq!(first.len(), 3, "{first:?}");
         assert!(first.iter().all(|name| name[..3] == first[0][..3]));
@@ -206,6 +212,7 @@ fn two_gangs_do_not_deadlock() {
             let key = ObjectKey::new("default", name.clone());
             world.delete(kinds::POD, key, None, "Background").unwrap();
         }
+
         world.settle();
         let second = on_nodes(&world);
         assert_eq!(second.len(), 3, "{second:?}");
@@ -240,6 +247,7 @@ fn what_if_applies_gang_scheduling() {
         );
         outcomes.remove(0)
     };
+
     let fits = outcome(4);
     assert_eq!(fits.pods.len(), 4);
     assert!(fits.pods.iter().all(|pod| pod.node.is_some()));

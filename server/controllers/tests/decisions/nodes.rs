@@ -75,6 +75,7 @@ fn unreachable_node_is_tainted_and_its_pods_replaced() {
     assert_eq!(pods_on(&world, "n2"), 0);
     assert_eq!(world.ready_pods(), 4);
     world.assert_fixpoint();
+
     // When the node recovers, its taints are removed and its evicted pods finish terminating.
     world.alive.insert("n2".to_owned());
     world.advance(SignedDuration::from_secs(2));

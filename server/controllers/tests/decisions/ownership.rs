@@ -96,6 +96,7 @@ fn dependent_is_deleted_with_its_last_owner() {
     world
         .create(kinds::CONFIG_MAP, config("two", json!(null)))
         .unwrap();
+
     let reference = |world: &World, name: &str| {
         let uid = at(
             world.get(kinds::CONFIG_MAP, "default", name).unwrap(),
@@ -117,6 +118,7 @@ fn dependent_is_deleted_with_its_last_owner() {
         )
         .unwrap();
     world.settle();
+
     let child = world.get(kinds::CONFIG_MAP, "default", "child").unwrap();
     assert_eq!(
         at(child, "/metadata/ownerReferences")
@@ -193,6 +195,7 @@ fn namespace_gets_default_objects_and_is_emptied_on_deletion() {
             .get(kinds::SERVICE_ACCOUNT, "default", "default")
             .is_some()
     );
+
     let ca = world
         .get(kinds::CONFIG_MAP, "default", "kube-root-ca.crt")
         .unwrap();
@@ -201,6 +204,7 @@ fn namespace_gets_default_objects_and_is_emptied_on_deletion() {
         it["data"]["ca.crt"] = json!("forged")
     });
     world.settle();
+
     let ca = world
         .get(kinds::CONFIG_MAP, "default", "kube-root-ca.crt")
         .unwrap();
@@ -236,6 +240,7 @@ fn stuck_namespace_reports_remaining_content() {
         .unwrap();
     world.settle();
     world.advance(SignedDuration::from_secs(10));
+
     let namespace = world.get(kinds::NAMESPACE, "", "default").unwrap();
     let conditions = namespace["status"]["conditions"].as_array().unwrap();
     let reported: Vec<(&str, &str)> = conditions

@@ -106,6 +106,7 @@ fn preemption_resolves_anti_affinity() {
     };
     let mut incoming = waiting("shy", "1m", 10);
     incoming["spec"]["affinity"] = anti_affinity.clone();
+
     let near = || {
         vec![
             loud(on("a1", "a", "1m", 7)),
@@ -117,6 +118,7 @@ fn preemption_resolves_anti_affinity() {
     let pods = [near(), vec![incoming]].concat();
     let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     assert_eq!(preempted(&plan), expected);
+
     // The same pods are preempted if the anti-affinity term is on the existing pods instead of on the pod being
     // scheduled.
     let with_anti_affinity = near().into_iter().map(|mut pod| {
@@ -181,11 +183,13 @@ fn higher_priority_pods_eventually_run() {
             let low = waiting(&format!("low{index}"), "1", 1);
             world.create(kinds::POD, low).unwrap();
         }
+
         world.settle();
         for index in 0..3 {
             let high = waiting(&format!("high{index}"), "1", 10);
             world.create(kinds::POD, high).unwrap();
         }
+
         world.settle();
         world.advance(SignedDuration::from_secs(60));
         bound_once(&world).unwrap();

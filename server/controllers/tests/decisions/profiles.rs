@@ -59,12 +59,14 @@ fn each_profile_has_its_own_scoring_strategy() {
         pods.sort();
         pods
     };
+
     // The scheduler profile `packed` does not exist yet. The pod `dense`, which requests that profile, is therefore
     // ignored and gets no event or condition.
     assert_eq!(
         placements(&cluster),
         [("wide".to_owned(), "empty".to_owned())]
     );
+
     let explanation = scheduler::explain(&cluster, &ObjectKey::new("default", "dense")).unwrap();
     let message = explanation.message.unwrap();
     assert_eq!(
@@ -81,6 +83,7 @@ fn each_profile_has_its_own_scoring_strategy() {
   - {name: NodeResourcesFit, args: {scoringStrategy: {type: MostAllocated}}}
 ",
     );
+
     let expected = [("dense", "full"), ("wide", "empty")];
     let expected = expected.map(|(pod, node)| (pod.to_owned(), node.to_owned()));
     assert_eq!(placements(&cluster), expected);
@@ -91,6 +94,7 @@ fn each_profile_has_its_own_scoring_strategy() {
             .iter()
             .any(|it| it.plugin == "NodeResourcesBalancedAllocation")
     );
+
     // With the pod on it, the node has 1.5 of 2 CPUs and 3 of 4 GiB requested. This profile favors full nodes, so the
     // `NodeResourcesFit` score is 75.
     let fit = scores.iter().find(|it| it.plugin == "NodeResourcesFit");
@@ -164,6 +168,7 @@ fn profile_adds_node_affinity_and_default_spread() {
       defaultConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: DoNotSchedule}]
 ",
     );
+
     // Only one pod is scheduled. Zone `c` counts for the topology spread constraint but stays empty, so a second pod in
     // any other zone would exceed the maximum skew.
     let plan = scheduler::plan(&cluster, 1);

@@ -67,6 +67,7 @@ fn excess_pods_are_deleted_in_kubernetes_order() {
         .create(kinds::REPLICA_SET, replica_set("web", 3))
         .unwrap();
     world.settle();
+
     // Cordon the node and scale up to four replicas, so that the fourth pod stays pending. A pending pod must be the
     // first to be deleted on scale-down.
     world.edit(kinds::NODE, "n1", |it| {
@@ -77,6 +78,7 @@ fn excess_pods_are_deleted_in_kubernetes_order() {
     });
     world.settle();
     assert_eq!((world.active_pods().len(), world.ready_pods()), (4, 3));
+
     let cheap = world
         .active_pods()
         .into_iter()
@@ -162,6 +164,7 @@ proptest! {
                 world.delete(kinds::POD, key, None, "Background").unwrap();
             }
         }
+
         world.settle_with(|world| assert!(world.active_pods().len() <= replicas));
         prop_assert_eq!(world.ready_pods(), replicas);
         world.assert_fixpoint();

@@ -70,6 +70,7 @@ fn deployment_becomes_available_and_reports_status() {
         condition(web, "Available")["reason"],
         "MinimumReplicasAvailable"
     );
+
     let progressing = condition(web, "Progressing");
     assert_eq!(progressing["reason"], "NewReplicaSetAvailable");
     let sets = world.all(kinds::REPLICA_SET);
@@ -81,6 +82,7 @@ fn deployment_becomes_available_and_reports_status() {
         web["metadata"]["annotations"]["deployment.kubernetes.io/revision"],
         "1"
     );
+
     let hash = sets[0]["metadata"]["labels"]["pod-template-hash"]
         .as_str()
         .unwrap();
@@ -88,6 +90,7 @@ fn deployment_becomes_available_and_reports_status() {
     for pod in world.active_pods() {
         assert_eq!(pod["metadata"]["labels"]["pod-template-hash"], hash);
     }
+
     assert!(world.has_event(
         "ScalingReplicaSet",
         &format!("Scaled up replica set {name} from 0 to 3")
@@ -103,12 +106,14 @@ fn rollback_reuses_old_replica_set_with_new_revision() {
     set_image(&mut world, "web:2");
     world.settle();
     assert_eq!(images(&world), ["web:2", "web:2"]);
+
     // Roll back as `kubectl rollout undo` does, by restoring the old pod template. The old ReplicaSet must be reused.
     set_image(&mut world, "web:1");
     world.settle();
     assert_eq!(images(&world), ["web:1", "web:1"]);
     let sets = world.all(kinds::REPLICA_SET);
     assert_eq!(sets.len(), 2);
+
     let revision = |set: &Value| {
         let revision = &set["metadata"]["annotations"]["deployment.kubernetes.io/revision"];
         revision.as_str().unwrap().to_owned()
@@ -118,6 +123,7 @@ fn rollback_reuses_old_replica_set_with_new_revision() {
         .find(|set| set["spec"]["replicas"] == 2)
         .unwrap();
     assert_eq!(revision(first), "3");
+
     let history = &first["metadata"]["annotations"]["deployment.kubernetes.io/revision-history"];
     assert_eq!(history, "1");
     let web = world.get(kinds::DEPLOYMENT, "default", "web").unwrap();
@@ -319,6 +325,7 @@ proptest! {
         world.add_deployment("web", replicas as i32, rolling(json!(surge), json!(unavailable)));
         world.settle();
         prop_assert_eq!(world.ready_pods() as i64, replicas);
+
         let unavailable = unavailable.min(replicas);
         for version in 0..versions {
             set_image(&mut world, &format!("web:v{version}"));
@@ -334,6 +341,7 @@ proptest! {
                 check_bounds(&world, replicas, surge, unavailable);
             }
         }
+
         world.settle_with(|world| check_bounds(world, replicas, surge, unavailable));
         let last = format!("web:v{}", versions - 1);
         prop_assert!(images(&world).iter().all(|image| *image == last));

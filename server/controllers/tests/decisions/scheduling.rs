@@ -165,6 +165,7 @@ fn failures_caused_by_other_pods_have_distinct_messages() {
         "0/1 nodes are available: 1 Insufficient cpu. preemption: 0/1 nodes are available: \
          1 No preemption victims found for incoming pod."
     );
+
     let port = json!({"containers": [{"name": "main", "image": "web:1",
         "ports": [{"containerPort": 80, "hostPort": 80}]}]});
     let first = placed(pod("first", port.clone()), "a");
@@ -174,6 +175,7 @@ fn failures_caused_by_other_pods_have_distinct_messages() {
         "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports. \
          preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod."
     );
+
     let anti_affinity = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "web"}}}]}}});
     let first = placed(pod("first", anti_affinity.clone()), "a");
@@ -185,6 +187,7 @@ fn failures_caused_by_other_pods_have_distinct_messages() {
         failure_message(&cluster)
             .contains("1 node(s) didn't satisfy existing pods anti-affinity rules")
     );
+
     let cluster = view(
         vec![node("a", json!({}))],
         vec![
@@ -432,6 +435,7 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
         )
         .unwrap();
     assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
+
     // Simulate a watch event from before the pod `first` was bound, in which the pod is still unbound. The scheduler
     // must still treat the pod as bound.
     cluster
@@ -441,6 +445,7 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
         )
         .unwrap();
     assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
+
     // Simulate a failed binding of the pod `first`. Its resources become free for the pod `second`, and `first` is
     // retried with exponential backoff.
     cluster.forget_assumed(&key);
@@ -454,6 +459,7 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
             Change::Delete(ObjectKey::new("default", "second")),
         )
         .unwrap();
+
     let plan = scheduler::plan(&cluster, 1);
     assert!(plan.is_empty());
     assert_eq!(plan.requeue_after, Some(SignedDuration::from_secs(1)));

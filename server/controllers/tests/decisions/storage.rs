@@ -95,11 +95,13 @@ fn recreated_pods_return_to_their_volumes() {
                 .create(kinds::POD, pod(claims[0], &claims, "1"))
                 .unwrap();
         }
+
         for _ in 0..seed % 7 {
             world.step();
         }
         world.crash();
         world.settle();
+
         let first = [
             node_or_message(&world, "one").unwrap(),
             node_or_message(&world, "three").unwrap(),
@@ -108,12 +110,14 @@ fn recreated_pods_return_to_their_volumes() {
         for volume in world.all(kinds::PERSISTENT_VOLUME) {
             assert_eq!(at(volume, "/status/phase"), "Bound", "seed {seed}");
         }
+
         for name in ["one", "three"] {
             let key = ObjectKey::new("default", name);
             world
                 .delete(kinds::POD, key, Some(0), "Background")
                 .unwrap();
         }
+
         world.settle();
         world
             .create(kinds::POD, pod("three", &["four", "three"], "1"))
@@ -122,6 +126,7 @@ fn recreated_pods_return_to_their_volumes() {
             .create(kinds::POD, pod("one", &["two", "one"], "1"))
             .unwrap();
         world.settle();
+
         let again = [
             node_or_message(&world, "one").unwrap(),
             node_or_message(&world, "three").unwrap(),
@@ -139,6 +144,7 @@ fn released_volume_is_deleted_after_node_removes_directory() {
         world.create(kinds::PERSISTENT_VOLUME_CLAIM, claim).unwrap();
         world.create(kinds::POD, pod("db", &["data"], "1")).unwrap();
         world.settle();
+
         let node = node_or_message(&world, "db").unwrap();
         // Make the node that stores the local-path volume temporarily unreachable, and then delete the PVC.
         world.alive.remove(&node);
@@ -157,6 +163,7 @@ fn released_volume_is_deleted_after_node_removes_directory() {
                 .get(kinds::PERSISTENT_VOLUME_CLAIM, "default", "data")
                 .is_some()
         );
+
         let db = ObjectKey::new("default", "db");
         world.delete(kinds::POD, db, Some(0), "Background").unwrap();
         world.settle();
@@ -165,6 +172,7 @@ fn released_volume_is_deleted_after_node_removes_directory() {
                 .get(kinds::PERSISTENT_VOLUME_CLAIM, "default", "data")
                 .is_none()
         );
+
         let volumes = world.all(kinds::PERSISTENT_VOLUME);
         let [volume] = volumes.as_slice() else {
             panic!("{volumes:?}")
@@ -327,6 +335,7 @@ fn volume_follows_pods_and_is_never_detached_in_use() {
         volume["spec"]["local"] = Value::Null;
         volume["spec"]["csi"] = json!({"driver": "disks.example.com", "volumeHandle": "h"});
         world.create(kinds::PERSISTENT_VOLUME, volume).unwrap();
+
         let mut data = claim("data", "", &["ReadWriteOnce"]);
         data["spec"]["volumeName"] = "disk".into();
         world.create(kinds::PERSISTENT_VOLUME_CLAIM, data).unwrap();

@@ -40,6 +40,7 @@ fn cluster(pods: usize, spec: &Value) -> View {
         });
         view.update(kinds::NODE, Change::Upsert(node)).unwrap();
     }
+
     for number in 0..pods {
         let set = number % SETS;
         let name = format!("pod-{number:05}");
@@ -59,6 +60,7 @@ fn cluster(pods: usize, spec: &Value) -> View {
             "resources": {"requests": {"cpu": "100m", "memory": "500Mi"}}}]);
         view.update(kinds::POD, Change::Upsert(pod)).unwrap();
     }
+
     for set in 0..SETS {
         let object = json!({
             "apiVersion": "apps/v1", "kind": "ReplicaSet",

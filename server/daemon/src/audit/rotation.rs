@@ -141,6 +141,7 @@ impl RotatingFile {
                 rotated.push(time.to_owned());
             }
         }
+
         // Sort by time, newest first.
         rotated.sort_by(|one, other| other.cmp(one));
         let Rotation {

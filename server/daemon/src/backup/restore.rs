@@ -41,6 +41,7 @@ pub fn restore(options: &Restore) -> Result<Header> {
             header.level
         );
     }
+
     let key_text = options.secrets_key.as_ref().map(|path| {
         let text = std::fs::read_to_string(path);
         text.with_context(|| format!("failed to read {}", path.display()))
@@ -54,6 +55,7 @@ pub fn restore(options: &Restore) -> Result<Header> {
             data.display()
         );
     }
+
     let mut staging = data.as_os_str().to_owned();
     staging.push(".restoring");
     let staging = Path::new(&staging);
@@ -61,6 +63,7 @@ pub fn restore(options: &Restore) -> Result<Header> {
         // Remove the staging directory that an interrupted restore left behind.
         std::fs::remove_dir_all(staging)?;
     }
+
     let result = write_data_directory(options, backup, key, staging).and_then(|()| {
         std::fs::rename(staging, data)
             .with_context(|| format!("failed to create {}", data.display()))
@@ -92,6 +95,7 @@ fn write_data_directory(
         restored: true,
         ipv6: backup.header.ipv6.clone(),
     };
+
     let member = identity.as_member();
     let directory = Directory::open(staging)?;
     let mut pairs = backup.pairs()?;

@@ -100,6 +100,7 @@ impl Bucket {
             !options.name.is_empty() && !options.name.contains(['/', ':']),
             "--s3-bucket takes a bucket's name; use --s3-folder for a path"
         );
+
         let client = Client::new(&TlsOptions {
             ca: options.ca.clone(),
             ..TlsOptions::default()
@@ -244,6 +245,7 @@ impl Bucket {
                         })
                     }),
             );
+
             let token = field(page.root(), "NextContinuationToken");
             if token.is_empty() {
                 objects.sort_by(|one, other| one.name.cmp(&other.name));

@@ -69,6 +69,7 @@ impl Schedule {
             server: identity.name.clone(),
             cluster_id,
         };
+
         // With a bucket, a backup counts once it is uploaded. An outage of the bucket must not affect the local series.
         let (last_backup, _uploads) = match self.bucket.clone() {
             Some(bucket) => {
@@ -83,6 +84,7 @@ impl Schedule {
             None => (last_backup, None),
         };
         last_backup.send_replace(series.newest_time());
+
         let mut delay = series.time_until_next();
         loop {
             tokio::select! {

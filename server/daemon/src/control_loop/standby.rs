@@ -184,6 +184,7 @@ mod tests {
                 }),
             )
         };
+
         let mut events = (0..).zip(history).map(event).collect();
         drop_superseded(&mut events);
         let kept = events.iter().map(|(_, event)| event.kv.mod_revision);

@@ -200,12 +200,14 @@ impl WorkQueue {
                 self.add(item, urgency);
             }
         }
+
         while self.timers.first().is_some_and(|(due, _)| *due <= self.now)
             && let Some((_, item)) = self.timers.pop_first()
         {
             self.due.remove(&item);
             self.add(item, Urgency::Immediate);
         }
+
         while self
             .batched
             .front()

@@ -32,6 +32,7 @@ pub(super) async fn perform(
         };
         executor.local.write(write).await.map_err(Error::Status)
     };
+
     let update = |kind, subresource, object: Value| {
         let namespace = meta::namespace(&object).to_owned();
         let name = meta::name(&object).to_owned();

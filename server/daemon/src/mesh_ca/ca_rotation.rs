@@ -49,6 +49,7 @@ pub(super) fn next_step(
     {
         return Ok(None);
     }
+
     secret["metadata"]["annotations"][ROTATE_ANNOTATION] =
         now.checked_add(lifetime())?.to_string().into();
     let pending = text(&secret, NEXT_CERTIFICATE).zip(text(&secret, NEXT_KEY));

@@ -210,12 +210,14 @@ impl Keyring {
                 replica.cluster_version()
             )));
         }
+
         if self.old_keys(&replica).map_err(unreadable)?.len() >= MAX_OLD_KEYS {
             return Err(Status::failed_precondition(format!(
                 "cannot rotate the encryption key: {MAX_OLD_KEYS} previous keys are still needed for recently \
                  overwritten Secrets; try again in a few minutes"
             )));
         }
+
         let mut found = stored_keys(&replica, CURRENT_KEY, "").map_err(unreadable)?;
         let Some((last, revision)) = found.pop() else {
             return Err(Status::unavailable(

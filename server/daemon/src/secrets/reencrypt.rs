@@ -76,6 +76,7 @@ impl Keyring {
                 since
             }
         };
+
         // Keep the old keys until all revisions before the re-encryption are compacted.
         if replica.compacted() < since {
             return Ok(());
@@ -119,6 +120,7 @@ impl Keyring {
             // A pass that finds nothing to re-encrypt never waits, so it must yield explicitly.
             tokio::task::yield_now().await;
         }
+
         if reencrypted > 0 {
             tracing::info!(
                 key,
@@ -126,6 +128,7 @@ impl Keyring {
                 "re-encrypted Secrets with the current key"
             );
         }
+
         ensure!(
             undecryptable == 0,
             "failed to decrypt {undecryptable} Secrets, which were left unchanged: rewrite or delete them"

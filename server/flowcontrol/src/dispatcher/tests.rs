@@ -135,6 +135,7 @@ fn seats_are_never_leaked_or_left_idle() {
             }
             levels
         };
+
         let mut dispatcher = new_dispatcher(1 + rng.below(30) as u64, levels(&mut rng));
         let mut now_us = 0;
         let mut waiting = BTreeSet::new();
@@ -172,11 +173,13 @@ fn seats_are_never_leaked_or_left_idle() {
                 assert!(waiting.remove(&ticket.number()), "seed {seed}");
                 running.insert(ticket.number());
             }
+
             for number in &waiting {
                 assert!(!dispatcher.is_executing(Ticket(*number)), "seed {seed}");
             }
             check(&dispatcher, seed);
         }
+
         while let Some(number) = running.pop_first().or_else(|| waiting.pop_first()) {
             for ticket in dispatcher.finish(Ticket(number), now_us) {
                 assert!(waiting.remove(&ticket.number()), "seed {seed}");
@@ -200,6 +203,7 @@ fn flood_does_not_starve_other_flows() {
         let longest_us = 1 + rng.below(100_000);
         let quiet = format!("quiet-{seed}");
         let mut now_us = 0;
+
         // Executing requests, ordered by finish time.
         let mut running: BTreeSet<(u64, usize)> = BTreeSet::new();
         let mut quiet_ticket: Option<usize> = None;
@@ -214,6 +218,7 @@ fn flood_does_not_starve_other_flows() {
                     Admission::Rejected { .. } => break,
                 }
             }
+
             if quiet_ticket.is_none() {
                 others = 0;
                 match send(&mut dispatcher, "a", &quiet, 1, now_us) {
@@ -227,6 +232,7 @@ fn flood_does_not_starve_other_flows() {
                     }
                 }
             }
+
             if let Some((end_us, number)) = running.pop_first() {
                 now_us = now_us.max(end_us);
                 if quiet_ticket == Some(number) {
@@ -235,11 +241,13 @@ fn flood_does_not_starve_other_flows() {
                 }
                 started.extend(dispatcher.finish(Ticket(number), now_us));
             }
+
             for ticket in started {
                 let end_us = now_us + rng.below(longest_us) as u64;
                 running.insert((end_us, ticket.number()));
                 others += 1;
             }
+
             let waits = quiet_ticket.is_some_and(|number| !dispatcher.is_executing(Ticket(number)));
             // If all flows shared a single queue, the client that sends one request at a time would wait behind 300
             // requests.
@@ -285,6 +293,7 @@ fn reject_levels_reject_and_exempt_levels_never_do() {
         let admission = send(&mut dispatcher, "exempt", "u", 10, 0);
         assert!(matches!(admission, Admission::Execute(_)), "{admission:?}");
     }
+
     for expected in [true, true, false] {
         let admission = send(&mut dispatcher, "a", "u", 1, 0);
         assert_eq!(
@@ -293,10 +302,12 @@ fn reject_levels_reject_and_exempt_levels_never_do() {
             "{admission:?}"
         );
     }
+
     let rejected = Admission::Rejected {
         retry_after_seconds: 1,
     };
     assert_eq!(send(&mut dispatcher, "a", "u", 1, 0), rejected);
+
     // `Retry-After` grows while the client keeps being rejected.
     let mut longest = 0;
     for second in 1..200 {

@@ -68,6 +68,7 @@ pub fn allowed(
     if services.is_empty() || workload.role != Role::Sidecar || !applies {
         return None;
     }
+
     let namespace = workload.namespace.as_str();
     let builder = PolicyBuilder {
         domain: &view.mesh.trust_domain,

@@ -207,6 +207,7 @@ impl PolicyBuilder<'_> {
         for condition in &rule.when {
             self.condition(condition, &mut permission_terms, &mut principal_terms)?;
         }
+
         let operations = rule.to.iter().map(|to| to.operation.as_ref());
         let permissions = operations.map(|operation| {
             let mut terms = permission_terms.clone();
@@ -226,6 +227,7 @@ impl PolicyBuilder<'_> {
             )?;
             Ok(all(terms))
         });
+
         let mut principals = principals.collect::<Result<Vec<_>, RequiresHttp>>()?;
         if permissions.is_empty() {
             permissions.push(all(permission_terms));
@@ -233,6 +235,7 @@ impl PolicyBuilder<'_> {
         if principals.is_empty() {
             principals.push(all(principal_terms));
         }
+
         Ok(rbac::Policy {
             permissions,
             principals,
@@ -335,6 +338,7 @@ impl PolicyBuilder<'_> {
                 claim_principal(&path, value)
             });
         }
+
         match condition.key.as_str() {
             "request.auth.principal" => {
                 self.add_http_only(principal_terms, values, request_principal)?

@@ -59,6 +59,7 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
             ..endpoint::ClusterLoadAssignment::default()
         });
     }
+
     // Connect to the application from 127.0.0.6 (or `::6`), a source address that is exempt from traffic interception.
     // This is needed even if the endpoint is the pod's own IP. Otherwise the connection would be redirected to the
     // sidecar again and loop forever.
@@ -72,11 +73,13 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
     if endpoint.is_none_or(|(host, _)| !is_local(host)) {
         bind_inbound_source(&mut builder, families);
     }
+
     if port.protocol.is_http2() {
         builder.use_http2();
     } else if port.protocol == Protocol::Auto {
         builder.use_downstream_protocol();
     }
+
     let services: Vec<_> = port.services.iter().map(|it| it.as_ref()).collect();
     builder.set_services(&services);
     let policy = TrafficPolicy {

@@ -104,6 +104,7 @@ fn build(
         }
         _ => discovery(service, scope.key.role),
     };
+
     let mut builder = ClusterBuilder::new(name.clone(), discovery, &view.mesh);
     match discovery {
         DiscoveryType::Eds => {
@@ -134,6 +135,7 @@ fn build(
         }
         DiscoveryType::OriginalDst | DiscoveryType::Static => {}
     }
+
     set_upstream_protocol(&mut builder, port, &policy, view, scope.key.role);
     builder.set_services(&[service]);
     policy::apply(&mut builder, &view.mesh, &policy);
@@ -143,6 +145,7 @@ fn build(
         builder.cluster.lb_policy = pb::cluster::LbPolicy::RoundRobin as i32;
         builder.cluster.lb_config = None;
     }
+
     transport::apply(&mut builder, view, service, port, &policy, scope);
     annotate(&mut builder, service, port, subset_name);
     let cause = rule.map(|it| it.reference.clone());

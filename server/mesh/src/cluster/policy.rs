@@ -73,12 +73,14 @@ fn connection_pool(
     if let Some(timeout) = tcp.connect_timeout {
         builder.cluster.connect_timeout = duration(timeout);
     }
+
     if let Some(keepalive) = tcp.tcp_keepalive.as_ref().or(mesh.tcp_keepalive.as_ref()) {
         builder.cluster.upstream_connection_options = Some(pb::UpstreamConnectionOptions {
             tcp_keepalive: Some(tcp_keepalive(keepalive)),
             ..pb::UpstreamConnectionOptions::default()
         });
     }
+
     let idle = http.idle_timeout.or(tcp.idle_timeout);
     let per_connection = u32::try_from(http.max_requests_per_connection).unwrap_or(0);
     if idle.is_some() || per_connection > 0 || tcp.max_connection_duration.is_some() {
@@ -90,6 +92,7 @@ fn connection_pool(
             common.max_requests_per_connection = uint(per_connection);
         }
     }
+
     if let Some(http2) = builder.http2() {
         if let Ok(streams @ 1..) = u32::try_from(http.max_concurrent_streams) {
             http2.max_concurrent_streams = uint(streams);
@@ -136,6 +139,7 @@ fn outlier_detection(builder: &mut ClusterBuilder, outlier: &OutlierDetection) {
     if let Ok(percent @ 1..) = u32::try_from(outlier.max_ejection_percent) {
         out.max_ejection_percent = uint(percent);
     }
+
     if outlier.split_external_local_origin_errors {
         out.split_external_local_origin_errors = true;
         if let Some(count @ 1..) = outlier.consecutive_local_origin_failures {
@@ -144,6 +148,7 @@ fn outlier_detection(builder: &mut ClusterBuilder, outlier: &OutlierDetection) {
         }
         out.enforcing_local_origin_success_rate = uint(0);
     }
+
     builder.cluster.outlier_detection = Some(out);
     let common = builder.cluster.common_lb_config.get_or_insert_default();
     common.healthy_panic_threshold = Some(kind::Percent {

@@ -77,6 +77,7 @@ pub fn apply(
         }
         None => {}
     }
+
     builder.cluster.transport_socket = match &policy.proxy_protocol {
         None => socket,
         Some(proxy_protocol) => Some(with_proxy_protocol(socket, proxy_protocol.version)),
@@ -104,11 +105,13 @@ fn upstream(
     if !settings.credential_name.is_empty() && scope.key.role == Role::Sidecar && !selected {
         return None;
     }
+
     let skip = settings.insecure_skip_verify == Some(true);
     let mut names = settings.subject_alt_names.clone();
     if names.is_empty() && service.origin == Origin::ServiceEntry {
         names.clone_from(&service.subject_alt_names);
     }
+
     let auto_sni = settings.sni.is_empty();
     let auto_san = auto_sni && settings.subject_alt_names.is_empty() && !skip;
     if auto_sni || auto_san {
@@ -119,6 +122,7 @@ fn upstream(
         options.auto_sni = auto_sni;
         options.auto_san_validation = auto_san;
     }
+
     let mut common = tls::CommonTlsContext {
         tls_params: Some(versions()),
         ..tls::CommonTlsContext::default()
@@ -164,6 +168,7 @@ fn upstream(
                 },
             }));
     }
+
     if builder.http2().is_some() {
         common.alpn_protocols = vec!["h2".to_owned()];
     }

@@ -31,6 +31,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
         }
         found.append(&mut object_findings.found);
     }
+
     for (key, object) in &mesh.view().peer_authentications {
         let mut object_findings = Findings::of("PeerAuthentication", key);
         if let Some(selector) = &object.spec.selector {
@@ -41,6 +42,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 &mut object_findings,
             );
         }
+
         let mut modes = object
             .spec
             .mtls
@@ -93,6 +95,7 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
         let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
         (created, key.name.clone(), key.namespace.clone())
     });
+
     // The ports that the Gateways processed so far have claimed. Each entry holds the workload selector, the port
     // number, the protocol, the hosts and the claiming Gateway.
     let mut claims: Vec<(
@@ -173,6 +176,7 @@ fn credentials(
                 .to_owned(),
         );
     }
+
     let view = mesh.view();
     let names = tls.credential_names.iter().chain([&tls.credential_name]);
     for name in names.filter(|it| !it.is_empty()) {
@@ -247,6 +251,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                 }
             }
         }
+
         for listener in &object.spec.egress {
             for text in &listener.hosts {
                 let Some((host_namespace, name)) = text.split_once('/') else {
@@ -273,6 +278,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
         }
         found.append(&mut object_findings.found);
     }
+
     for (namespace, keys) in without_selector
         .into_iter()
         .filter(|(_, keys)| keys.len() > 1)
@@ -311,6 +317,7 @@ fn entries(mesh: &Mesh, found: &mut Vec<Finding>) {
                 );
             }
         }
+
         for host in &object.spec.hosts {
             let host = host.to_ascii_lowercase();
             for other in view.registry.for_host(&host) {

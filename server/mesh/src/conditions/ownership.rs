@@ -47,6 +47,7 @@ fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
                  {MODE_ANNOTATION}=Enforce"
             ),
         };
+
         let cause = match objection {
             DenialReason::OwnedBy(owner) => format!(
                 "belongs to {} {}, which can share it with the annotation {GRANT_ANNOTATION}",

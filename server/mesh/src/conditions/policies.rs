@@ -162,6 +162,7 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
             message.to_owned(),
         );
     }
+
     if let Some(reference) = &spec.provider {
         let uses_grpc = |it: &Provider| it.authorizer().map(|_| it.envoy_ext_authz_grpc.is_some());
         provider(
@@ -172,6 +173,7 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
             found,
         );
     }
+
     let sources = || {
         spec.rules
             .iter()
@@ -183,6 +185,7 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
             found.missing("namespace", name);
         }
     }
+
     let needs_tokens = sources()
         .any(|it| it.request_principals.len() + it.not_request_principals.len() > 0)
         || spec
@@ -258,6 +261,7 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
             found,
         );
     }
+
     for reference in spec.access_logging.iter().flat_map(|it| &it.providers) {
         match access_log::for_provider(&view.mesh, &reference.name)
             .map(|it| validate::check_access_log(&it))
@@ -270,6 +274,7 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
             Some(Ok(())) => {}
         }
     }
+
     for reference in spec
         .metrics
         .iter()
@@ -281,6 +286,7 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
             &reference.name,
         );
     }
+
     let older = in_namespace(&view.telemetries, object.namespace())
         .filter(|it| it.creation_order() < object.creation_order());
     for other in
@@ -318,6 +324,7 @@ fn policy(view: &View, object: &Policy, found: &mut Findings<'_>) {
         if ports.len() < target.ports.len().max(1) {
             found.missing("service or port", &target.name);
         }
+
         for other in in_namespace(&view.authentication_policies, namespace)
             .filter(|it| it.creation_order() < object.creation_order())
         {

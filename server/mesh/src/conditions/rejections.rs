@@ -132,6 +132,7 @@ fn clusters(mesh: &Mesh, object: &DestinationRule, found: &mut Findings<'_>) {
     else {
         return;
     };
+
     let find = || {
         let selector = object.spec.workload_selector.clone().unwrap_or_default();
         let workload = Workload::router(namespace, selector.match_labels);

@@ -54,6 +54,7 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
             found.missing("gateway", name);
             continue;
         };
+
         let admits = |host_name: &String| {
             let entries = object.spec.servers.iter().flat_map(|it| &it.hosts);
             entries
@@ -68,12 +69,14 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
                         && host::matches(&pattern.to_ascii_lowercase(), host_name)
                 })
         };
+
         let undeclared: Vec<&str> = routing
             .hosts
             .iter()
             .filter(|host_name| !admits(host_name))
             .map(String::as_str)
             .collect();
+
         // A VirtualService that applies to sidecars as well as to this Gateway may have hosts that are intended for
         // sidecars only. Do not report those hosts if the Gateway declares at least one of the other hosts.
         let for_mesh_only = routing.for_mesh() && undeclared.len() < routing.hosts.len();
@@ -167,6 +170,7 @@ fn destination_of(
         }
         _ => {}
     }
+
     if destination.subset.is_empty() {
         return;
     }
@@ -209,6 +213,7 @@ fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
             );
             continue;
         }
+
         if route.r#match.is_empty() || route.r#match.iter().any(is_catch_all) {
             catch_all = Some(index);
         }
@@ -260,6 +265,7 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
             }
         }
     }
+
     for ((gateway, host), all) in by_host {
         let with_http: Vec<_> = all.iter().filter(|it| !it.spec.http.is_empty()).collect();
         if with_http.len() < 2 {
@@ -315,6 +321,7 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
             }
             continue;
         }
+
         let mut before: Option<&ObjectKey> = None;
         for routing in with_http {
             let has_catch_all =

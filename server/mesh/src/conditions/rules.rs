@@ -22,6 +22,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
         let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
         (created, key.name.clone())
     });
+
     let mut subsets: BTreeMap<(String, String, String), &ObjectKey> = BTreeMap::new();
     for (key, object) in in_order {
         let mut object_findings = Findings::of("DestinationRule", key);
@@ -46,6 +47,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 format!("Host {host} does not match any service in the mesh"),
             );
         }
+
         for subset in &object.spec.subsets {
             let slot = (key.namespace.clone(), host.clone(), subset.name.clone());
             match subsets.get(&slot) {
@@ -63,6 +65,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 ),
                 None => drop(subsets.insert(slot, key)),
             }
+
             let selects_some = matched
                 .iter()
                 .any(|service| has_subset(view, service, subset));
@@ -78,6 +81,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 );
             }
         }
+
         let rule = rules_by_host
             .entry((key.namespace.clone(), host.clone()))
             .or_default();
@@ -97,6 +101,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                      this rule are used"),
             );
         }
+
         rule.push(key);
         let top_level = object.spec.traffic_policy.iter();
         let subset_policies = object
@@ -147,6 +152,7 @@ fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findin
             format!("{field} for host {host} has no effect in this version"),
         );
     }
+
     let port_settings = policy
         .port_level_settings
         .iter()

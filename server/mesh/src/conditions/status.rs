@@ -94,6 +94,7 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
             // A merge patch leaves omitted fields unchanged, so clear `validationMessages` explicitly.
             status["validationMessages"] = Value::Null;
         }
+
         let patch = json!({
             "metadata": {"uid": due.uid, "resourceVersion": due.resource_version},
             "status": status,
@@ -111,6 +112,7 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
             absent: Vec::new(),
             failure_event: None,
         };
+
         let mut events = due
             .warnings
             .into_iter()
@@ -133,6 +135,7 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
             ..intent(Action::Record, Some(event))
         }));
     }
+
     plan.intents.extend(super::addresses::intents(mesh.view()));
     plan.intents.extend(crate::gateway::api::intents(mesh, now));
     plan
@@ -175,6 +178,7 @@ fn status_update(
                 (passing_status, "AllGood", String::new())
             }
         };
+
         let previous_message = existing.map(|index| before.conditions[index].message.clone());
         let previous_message = previous_message.unwrap_or_default();
         for finding in &matching {
@@ -182,6 +186,7 @@ fn status_update(
                 warnings.push((finding.reason, message_with_code(finding)));
             }
         }
+
         let (state, reason, message) = desired;
         match existing {
             Some(index) => {
@@ -203,6 +208,7 @@ fn status_update(
             }),
         }
     }
+
     // Also list the Istio analysis codes (such as `IST0101`) in `status.validationMessages`, which is the field that
     // Istio's tools read.
     let coded: BTreeSet<&Finding> = findings.iter().filter(|it| !it.code.is_empty()).collect();
@@ -210,6 +216,7 @@ fn status_update(
         .into_iter()
         .map(|it| json!({"type": {"name": it.reason, "code": it.code}, "level": "WARNING"}))
         .collect();
+
     // `validationMessages` entries do not include the message text, so findings that differ only in their text produce
     // duplicate entries.
     messages.dedup();
@@ -217,6 +224,7 @@ fn status_update(
     if after == before {
         return None;
     }
+
     Some(StatusUpdate {
         kind: status_kind(kind)?,
         key: key.clone(),

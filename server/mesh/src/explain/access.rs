@@ -221,6 +221,7 @@ impl<'a> AccessCheck<'a> {
             }
             return None;
         };
+
         let (reason, objects) = match authorization::origin(&details) {
             Some((object, _)) if details.contains("istio-ext-authz(") => (
                 "the ext_authz provider is unavailable for".to_owned(),
@@ -236,6 +237,7 @@ impl<'a> AccessCheck<'a> {
                 self.issuers(),
             ),
         };
+
         let client = self.certificate.as_ref().and_then(|it| it.uris.first());
         let client = client.map_or("a client without a certificate", |it| it);
         explanation.add(

@@ -25,6 +25,7 @@ pub fn fault(fault: &FaultPolicy, object: Option<&str>, explanation: &mut Explan
         ),
         None => {}
     }
+
     match &fault.abort {
         Some(FaultAbort::Http { status, share }) => explanation.add(
             "fault",
@@ -63,6 +64,7 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
         timeout.map_or_else(|| "none".to_owned(), format_duration),
         object.filter(|_| timeout.is_some()),
     );
+
     let retries = match &action.retry_policy {
         None => "none".to_owned(),
         Some(retry) => {
@@ -97,6 +99,7 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
             object,
         );
     }
+
     if !action.prefix_rewrite.is_empty() {
         explanation.add(
             "rewrite",
@@ -104,6 +107,7 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
             object,
         );
     }
+
     if let Some(route::route_action::HostRewriteSpecifier::HostRewriteLiteral(host)) =
         &action.host_rewrite_specifier
     {
@@ -157,6 +161,7 @@ pub fn cluster(
         );
         return;
     };
+
     let object = metadata::object(message.metadata.as_ref());
     let policy = pb::cluster::LbPolicy::try_from(message.lb_policy);
     let policy = policy.map_or("?", |it| it.as_str_name());
@@ -181,6 +186,7 @@ pub fn cluster(
             explanation.add("  breaker", format!("at most {}", parts.join(", ")), object);
         }
     }
+
     if let Some(outlier) = &message.outlier_detection {
         let count = |label: &str, value: &Option<protobuf::UInt32Value>, default: u32| {
             let value = value.as_ref().map_or(default, |it| it.value);
@@ -211,6 +217,7 @@ pub fn cluster(
             object,
         );
     }
+
     if message.transport_socket.is_some() {
         explanation.add("  transport", "the proxy originates TLS", object);
     }
@@ -263,6 +270,7 @@ fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String 
             locality.unwrap_or_default()
         ));
     }
+
     match descriptions.is_empty() {
         true => "none: 503 UH".to_owned(),
         false => descriptions.join("; "),

@@ -41,6 +41,7 @@ pub fn find(
         }
         Role::Sidecar => {}
     }
+
     if let Some(sidecar) = &scope.sidecar {
         let key = crate::ObjectKey::of(&sidecar.metadata);
         let reference = crate::reference("Sidecar", &key);
@@ -53,6 +54,7 @@ pub fn find(
             Some(&reference),
         );
     }
+
     let service = resolve_service(scope, workload, &request.host);
     match service {
         Some(service) => explanation.add(
@@ -70,6 +72,7 @@ pub fn find(
             None,
         ),
     }
+
     let address = match service.map(|it| it.address()) {
         Some(address) if !address.contains('/') => address.to_owned(),
         _ => request.host.clone(),
@@ -105,6 +108,7 @@ pub fn without_proxy(
         "has no sidecar, so mesh routes and traffic policies do not apply to its requests",
         None,
     );
+
     let service = resolve_service(scope, workload, &request.host);
     let port = service.and_then(|service| Some((service, service.port(request.port)?)));
     let Some((service, port)) = port else {
@@ -124,6 +128,7 @@ pub fn without_proxy(
             None => explanation.with_outcome("sent directly to the address that DNS returns"),
         };
     };
+
     let mut found = crate::endpoint::endpoints(mesh.view(), service, port);
     found.retain(|it| !service.node_local || it.node == workload.node_name);
     explanation.add(
@@ -145,6 +150,7 @@ pub fn without_proxy(
     ) {
         return explanation.with_outcome(denial);
     }
+
     match found.len() {
         0 => explanation.with_outcome("refused: the service has no ready endpoints"),
         1 => explanation.with_outcome(format!(
@@ -212,6 +218,7 @@ fn at_gateway(
             server.reference.as_deref(),
         );
     }
+
     let listeners = mesh.generate(workload, Kind::Listener, &Subscription::All);
     let listener_name = name(&bind, port);
     let found = listeners.iter().find(|it| it.name == listener_name);
@@ -250,6 +257,7 @@ fn select_chain(
         let fits = names.filter(|it| https && host::covers(it, &request.host.to_ascii_lowercase()));
         fits.map(|it| it.len() + 1).max()
     };
+
     let chains = listener.filter_chains.iter();
     let best = chains
         .filter_map(|chain| Some((match_rank(chain)?, chain)))
@@ -263,6 +271,7 @@ fn select_chain(
             listener.name
         ));
     };
+
     let object = trireme_proxy_xds::metadata::object(chain.metadata.as_ref());
     let object = object.or_else(|| trireme_proxy_xds::metadata::object(listener.metadata.as_ref()));
     let any = chain.filters.last().and_then(|it| match &it.config_type {
@@ -284,6 +293,7 @@ fn select_chain(
         );
         return Entry::Routes(routes);
     }
+
     use crate::proto::extensions::filters::network::tcp_proxy::v3 as tcp;
     let Ok(proxy) = trireme_proxy_xds::unpack::<tcp::TcpProxy>(any) else {
         return Entry::Unhandled(format!(

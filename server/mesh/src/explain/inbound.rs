@@ -62,6 +62,7 @@ pub fn at_cluster(
         );
         return None;
     };
+
     let rule = scope.rule(host);
     let object = rule.map(|it| object_name(&it.reference));
     let subset = rule.and_then(|it| it.subset(subset_name));
@@ -74,6 +75,7 @@ pub fn at_cluster(
         );
         return None;
     }
+
     if found.is_empty() && service.resolution == crate::service::Resolution::Endpoints {
         let service_name = cluster::service_reference(service)
             .unwrap_or_else(|| format!("Service {}", service.source));
@@ -84,6 +86,7 @@ pub fn at_cluster(
         );
         return None;
     }
+
     found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));
     if found.is_empty() && subset.is_some() {
         explanation.add(
@@ -92,6 +95,7 @@ pub fn at_cluster(
             object.as_deref(),
         );
     }
+
     let tls = rule.and_then(|it| it.policy(number, subset).tls);
     let client_mtls = match tls.map(|it| it.mode).zip(object.as_deref()) {
         Some((ClientTlsMode::IstioMutual, object)) => ClientMtls::Always(object),
@@ -123,6 +127,7 @@ pub fn at_endpoints(
                 .or_insert((key, pod, *port));
         }
     }
+
     let verdicts = groups
         .into_values()
         .take(MAX_POD_GROUPS)
@@ -146,6 +151,7 @@ pub fn at_endpoints(
             pod.is_behind_proxy(port)
                 .then(|| check.at_sidecar(explanation))?
         });
+
     let verdicts: Vec<Option<String>> = verdicts.collect();
     let first = verdicts.iter().flatten().next()?;
     Some(match verdicts.contains(&None) {

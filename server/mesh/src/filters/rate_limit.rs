@@ -410,6 +410,7 @@ pub fn cluster(value: &Fields) -> Option<cluster::Cluster> {
     if name.is_empty() || endpoints.is_empty() {
         return None;
     }
+
     let http2 = upstream::HttpProtocolOptions {
         upstream_protocol_options: Some(options::UpstreamProtocolOptions::ExplicitHttpConfig(
             options::ExplicitHttpConfig {
@@ -422,6 +423,7 @@ pub fn cluster(value: &Fields) -> Option<cluster::Cluster> {
         )),
         ..upstream::HttpProtocolOptions::default()
     };
+
     let discovery = match text(value, "type").as_str() {
         "STATIC" => cluster::cluster::DiscoveryType::Static,
         _ => cluster::cluster::DiscoveryType::StrictDns,

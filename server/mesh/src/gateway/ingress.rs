@@ -148,6 +148,7 @@ pub fn all(view: &View) -> Vec<Ingress<'_>> {
             is_blocked,
         });
     }
+
     all.sort_by_key(|it| {
         let created = it.object.metadata.creation_timestamp.as_ref();
         created.map(|it| it.0)
@@ -229,6 +230,7 @@ pub fn add_servers(
         };
         add_if_compatible(view, on_port.or_default(), plain);
     }
+
     for port in workload_ports(view, workload, HTTPS_PORT) {
         let certificates = certificates(view, &served, owners, port);
         if certificates.is_empty() {
@@ -249,6 +251,7 @@ pub fn add_servers(
             if hosts.is_empty() {
                 continue;
             }
+
             let secure = Server {
                 source: Source::of(INGRESS, &ingress.object.metadata),
                 bind: ANY_ADDRESS.to_owned(),

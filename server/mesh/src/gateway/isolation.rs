@@ -54,6 +54,7 @@ pub fn chains(
             distinct.push(candidate);
         }
     }
+
     let mut chains: Vec<Chain> = distinct.iter().map(|(_, chain)| chain.clone()).collect();
     if !is_tls {
         return chains;
@@ -78,6 +79,7 @@ pub fn chains(
         if best == usize::MAX || may_receive(receiver) {
             continue;
         }
+
         let permitted = candidates
             .iter()
             .rev()

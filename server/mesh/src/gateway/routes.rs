@@ -44,6 +44,7 @@ pub fn routes(
         .collect();
     let owners = ownership::enforced(view, workload);
     let mut hosts: BTreeMap<String, pb::VirtualHost> = BTreeMap::new();
+
     // The namespaces that have routes in each virtual host.
     let mut receivers: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     // A VirtualService that is bound to two servers of a Gateway contributes its routes only once.
@@ -91,6 +92,7 @@ pub fn routes(
                 }
             }
         }
+
         if redirects {
             for (_, host) in &server.hosts {
                 let vhost = hosts.entry(host.clone());
@@ -108,6 +110,7 @@ pub fn routes(
             }
         }
     }
+
     if let Some(server) = servers.iter().find(|it| it.gateway == ingress::NAME) {
         let context = Context {
             view,
@@ -146,6 +149,7 @@ pub fn routes(
             vhost.routes.extend(routes);
         }
     }
+
     for (host, (routes, namespaces)) in super::api::hosts(view, scope, workload, &servers, &owners)
     {
         receivers
@@ -157,23 +161,27 @@ pub fn routes(
             .or_insert_with(|| virtual_host(&host, servers[0].number));
         vhost.routes.extend(routes);
     }
+
     if let Some(server) = servers.first() {
         for host in isolation::hosts_to_isolate(view, &owners, server.port, &receivers) {
             let empty_host = || virtual_host(host, server.number);
             hosts.entry(host.to_owned()).or_insert_with(empty_host);
         }
     }
+
     let mut hosts: Vec<pb::VirtualHost> = hosts.into_values().collect();
     for host in &mut hosts {
         host.routes
             .sort_by_key(|route| route.r#match.as_ref().is_some_and(is_catch_all));
     }
+
     if hosts.is_empty() {
         let number = servers.first().map_or(80, |server| server.number);
         let mut black_hole = virtual_host("*", number);
         black_hole.name = format!("blackhole:{number}");
         hosts.push(black_hole);
     }
+
     let mut configuration = configuration(name, hosts);
     crate::filters::routes(
         view,

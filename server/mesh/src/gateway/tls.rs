@@ -57,6 +57,7 @@ pub fn downstream(
         alpn_protocols: protocols(http),
         ..tls::CommonTlsContext::default()
     };
+
     let mut names: Vec<&String> = settings.credential_names.iter().collect();
     if !settings.credential_name.is_empty() {
         names.push(&settings.credential_name);
@@ -68,6 +69,7 @@ pub fn downstream(
     if !settings.server_certificate.is_empty() {
         files.push((&settings.server_certificate, &settings.private_key));
     }
+
     match names.is_empty() {
         false => {
             common.tls_certificate_sds_secret_configs =
@@ -84,6 +86,7 @@ pub fn downstream(
                 .collect();
         }
     }
+
     if common.tls_certificates.is_empty() && common.tls_certificate_sds_secret_configs.is_empty() {
         return None;
     }

@@ -63,6 +63,7 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
         // filters.
         filters.clear();
     }
+
     if manager.protocol == Protocol::GrpcWeb {
         let filter = http_filter(
             "envoy.filters.http.grpc_web",
@@ -77,6 +78,7 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
             },
         );
     }
+
     let mut replies =
         (manager.class == ListenerClass::Inbound).then(app_unreachable::local_reply_config);
     if manager.class != ListenerClass::Outbound {
@@ -92,6 +94,7 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
                 .push(authentication::legacy_error_body());
         }
     }
+
     filters.extend(filters::http_filters(
         view,
         manager.workload,
@@ -99,6 +102,7 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
         manager.port,
     ));
     use options::ForwardClientCertDetails as Forwarded;
+
     let normalization = view.mesh.path_normalization.normalization;
     let overrides = view.overrides(manager.workload);
     let limits = filters::header_limits(view, manager.workload, context, manager.port);

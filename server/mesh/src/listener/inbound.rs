@@ -58,11 +58,13 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> p
         )),
         metadata: None,
     };
+
     let default_mode = mode(view, workload, 0);
     chains.extend(undeclared.chains(view, default_mode));
     for port in ports.iter().filter(|it| it.bind.is_none()) {
         chains.extend(port_chains(view, workload, port));
     }
+
     let default_chain = Chain {
         name: VIRTUAL_INBOUND.to_owned(),
         filters: network_filters(
@@ -83,6 +85,7 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> p
     if chains.iter().any(|it| it.tls.is_some()) {
         listener.listener_filters.push(tls_inspector());
     }
+
     listener.listener_filters.push(inspector(&chains));
     listener.listener_filters_timeout = detection_timeout(&view.mesh);
     listener.filter_chains = chains.into_iter().map(Chain::build).collect();
@@ -143,10 +146,12 @@ impl PortFilters {
                 ..chain(filters)
             }));
         }
+
         chains.extend(self.http.iter().map(|filters| Chain {
             plain_http: both,
             ..chain(filters)
         }));
+
         // Add the catch-all TCP filter chain only for a declared port. On ports that no Service or Sidecar declares,
         // the listener's default filter chain handles the remaining traffic.
         let tcp_filters = self.tcp.iter().filter(|_| self.port.is_some());
@@ -167,6 +172,7 @@ fn inspector(chains: &[Chain]) -> pb::ListenerFilter {
             .filter(|it| it.destination_port == Some(*port));
         !on_port.any(|it| it.plain_http)
     });
+
     let mut rules: Vec<pb::ListenerFilterChainMatchPredicate> = declared_ports
         .into_iter()
         .filter_map(|port| i32::try_from(port).ok())
@@ -225,6 +231,7 @@ fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chai
             None => return Vec::new(),
         },
     };
+
     let treatment = port.protocol.treatment();
     let tcp_filters = single(view, &cluster::inbound_name(port.number));
     let tcp_port = TcpPort {
@@ -243,6 +250,7 @@ fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chai
     if transport_socket.is_none() {
         return port_filters.chains(view, mode(view, workload, port.number));
     }
+
     // The Sidecar's own TLS settings replace mesh mTLS on this port.
     let mut chains = port_filters.chains(view, Mode::Plain);
     for chain in &mut chains {

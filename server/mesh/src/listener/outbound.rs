@@ -152,6 +152,7 @@ fn add_explicit_port(
             service_port,
         );
     }
+
     for entry in entries.values_mut() {
         entry.locked |= entry.port == listener.number;
     }
@@ -202,6 +203,7 @@ fn add_service_ports(
                         )
                 })
                 .map(|it| Some(it.address.clone()));
+
             let is_by_ip = by_address && !service.address().contains('/');
             let others = service
                 .addresses
@@ -249,6 +251,7 @@ fn add(
     if service_port.service.resolution == Resolution::Alias || treatment == Treatment::None {
         return;
     }
+
     let bind = match (service_port.bind.clone(), treatment) {
         (Some(bind), _) => bind,
         (None, Treatment::Http) => ANY_ADDRESS.to_owned(),
@@ -263,6 +266,7 @@ fn add(
             address => address.to_owned(),
         },
     };
+
     let key = (bind.clone(), service_port.number);
     let context = Context {
         view,
@@ -284,6 +288,7 @@ fn add(
             return;
         }
     }
+
     let mut chains = Vec::new();
     let mut protocol = match treatment {
         Treatment::Http => ListenerProtocol::Http,
@@ -294,6 +299,7 @@ fn add(
     if treatment != Treatment::Http {
         chains.extend(tcp_chains(&context, routings, &bind, &service_port));
     }
+
     let needs_http = match (treatment, existing) {
         // The existing listener already handles HTTP.
         (Treatment::Http, Some(ListenerProtocol::Http | ListenerProtocol::Either)) => return,
@@ -323,6 +329,7 @@ fn add(
             sniffs,
         ));
     }
+
     match entries.get_mut(&key) {
         Some(entry) => {
             for chain in chains {
@@ -388,6 +395,7 @@ fn build(view: &View, scope: &Scope, entry: ListenerEntry) -> pb::Listener {
     if !entry.bound {
         unbound(&mut listener);
     }
+
     listener.listener_filters = listener_filters(&entry.chains);
     // Disable the protocol detection timeout on a port that is declared as HTTP, so that HTTP routes also apply to
     // clients that are slow to send their request.
@@ -397,6 +405,7 @@ fn build(view: &View, scope: &Scope, entry: ListenerEntry) -> pb::Listener {
         true => detection_timeout(&view.mesh),
         false => no_timeout(),
     };
+
     let mut default_chain = None;
     for chain in entry.chains {
         match chain.is_match_all() {
@@ -404,6 +413,7 @@ fn build(view: &View, scope: &Scope, entry: ListenerEntry) -> pb::Listener {
             false => listener.filter_chains.push(chain.build()),
         }
     }
+
     match (default_chain, listener.filter_chains.is_empty()) {
         (Some(only), true) => listener.filter_chains.push(only),
         (Some(default_chain), false) => listener.default_filter_chain = Some(default_chain),

@@ -79,6 +79,7 @@ fn sni_chains(
                 {
                     continue;
                 }
+
                 let mut server_names = matched.sni_hosts.clone();
                 // Check host ownership only for a listener on the wildcard address. On a listener for the service's own
                 // address, an SNI match cannot capture another service's connections.
@@ -91,6 +92,7 @@ fn sni_chains(
                         continue;
                     }
                 }
+
                 let chain = Chain {
                     server_names,
                     destinations: match matched.destination_subnets.is_empty() {
@@ -107,6 +109,7 @@ fn sni_chains(
             }
         }
     }
+
     if chains.is_empty() {
         let shared = bind == ANY_ADDRESS || !service_port.destinations.is_empty();
         chains.push(Chain {
@@ -156,6 +159,7 @@ fn address_chains(
                 is_catch_all |= matched.destination_subnets.is_empty();
                 subnets.extend(matched.destination_subnets.iter().cloned());
             }
+
             if !is_catch_all && subnets.is_empty() {
                 continue;
             }
@@ -173,6 +177,7 @@ fn address_chains(
             }
         }
     }
+
     chains.push(Chain {
         destinations: service_port.destinations.clone(),
         filters: vec![default_tcp_proxy(context, service_port)],

@@ -67,6 +67,7 @@ pub fn weighted(
             return to_service(context, port, subset, host);
         }
     }
+
     use tcp::tcp_proxy::weighted_cluster::ClusterWeight;
     let clusters: Vec<ClusterWeight> = routes
         .iter()
@@ -84,6 +85,7 @@ pub fn weighted(
     if clusters.is_empty() {
         return single(context.view, cluster::BLACK_HOLE);
     }
+
     let specifier =
         tcp::tcp_proxy::ClusterSpecifier::WeightedClusters(tcp::tcp_proxy::WeightedCluster {
             clusters,

@@ -115,6 +115,7 @@ impl<'a> Collector<'a> {
                     self.claims.push(claim(&claimant, name(host, port), rank));
                 }
             }
+
             for host in ingress.tls().flat_map(|it| it.hosts.iter().flatten()) {
                 // A certificate for a wildcard host does not reserve the wildcard's subdomains. Several namespaces
                 // often hold copies of one wildcard certificate, and each namespace uses its copy for its own hosts.
@@ -142,6 +143,7 @@ impl<'a> Collector<'a> {
             shares_with: is_shared.then_some(traffic),
             rank: server.hosts.iter().map(|(_, host)| rank_of(host)).min()?,
         });
+
         let mut admitted = BTreeSet::new();
         for (host_namespace, written) in &server.hosts {
             let rank = rank_of(written);
@@ -159,6 +161,7 @@ impl<'a> Collector<'a> {
                     .extend((host_namespace != "*").then(|| host_namespace.clone()));
                 self.claims.push(server_claim);
             }
+
             let routes = match server.listener {
                 Some(_) => self.api_routes(server),
                 None => self.istio_routes(server, host_namespace, written, &mut admitted),
@@ -264,12 +267,14 @@ impl GatewayOwners {
         for server in istio.iter().chain(&api::servers(view, workload)) {
             collector.add_server(server);
         }
+
         let Collector {
             mut claims,
             mut ports,
             ..
         } = collector;
         let privileged = vec![view.mesh.root_namespace.clone(), workload.namespace.clone()];
+
         // Sort the gateway servers by their priority for holding a port. Servers from the root namespace or the
         // gateway's own namespace come first. Next are HTTP servers on port 80 and TLS servers on port 443, which route
         // by hostname and so can share the port. Within each group, the earliest claim comes first.
@@ -287,6 +292,7 @@ impl GatewayOwners {
                 it.source.clone(),
             )
         });
+
         let mut displaced = BTreeMap::new();
         // The gateway servers that have been granted a port so far. The outer key is the port. The inner map keeps the
         // first such server for each combination of namespace and kind of traffic.
@@ -310,6 +316,7 @@ impl GatewayOwners {
                 ),
             }
         }
+
         // A gateway server that lost a port conflict must not own the catch-all host `*` on that port. Drop such
         // ownership claims, so that they do not block the namespaces that hold the port.
         let displaced_names: BTreeSet<(&str, String)> = displaced

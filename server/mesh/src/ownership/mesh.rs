@@ -41,6 +41,7 @@ impl MeshOwners {
             let permitted = owners.permitted_claims(view);
             claims.extend(permitted.filter(|it| !is_catch_all(&it.name)).cloned());
         }
+
         let ingress_hosts = claims.iter().map(|it| it.name.clone()).collect();
         let mut addresses = Vec::new();
         for entry in view.service_entries.values() {
@@ -55,6 +56,7 @@ impl MeshOwners {
             {
                 continue;
             }
+
             for host in &entry.spec.hosts {
                 let rank = claimant.rank(host, None, None);
                 claims.push(Claim {
@@ -68,12 +70,14 @@ impl MeshOwners {
                     shares: claimant.shares.clone(),
                 });
             }
+
             for address in &entry.spec.addresses {
                 let rank = claimant.rank(address, None, None);
                 addresses
                     .extend(address_range(address).map(|it| (rank, claimant.source.clone(), it)));
             }
         }
+
         addresses.sort();
         let addresses = addresses.into_iter();
         let mut owners = MeshOwners {
@@ -136,6 +140,7 @@ impl MeshOwners {
                     .unwrap_or(Ok(()))?;
             }
         }
+
         if view
             .node_ranges
             .values()
@@ -144,6 +149,7 @@ impl MeshOwners {
         {
             return Err(DenialReason::TooBroad);
         }
+
         let first = self
             .entry_addresses
             .iter()
@@ -207,15 +213,18 @@ fn check(view: &View, namespace: &str, host: &str) -> Result<(), DenialReason> {
     if let Some(decided) = decided.or_else(|| check_service_host(view, namespace, host)) {
         return decided;
     }
+
     let owners = mesh_owners(view);
     if address_range(host).is_some() {
         return owners.check_address(view, namespace, host);
     }
+
     // A name without a dot resolves to a Service in each client's own namespace.
     let covers_services = host::matches(host, &format!("*.svc.{CLUSTER_DOMAIN}"));
     if !host.contains('.') || is_too_broad(host) || covers_services {
         return Err(DenialReason::TooBroad);
     }
+
     if host::is_wildcard(host) {
         for covered in owners
             .ingress_hosts
@@ -299,6 +308,7 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
         {
             continue;
         }
+
         let source = Source::of(kinds::VIRTUAL_SERVICE, &object.metadata);
         let tls = || spec.tls.iter().flat_map(|it| &it.r#match);
         let hosts = spec
@@ -311,6 +321,7 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
                 add(&source, format!("host {host}"), reason);
             }
         }
+
         let tcp = spec.tcp.iter().flat_map(|it| &it.r#match);
         let subnets = tcp.flat_map(|it| &it.destination_subnets);
         for subnet in subnets.chain(tls().flat_map(|it| &it.destination_subnets)) {
@@ -319,6 +330,7 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
             }
         }
     }
+
     for (key, object) in &view.service_entries {
         let source = Source::of(kinds::SERVICE_ENTRY, &object.metadata);
         let services = view.registry.for_source(Origin::ServiceEntry, key).iter();

@@ -121,12 +121,14 @@ pub fn translate(
         ..pb::Route::default()
     };
     trireme_proxy_xds::metadata::set_object(&mut route.metadata, reference);
+
     let mut authority = None;
     if let Some(headers) = &http.headers {
         let changes = HeaderChanges::of(headers);
         authority.clone_from(&changes.authority);
         changes.apply_to(&mut route);
     }
+
     route.action = if let Some(redirect) = &http.redirect {
         policy::redirect(redirect, context.port, context.tls).map(pb::route::Action::Redirect)
     } else if let Some(response) = &http.direct_response {
@@ -148,6 +150,7 @@ pub fn translate(
             .typed_per_filter_config
             .insert(policy::FAULT_FILTER.to_owned(), config);
     }
+
     if let Some(cors) = &http.cors_policy {
         let config = trireme_proxy_xds::pack(&policy::cors(cors));
         route
@@ -175,6 +178,7 @@ fn destinations(
         }
         _ => bound_grpc_timeout(&mut action),
     }
+
     let mut authority = authority;
     if let Some(rewrite) = &http.rewrite {
         if let Some(text) = &rewrite.uri_regex_rewrite {
@@ -189,6 +193,7 @@ fn destinations(
             authority = Some(rewrite.authority.clone());
         }
     }
+
     action.host_rewrite_specifier = authority.map(HostRewriteSpecifier::HostRewriteLiteral);
     action.request_mirror_policies = mirrors(http, context);
     let hashed = match http.route.as_slice() {
@@ -214,6 +219,7 @@ fn destinations(
             false
         }
     };
+
     let retries = http
         .retries
         .as_ref()
@@ -254,12 +260,14 @@ fn weighted(
             .extend(hash.as_ref().and_then(policy::hash));
         clusters.push(cluster);
     }
+
     if clusters.is_empty() {
         // Envoy rejects an empty list of weighted clusters, which would invalidate all routes of the port. Use the
         // black hole cluster instead.
         action.cluster_specifier = Some(ClusterSpecifier::Cluster(cluster::BLACK_HOLE.to_owned()));
         return;
     }
+
     action.cluster_specifier = Some(ClusterSpecifier::WeightedClusters(pb::WeightedCluster {
         clusters,
         ..pb::WeightedCluster::default()
@@ -362,6 +370,7 @@ pub fn default_route(context: &Context<'_>, service: &Service, port: &Port) -> p
         Role::Grpc => {}
         _ => bound_grpc_timeout(&mut action),
     }
+
     let policy = context
         .scope
         .rule(&service.host)
@@ -373,6 +382,7 @@ pub fn default_route(context: &Context<'_>, service: &Service, port: &Port) -> p
         context.view.mesh.default_http_retry_policy.as_ref(),
         hash.is_some(),
     );
+
     let mut metadata = None;
     if let Some(reference) = cluster::service_reference(service) {
         trireme_proxy_xds::metadata::set_object(&mut metadata, &reference);

@@ -55,6 +55,7 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
             None => out.headers.push(header(name, value)),
         }
     }
+
     for (name, value) in &matched.without_headers {
         if let Some(claim) = claim(name, value, true) {
             out.dynamic_metadata.push(claim);
@@ -67,6 +68,7 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
         matcher.treat_missing_header_as_empty = string_match(value).is_some();
         out.headers.push(matcher);
     }
+
     out.headers.sort_by(|one, other| one.name.cmp(&other.name));
     for (name, value) in [
         (":method", &matched.method),
@@ -77,6 +79,7 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
             out.headers.push(header(name, value));
         }
     }
+
     if let Some(uri) = &matched.uri {
         out.path_specifier = Some(match uri {
             StringMatch::Exact(path) => PathSpecifier::Path(path.clone()),
@@ -85,6 +88,7 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
             StringMatch::Present => PathSpecifier::Prefix("/".to_owned()),
         });
     }
+
     out.case_sensitive = boolean(!matched.ignore_uri_case);
     for (name, value) in &matched.query_params {
         use pb::query_parameter_matcher::QueryParameterMatchSpecifier as Specifier;

@@ -46,6 +46,7 @@ pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolic
         app_unreachable::add_retry_condition(&mut policy);
         return Some(policy);
     };
+
     let attempts = u32::try_from(retries.attempts).unwrap_or(0);
     if attempts == 0 {
         return None;
@@ -54,6 +55,7 @@ pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolic
     if !retries.retry_on.is_empty() {
         (policy.retry_on, policy.retriable_status_codes) = retry_on(&retries.retry_on);
     }
+
     app_unreachable::add_retry_condition(&mut policy);
     policy.per_try_timeout = retries
         .per_try_timeout
@@ -64,6 +66,7 @@ pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolic
         Some(false) => policy.retry_host_predicate.clear(),
         None => {}
     }
+
     if retries.retry_remote_localities == Some(true) {
         use extensions::retry::priority::previous_priorities::v3::PreviousPrioritiesConfig;
         use pb::retry_policy::{RetryPriority, retry_priority::ConfigType};
@@ -75,6 +78,7 @@ pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolic
             config_type: Some(ConfigType::TypedConfig(trireme_proxy_xds::pack(&config))),
         });
     }
+
     policy.retry_back_off = retries.backoff.map(|base| pb::retry_policy::RetryBackOff {
         base_interval: duration(base),
         ..pb::retry_policy::RetryBackOff::default()
@@ -132,6 +136,7 @@ pub fn fault(fault: &HttpFaultInjection) -> Option<fault_filter::HttpFault> {
             )),
         })
     });
+
     let abort = fault.abort.as_ref().and_then(|it| {
         use fault_filter::fault_abort::ErrorType;
         let error = match (it.http_status, &it.grpc_status) {

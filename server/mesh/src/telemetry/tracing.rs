@@ -60,6 +60,7 @@ pub fn of(
             tags = &one.custom_tags;
         }
     }
+
     let name = name.filter(|_| !is_off)?;
     let mut tracing = Tracing {
         random_sampling: Some(kind::Percent {
@@ -108,6 +109,7 @@ fn exporter(
             ..core::HttpService::default()
         }
     });
+
     let config = trace::OpenTelemetryConfig {
         service_name: format!("{service}.{}", workload.namespace),
         grpc_service: http_service.is_none().then(|| service_ref.grpc(timeout)),

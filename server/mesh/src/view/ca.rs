@@ -78,6 +78,7 @@ impl View {
                 certificate,
             })
         };
+
         let state = |view: &View| (view.signing_ca().is_some(), view.issues_identities());
         let state_before = state(self);
         let before = self.cas.get(name).cloned();
@@ -85,6 +86,7 @@ impl View {
             Some(ca) => drop(self.cas.insert(name.to_owned(), ca)),
             None => drop(self.cas.remove(name)),
         }
+
         let state_after = state(self);
         Invalidation {
             types: match (

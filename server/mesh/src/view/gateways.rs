@@ -111,6 +111,7 @@ impl GatewayApi {
                     .insert(key.clone(), addresses.map(str::to_owned).collect());
             }
         }
+
         let slot = (kind.clone(), key.clone());
         let before = self.objects.remove(&slot);
         let after = value.map(|it| {

@@ -68,10 +68,12 @@ impl Pod {
                 ports.entry(name.clone()).or_insert(number);
             }
         }
+
         // Decide whether the pod is in ambient mode from its status condition, not from the ambient label. The node
         // sets the condition once it redirects the pod's traffic to the ambient proxy. A labelled pod may not be
         // redirected yet, and clients must not use mTLS to it until it is.
         let is_ambient = ambient::is_redirected(pod);
+
         // The ambient proxy intercepts every port, so the annotations that include or exclude inbound ports do not
         // apply.
         let annotations = pod.metadata.annotations.as_ref().filter(|_| !is_ambient);

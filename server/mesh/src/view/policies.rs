@@ -99,6 +99,7 @@ impl View {
                 .map(|it| String::from_utf8_lossy(&it.0).into_owned())
                 .unwrap_or_default()
         };
+
         let after = CachedJwks {
             url: text("url"),
             keys: text("keys"),

@@ -83,6 +83,7 @@ impl Registry {
                 &service.namespace,
             );
         }
+
         let slot = (origin, key.clone());
         let before = self.by_source.get(&slot);
         let same = before.map_or(services.is_empty(), |before| {
@@ -95,11 +96,13 @@ impl Registry {
         if same {
             return false;
         }
+
         for old in self.by_source.remove(&slot).unwrap_or_default() {
             remove(&mut self.by_host, &old.host, &old);
             self.services_selecting.remove(&old);
             self.entries_selecting.remove(&old);
         }
+
         let services: Vec<Arc<Service>> = services.into_iter().map(Arc::new).collect();
         for service in &services {
             let same_host = self.by_host.entry(service.host.clone()).or_default();
@@ -110,6 +113,7 @@ impl Registry {
                 self.entries_selecting.insert(service);
             }
         }
+
         if !services.is_empty() {
             self.by_source.insert(slot, services);
         }

@@ -69,6 +69,7 @@ fn is_allowed(chains: &[FilterChain], client: &Client, request: &str) -> bool {
         certificate: Some(&certificate),
         metadata: &Default::default(),
     };
+
     let verdicts: Vec<bool> = chains
         .iter()
         .filter_map(|chain| match (&chain.filter, &rbac_request.head) {
@@ -90,6 +91,7 @@ fn is_allowed(chains: &[FilterChain], client: &Client, request: &str) -> bool {
         })
         .collect();
     assert!(!verdicts.is_empty(), "{request}");
+
     // Every filter chain that the client could use must give the same verdict.
     assert!(
         verdicts.iter().all(|it| *it == verdicts[0]),

@@ -103,6 +103,7 @@ fn access_control_annotations_are_recognised() {
     ] {
         assert!(is_restricting(restricting), "{restricting}");
     }
+
     for harmless in [
         "kubernetes.io/ingress.class",
         "cert-manager.io/cluster-issuer",

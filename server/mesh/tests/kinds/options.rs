@@ -36,6 +36,7 @@ fn every_option_affects_configuration() {
         ),
         (Ok(()), Vec::new())
     );
+
     #[allow(clippy::disallowed_methods)]
     let options: Value = serde_yaml_ng::from_str(options).unwrap();
     let mut all = Vec::new();
@@ -50,6 +51,7 @@ fn every_option_affects_configuration() {
             .any(|(_, it)| it.eq_ignore_ascii_case(&name.replace('_', "")));
         assert!(is_covered, "options.yaml does not cover {name}");
     }
+
     let others = objects(others).unwrap();
     let generate = |options: &Value| {
         let mut mesh = mesh_of(&others);

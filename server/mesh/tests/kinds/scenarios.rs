@@ -80,6 +80,7 @@ pub fn run_scenario(text: &str) -> Vec<String> {
             )
         }));
     }
+
     for assertion in assertions {
         let (output, expected) = match assertion[2..].split_once(" => ") {
             Some((request_line, expected)) => (explain_request(&mesh, request_line), expected),

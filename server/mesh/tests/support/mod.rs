@@ -38,6 +38,7 @@ pub fn documents(yaml: &str) -> Vec<Value> {
         if value.is_null() {
             continue;
         }
+
         let name = value["kind"].as_str().expect("kind").to_owned();
         let metadata = &mut value["metadata"];
         if metadata.get("namespace").is_none()
@@ -52,6 +53,7 @@ pub fn documents(yaml: &str) -> Vec<Value> {
         {
             metadata["namespace"] = json!("default");
         }
+
         metadata["creationTimestamp"] = json!(format!(
             "2026-01-01T00:{:02}:{:02}Z",
             index / 60,
@@ -130,6 +132,7 @@ pub fn slice(service: &Value, pods: &[Value]) -> Option<Value> {
             json!({"name": port["name"].as_str().unwrap_or(""), "port": target.as_u64().unwrap_or(0), "protocol": "TCP"})
         })
         .collect();
+
     let endpoints: Vec<Value> = selected
         .iter()
         .map(|pod| {

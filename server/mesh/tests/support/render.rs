@@ -69,6 +69,7 @@ fn render_listener(it: &listener::Listener) -> String {
     if it.use_original_dst.is_some() {
         out += " use_original_dst";
     }
+
     out += &source_object(it.metadata.as_ref());
     out += "\n";
     for filter in &it.listener_filters {
@@ -82,6 +83,7 @@ fn render_listener(it: &listener::Listener) -> String {
             format_duration(&it.listener_filters_timeout)
         );
     }
+
     for chain in it.filter_chains.iter().chain(&it.default_filter_chain) {
         out += &render_chain(chain);
     }
@@ -128,6 +130,7 @@ fn render_chain(chain: &listener::FilterChain) -> String {
             ));
         }
     }
+
     let criteria = match criteria.is_empty() {
         true => "any".to_owned(),
         false => criteria.join(", "),
@@ -140,6 +143,7 @@ fn render_chain(chain: &listener::FilterChain) -> String {
             _ => None,
         })
         .collect();
+
     let secured = match &chain.transport_socket {
         Some(socket) => format!(", {}", render_socket(socket)),
         None => String::new(),
@@ -170,6 +174,7 @@ fn render_filter(any: &Any) -> String {
             .map(|it| format!(" idle timeout {}s", it.seconds));
         return format!("tcp {to}{}", idle.unwrap_or_default());
     }
+
     let Ok(manager) = unpack::<hcm::HttpConnectionManager>(any) else {
         return any
             .type_url
@@ -178,6 +183,7 @@ fn render_filter(any: &Any) -> String {
             .unwrap_or_default()
             .to_owned();
     };
+
     let names = manager
         .http_filters
         .iter()
@@ -192,6 +198,7 @@ fn render_filter(any: &Any) -> String {
         }
         _ => String::new(),
     };
+
     let logs = if manager.access_log.is_empty() {
         ""
     } else {
@@ -225,6 +232,7 @@ fn render_socket(socket: &core::TransportSocket) -> String {
             }
         );
     }
+
     if let Ok(up) = unpack::<tls::UpstreamTlsContext>(any) {
         let common = up.common_tls_context.unwrap_or_default();
         let checks = common.validation_context_type.is_some();
@@ -284,6 +292,7 @@ fn render_match(it: &route::RouteMatch) -> String {
     if it.case_sensitive.as_ref().is_some_and(|it| !it.value) {
         parts.push("case-insensitive".to_owned());
     }
+
     for header in &it.headers {
         use route::header_matcher::HeaderMatchSpecifier as Specifier;
         let description = match &header.header_match_specifier {
@@ -294,6 +303,7 @@ fn render_match(it: &route::RouteMatch) -> String {
         let not = if header.invert_match { "not " } else { "" };
         parts.push(format!("{not}{} {description}", header.name));
     }
+
     for query in &it.query_parameters {
         use route::query_parameter_matcher::QueryParameterMatchSpecifier as Specifier;
         let description = match &query.query_parameter_match_specifier {
@@ -410,6 +420,7 @@ fn render_action(it: &route::RouteAction) -> String {
     if format_duration(&it.timeout) != "0s" {
         out += &format!(" timeout {}", format_duration(&it.timeout));
     }
+
     match &it.retry_policy {
         None => out += " no retries",
         Some(retry) => {
@@ -437,6 +448,7 @@ fn render_action(it: &route::RouteAction) -> String {
             }
         }
     }
+
     if !it.prefix_rewrite.is_empty() {
         out += &format!(" prefix rewrite {}", it.prefix_rewrite);
     }
@@ -446,6 +458,7 @@ fn render_action(it: &route::RouteAction) -> String {
     if let Some(HostRewriteSpecifier::HostRewriteLiteral(host)) = &it.host_rewrite_specifier {
         out += &format!(" host rewrite {host}");
     }
+
     for mirror in &it.request_mirror_policies {
         let part = mirror
             .runtime_fraction
@@ -453,6 +466,7 @@ fn render_action(it: &route::RouteAction) -> String {
             .and_then(|it| it.default_value);
         out += &format!(" mirror {} {}", percentage(&part), mirror.cluster);
     }
+
     for hash in &it.hash_policy {
         out += &match &hash.policy_specifier {
             Some(PolicySpecifier::Header(it)) => format!(" hash header {}", it.header_name),
@@ -464,6 +478,7 @@ fn render_action(it: &route::RouteAction) -> String {
             _ => " hash ?".to_owned(),
         };
     }
+
     if !it.rate_limits.is_empty() {
         out += &format!(" {} rate limits", it.rate_limits.len());
     }
@@ -500,6 +515,7 @@ fn render_cluster(it: &cluster::Cluster) -> String {
         }
         _ => {}
     }
+
     out += &format!(" connect timeout {}", format_duration(&it.connect_timeout));
     out += &source_object(it.metadata.as_ref());
     out += "\n";
@@ -522,6 +538,7 @@ fn render_cluster(it: &cluster::Cluster) -> String {
             );
         }
     }
+
     if let Some(outlier) = &it.outlier_detection {
         out += "  outlier detection";
         let count = |label: &str, value: &Option<UInt32Value>| {
@@ -544,6 +561,7 @@ fn render_cluster(it: &cluster::Cluster) -> String {
             .and_then(|it| it.healthy_panic_threshold);
         out += &format!(" panic threshold {}%\n", panic.map_or(50.0, |it| it.value));
     }
+
     let weighted = it
         .common_lb_config
         .as_ref()
@@ -551,6 +569,7 @@ fn render_cluster(it: &cluster::Cluster) -> String {
     if weighted {
         out += "  locality-weighted load balancing\n";
     }
+
     for any in it.typed_extension_protocol_options.values() {
         let options: upstream::HttpProtocolOptions = unpack(any).expect("valid HTTP options");
         use upstream::http_protocol_options::{
@@ -572,11 +591,13 @@ fn render_cluster(it: &cluster::Cluster) -> String {
         }
         out += "\n";
     }
+
     if let Some(bind) = &it.upstream_bind_config {
         let source = bind.source_address.as_ref();
         let source = source.map_or("?", |it| it.address.as_str());
         out += &format!("  source address {source}\n");
     }
+
     if let Some(socket) = &it.transport_socket {
         out += &format!("  {}\n", render_socket(socket));
     }

@@ -65,6 +65,7 @@ impl RocksEngine {
         if let Some(metadata) = &metadata {
             metadata.validate(owner, &path)?;
         }
+
         // RocksDB locks the database only while it is open. Hold a separate lock, so that no other process can open the
         // database while a failed open is being rolled back.
         let lock = Arc::new(Lock::acquire(&path)?);
@@ -74,6 +75,7 @@ impl RocksEngine {
                 "this server is a cluster member, but its store is empty",
             ));
         }
+
         let synced = match owner.accept_data_loss {
             true => MarkerContent::default(),
             false => MarkerContent::read(directory)?,
@@ -81,6 +83,7 @@ impl RocksEngine {
         if !new && !owner.accept_data_loss {
             verify::verify_files(&path, &synced)?;
         }
+
         let rollback = match new {
             true => None,
             false => Some(OpenRollback::prepare(directory, &path)?),
@@ -101,6 +104,7 @@ impl RocksEngine {
                 return Err(error);
             }
         };
+
         let inner = &engine.inner;
         let marker = SyncMarker::start(directory, &path, inner.stored_sync_counter()?)?;
         inner.sync_marker.get_or_init(|| marker);
@@ -138,6 +142,7 @@ impl RocksEngine {
                 names.push(name.to_owned());
             }
         }
+
         let families = descriptors(&names, write_buffer_bytes);
         let database =
             Database::open_cf_descriptors(&options, path, families).map_err(open_error)?;
@@ -157,12 +162,14 @@ impl RocksEngine {
             write_buffer_bytes,
             current: Mutex::default(),
         });
+
         let engine = RocksEngine {
             writer: Arc::new(Writer::start(inner.clone())?),
             worker: Arc::new(Worker::start("checkpoint")?),
             scrubber: Arc::new(Worker::start("scrub")?),
             inner,
         };
+
         // A read can also fail for a reason that leaves the store intact, such as too many open files.
         let bounds =
             check_integrity(&engine).map_err(|error| engine.damage().map_or(error, damaged))?;
@@ -172,11 +179,13 @@ impl RocksEngine {
         if has_metadata && never_installed && bounds.applied > bounds.last {
             return Err(damaged("the Raft log ends before the last applied entry"));
         }
+
         if owner.member && bounds.last.max(bounds.applied).is_none() {
             return Err(damaged(
                 "this server is a cluster member, but its store is empty",
             ));
         }
+
         if bounds.cluster_version > owner.max_cluster_version {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -249,6 +258,7 @@ fn choose_state_family(
             database.drop_cf(name).map_err(to_io_error)?;
         }
     }
+
     if !names.contains(&chosen) {
         if database
             .get_cf(&meta, APPLIED)

@@ -99,10 +99,12 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_level_zero_slowdown_writes_trigger(SLOWDOWN_TRIGGER);
     options.set_level_zero_stop_writes_trigger(STOP_TRIGGER);
+
     let mut table = BlockBasedOptions::default();
     if let Ok(cache) = Cache::new_lru_cache(BLOCK_CACHE_BYTES) {
         table.set_block_cache(CACHE.get_or_init(|| cache));
     }
+
     // The index and filter blocks of each open file (about 1% of its size) stay in memory, because each lookup consults
     // several files.
     table.set_block_size(BLOCK_BYTES);

@@ -63,12 +63,14 @@ impl Inner {
             .filter(|(last_key, _)| last_key.as_slice() >= start)
             .collect();
         files.sort();
+
         let mut bytes = 0;
         let end = files.into_iter().find_map(|(last_key, size)| {
             bytes += size;
             (bytes >= step_bytes).then_some(last_key)
         });
         let mut options = CompactOptions::default();
+
         // Let automatic compactions continue, because writes stall if those fall behind.
         options.set_exclusive_manual_compaction(false);
         let family = self.family_by_name(&name)?;

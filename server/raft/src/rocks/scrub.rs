@@ -88,6 +88,7 @@ pub(super) fn verify_database(
         path,
         &open_uncached(path, &names, false).map_err(open_error)?,
     )?;
+
     // Bypass the page cache, which may still hold an intact copy of a damaged block. Not every file system supports
     // direct reads.
     let database = open_uncached(path, &names, true)

@@ -249,6 +249,7 @@ impl RocksCheckpoint {
         let state = from.cf_handle(name).ok_or_else(|| missing(name))?;
         let scratch = unused_path(directory, "import-");
         std::fs::create_dir_all(&scratch)?;
+
         let result = (|| {
             let mut iterator = from.raw_iterator_cf(&state);
             iterator.seek_to_first();

@@ -129,6 +129,7 @@ fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
                     .unwrap_or_else(|p| p.into_inner());
             }
         }
+
         let order_guard = locked(&queue.write_order);
         let Pending {
             mut writes,
@@ -143,17 +144,20 @@ fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
             key: Bytes::from_static(COUNTER_KEY),
             value: Bytes::copy_from_slice(&counter.to_be_bytes()),
         });
+
         let written = match failed {
             Some(error) => Err(error),
             None => inner.write(writes),
         };
         drop(order_guard);
+
         // Sync separately instead of using a synced write, which would make concurrent writes by the state machine wait
         // for the disk too.
         let result = written.and_then(|()| inner.sync_commit(counter));
         for done in done {
             done(result.as_ref().map_err(clone_error).copied());
         }
+
         // Delete files only once the purge is durable. Otherwise, entries that the store still refers to could be
         // missing after a crash.
         if let Some(end) = purged.filter(|_| result.is_ok())

@@ -255,11 +255,13 @@ impl Core {
             let response = self.raft.install_full_snapshot(header.vote, installed);
             return Ok(payload(&response.await.map_err(internal)?));
         }
+
         let incoming = tokio::select! {
             biased;
             () = is_superseded.cancelled() => return Err(superseded()),
             received = self.receive_files(&mut state, first.transfer, &mut chunks) => received?,
         };
+
         // Verify and install in a separate task, so that a broken connection does not discard the work.
         let core = self.clone();
         let installing = self.tasks.spawn(async move {
@@ -301,10 +303,12 @@ impl Core {
                 return Err(internal(format!("failed to write the snapshot: {error}")));
             }
         }
+
         let mut files = partial.files.values();
         if files.any(|(file, received)| *received < file.size) {
             return Err(truncated());
         }
+
         // Check the space again, because a failed import would stop the replica.
         let required = partial.import_bytes;
         self.snapshots.check_space(required, &mut state.warnings)?;

@@ -220,6 +220,7 @@ async fn send_chunks(
     if chunks.send(first).await.is_err() {
         return Ok(());
     }
+
     let files = match progress.installed {
         true => Vec::new(),
         false => offer.files,
@@ -252,6 +253,7 @@ async fn send_chunks(
             }
         }
     }
+
     let last = SnapshotChunk {
         last: true,
         ..SnapshotChunk::default()

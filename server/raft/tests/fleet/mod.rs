@@ -323,6 +323,7 @@ fn certificates() -> (Arc<rustls::ClientConfig>, Arc<rustls::ServerConfig>) {
     let leaf = leaf.signed_by(&key, &issuer).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(ca_certificate.der().clone()).unwrap();
+
     let roots = Arc::new(roots);
     let chain = vec![leaf.der().clone()];
     let key = rustls_pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();

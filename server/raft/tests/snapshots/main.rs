@@ -496,6 +496,7 @@ async fn a_large_store_is_transferred_during_writes_and_connection_failures() {
         }
         peak - memory
     };
+
     let joining = async {
         pair.add_learner().await;
         for quarter in 1..=3 {
@@ -509,6 +510,7 @@ async fn a_large_store_is_transferred_during_writes_and_connection_failures() {
         }
         is_voter.store(true, Ordering::Release);
     };
+
     let limit = TIMEOUT + Duration::from_secs(mib);
     let joined = tokio::time::timeout(limit, async { tokio::join!(writing, joining) }).await;
     let (growth, ()) = joined.expect("timed out waiting for the promotion");
@@ -520,6 +522,7 @@ async fn a_large_store_is_transferred_during_writes_and_connection_failures() {
         sent / MIB,
         growth / MIB
     );
+
     let written = pair.keys.load(Ordering::Relaxed) * VALUE_BYTES - mib * MIB;
     assert!(sent < total + total / 4 + written + 32 * MIB);
     assert!(growth < MAX_MEMORY_GROWTH_BYTES);

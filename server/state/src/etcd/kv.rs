@@ -52,6 +52,7 @@ impl Store<'_> {
         } else {
             request.lease
         };
+
         let value = if request.ignore_value {
             &old()?.value
         } else {
@@ -67,6 +68,7 @@ impl Store<'_> {
             self.pairs
                 .put(attachment_key(lease, &request.key), Bytes::new());
         }
+
         Ok(pb::PutResponse {
             header: None,
             prev_kv: prev_kv.filter(|_| request.prev_kv),
@@ -151,6 +153,7 @@ impl Store<'_> {
                 outcome: Some(outcome),
             });
         }
+
         Ok(pb::TxnResponse {
             header: None,
             succeeded,

@@ -66,6 +66,7 @@ impl Store<'_> {
             .ok()
             .filter(|it| *it > 0)
             .unwrap_or(usize::MAX);
+
         // etcd applies the limit before sorting if the request has a sort target but neither an order nor a filter.
         let is_limited = order == SortOrder::None && filters == [0; 4]
             || order != SortOrder::Descend && target == SortTarget::Key;
@@ -88,6 +89,7 @@ impl Store<'_> {
             }
             response.kvs.push(kv);
         }
+
         // The response is copied once more, even if its records came from the request's own cache.
         self.space
             .charge(bytes - std::mem::replace(&mut self.response_bytes, bytes))?;

@@ -95,6 +95,7 @@ impl World {
                 (one.name.clone(), Arc::new(one))
             })
             .collect();
+
         let routes: Resources = self
             .routes
             .iter()
@@ -105,6 +106,7 @@ impl World {
             .collect();
         let mut names: BTreeSet<&str> = self.endpoint_versions.keys().map(String::as_str).collect();
         names.extend(used.iter().map(|name| name.as_str()));
+
         let endpoints: Resources = names
             .into_iter()
             .map(|name| {
@@ -119,6 +121,7 @@ impl World {
         if listeners != *self.listeners {
             self.listeners = Arc::new(listeners);
         }
+
         record_changes(&mut self.route_log, &self.route_table, &routes);
         record_changes(&mut self.endpoint_log, &self.endpoint_table, &endpoints);
         self.route_table = routes;

@@ -54,6 +54,7 @@ impl World {
             let hard = read(status.hard.as_ref());
             let mut requested: Amounts = requested.ok().flatten().unwrap_or_default();
             requested.retain(|name, amount| hard.contains_key(name) && !amount.is_zero());
+
             let mut used = read(status.used.as_ref());
             for (name, amount) in &requested {
                 let Some(current) = used.get_mut(name) else {
@@ -69,12 +70,14 @@ impl World {
                     return Err(Rejection::Forbidden(reason));
                 }
             }
+
             if !requested.is_empty() {
                 let mut quota = stored.clone();
                 quota["status"]["used"] = json!(write(&used));
                 charged.push((id.clone(), quota));
             }
         }
+
         for (id, quota) in charged {
             self.store(id, quota);
         }

@@ -40,6 +40,7 @@ impl World {
                 due.push((key.clone(), terminating));
             }
         }
+
         if due.is_empty() {
             return false;
         }
@@ -183,6 +184,7 @@ impl World {
                     self.create(kinds::LEASE, object).unwrap();
                 }
             }
+
             let id = (kinds::NODE.clone(), ObjectKey::cluster(node));
             if let Some(mut object) = self.objects.get(&id).cloned() {
                 let ready = at(&object, "/status/conditions/0/status");

@@ -225,6 +225,7 @@ impl World {
         if at(&object, "/metadata/deletionTimestamp").is_null() {
             kind.rules().prepare_delete(&mut object, self.now);
         }
+
         let mut finalizers: Vec<Value> = at(&object, "/metadata/finalizers")
             .as_array()
             .cloned()
@@ -234,6 +235,7 @@ impl World {
             "Orphan" => finalizers.push(json!("orphan")),
             _ => {}
         }
+
         // Graceful termination applies only to pods that are bound to a node, have not terminated, and are deleted with
         // a nonzero grace period.
         let immediately = kind != kinds::POD
@@ -244,6 +246,7 @@ impl World {
             self.erase(&id);
             return Ok(());
         }
+
         if at(&object, "/metadata/deletionTimestamp").is_null() {
             object["metadata"]["deletionTimestamp"] = json!(self.now.to_string());
             if kind == kinds::POD && immediately {
@@ -277,6 +280,7 @@ impl World {
                 return Err(Rejection::Conflict);
             }
         }
+
         match &intent.action {
             Action::Create { kind, object, .. } => self.create(kind, object.clone()),
             Action::Update { kind, object } => self.update(kind, object.clone()),

@@ -72,6 +72,7 @@ impl World {
             object["status"] = json!({"attached": true});
             return Some((id, object));
         }
+
         for name in self.alive.clone() {
             let id = (kinds::NODE.clone(), ObjectKey::cluster(name.clone()));
             let Some(node) = self.objects.get(&id) else {

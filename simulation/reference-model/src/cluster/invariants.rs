@@ -92,6 +92,7 @@ pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Vio
             surge,
         });
     }
+
     let pods: Vec<&Value> = world
         .active_pods()
         .into_iter()
@@ -105,6 +106,7 @@ pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Vio
             surge,
         });
     }
+
     let ready = pods.iter().filter(|pod| is_ready(pod)).count() as i64;
     if ready < replicas - unavailable {
         return Err(Violation::TooFewReady {

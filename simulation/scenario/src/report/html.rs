@@ -187,6 +187,7 @@ impl Page<'_> {
                 event.at
             );
         }
+
         write!(
             f,
             "<div class='lane {lane:?}' style='--rows:{}'>{bars}</div>",
@@ -212,6 +213,7 @@ impl Page<'_> {
                     .chain(it.mesh.keys())
             })
             .collect();
+
         let mut series: Vec<_> = names
             .into_iter()
             .filter_map(|name| {
@@ -227,6 +229,7 @@ impl Page<'_> {
             })
             .collect();
         series.sort_by(|one, other| other.1.total_cmp(&one.1));
+
         let hidden = series.split_off(MAX_SERIES.min(series.len())).len();
         series.sort_by_key(|it| it.0);
         write!(f, "<h3>{}", chart.title)?;
@@ -238,6 +241,7 @@ impl Page<'_> {
             (_, 0) => write!(f, "</h3>")?,
             _ => write!(f, " <small>and {hidden} that vary less</small></h3>")?,
         }
+
         let top = series
             .iter()
             .map(|it| it.2)
@@ -325,6 +329,7 @@ impl Display for Page<'_> {
         if !report.expectations.is_empty() {
             self.verdicts(f)?;
         }
+
         for it in &report.findings {
             let [object, field, location, explanation, suggestion] = [
                 &it.object,
@@ -343,6 +348,7 @@ impl Display for Page<'_> {
                 "<p>{explanation}<p><b>Suggested change:</b> {suggestion}</section>"
             )?;
         }
+
         self.timeline(f)?;
         writeln!(
             f,

@@ -214,6 +214,7 @@ impl Driver {
             task.abort();
             tokio::time::sleep(SETTLE_TIME).await;
         }
+
         let decision = Decision {
             at_ms: self.fixture.now_ms(),
             usage,
@@ -272,6 +273,7 @@ pub async fn run(mut scenario: Scenario, case: Case) -> anyhow::Result<Counts> {
         // Use limits from two upwards, so that a planted limit that is lower by one still allows a connection.
         _ => (Limit::Fixed(random.random_range(2..=6)), 0),
     };
+
     // Each pair of worker and host has its own connection pool, and an empty pool may exceed a connection limit. The
     // scenarios that depend on such a limit therefore use a single pool.
     let (hosts, workers, http2) = match breaker {
@@ -285,6 +287,7 @@ pub async fn run(mut scenario: Scenario, case: Case) -> anyhow::Result<Counts> {
         Breaker::TcpConnections => (3, 2, false),
         Breaker::Requests | Breaker::Retries | Breaker::RetryBudget => (3, 2, random.random()),
     };
+
     let mut cluster = fixture::cluster(http2);
     cluster.thresholds = thresholds(case, limit, scenario.bug);
     let retry_policy = RetryPolicy {
@@ -299,6 +302,7 @@ pub async fn run(mut scenario: Scenario, case: Case) -> anyhow::Result<Counts> {
             route.retry_policy = breaker.limits_retries().then(|| Arc::new(retry_policy));
         })?,
     };
+
     let mut driver = Driver {
         fixture: Fixture::start(&mut scenario, filter, cluster, hosts, workers).await?,
         scenario,

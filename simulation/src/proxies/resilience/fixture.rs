@@ -137,10 +137,12 @@ impl Fixture {
             ..LocalityEndpoints::default()
         });
         cluster.endpoints = Some(Arc::new(endpoints));
+
         let address = SocketAddr::new(machine, LISTENER_PORT);
         let shared = Shared::new(Peer::default(), scenario.random.random(), EPOCH_UNIX_NANOS);
         let snapshot = Snapshot::default().with_listener(listener(address, filter));
         shared.replace(snapshot.with_cluster(cluster));
+
         // Create the cluster's state now instead of at the first request, so that its sweeps count from time zero.
         let cluster = shared.live().cluster(CLUSTER, shared.now()).cloned();
         let ports = Ports::new(scenario.random.random(), address);
@@ -156,6 +158,7 @@ impl Fixture {
             let worker = Worker::new(shared.clone(), net, Drain::new());
             tokio::task::spawn_local(async move { worker.run(std::future::pending()).await });
         }
+
         tokio::time::sleep(STARTUP_TIME).await;
         Ok(Fixture {
             shared,

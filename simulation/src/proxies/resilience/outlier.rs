@@ -271,6 +271,7 @@ pub async fn run(mut scenario: Scenario, reason: Option<Reason>) -> anyhow::Resu
         &scenario.name,
         format_args!("{workers} workers, HTTP/2 {http2}, {settings:?}"),
     );
+
     let mut cluster = fixture::cluster(http2);
     cluster.outlier = Some(proxy_config(&settings, scenario.bug));
     let filter = fixture::http_filter(|route| route.timeout = Some(ROUTE_TIMEOUT))?;
@@ -283,6 +284,7 @@ pub async fn run(mut scenario: Scenario, reason: Option<Reason>) -> anyhow::Resu
         detector: detector.context("the proxy did not enable outlier detection")?,
         steps: Vec::new(),
     };
+
     let finished = driver.run(failure).await;
     // Report the checker's violation first, because it is the likely cause if the driver had to stop early.
     let returns = ejection::check(&settings, &driver.steps)?;
@@ -291,6 +293,7 @@ pub async fn run(mut scenario: Scenario, reason: Option<Reason>) -> anyhow::Resu
         !returns.is_empty(),
         "the ejection reason was not exercised: no host was ejected and later returned"
     );
+
     let counts = returns.into_iter();
     Ok(counts
         .map(|(reason, count)| (reason.name(), count))

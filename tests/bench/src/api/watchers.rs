@@ -35,6 +35,7 @@ pub async fn measure(
     writer
         .request(Method::POST, "/api/v1/namespaces", Some(&body))
         .await?;
+
     let (arrivals_tx, mut arrivals_rx) = unbounded_channel();
     let mut tasks = JoinSet::new();
     let path = format!("/api/v1/namespaces/{WATCHED}/configmaps?watch=true");
@@ -50,6 +51,7 @@ pub async fn measure(
             ));
         }
     }
+
     let mut times = Vec::new();
     for number in 0..events {
         let begin = Instant::now();
@@ -76,6 +78,7 @@ pub async fn measure(
             }
         }
     }
+
     times.sort_unstable();
     let last = times.len() - 1;
     Ok((times[last / 2], times[last * 99 / 100]))

@@ -108,6 +108,7 @@ pub async fn route_changes(
         polling_cpu: Duration::ZERO,
     };
     let mut spent = CpuTimes::default();
+
     // The first route change is a warm-up and is not counted. Once the proxies have applied that change, the servers
     // and proxies have also finished all earlier work.
     for number in 0..=count {
@@ -117,6 +118,7 @@ pub async fn route_changes(
         let generation = objects.next_generation();
         let begin = Instant::now();
         objects.change_route(generation).await?;
+
         let written = begin.elapsed();
         // Polling starts only after the write returns, so a reported propagation latency is never lower than the
         // latency of the write.
@@ -130,12 +132,14 @@ pub async fn route_changes(
             let first = begin + written + spread * u32::try_from(index)?;
             polls.spawn(poll_until_applied(index, caller, generation, begin, first));
         }
+
         let mut times = Vec::new();
         while let Some(done) = polls.join_next().await {
             let (index, caller, time) = done??;
             sidecars[index].callers.insert(0, caller);
             times.push(time);
         }
+
         if number > 0 {
             results.write_latencies.push(written);
             results.slowest_latencies.extend(times.iter().max());
@@ -143,6 +147,7 @@ pub async fn route_changes(
         }
         tokio::time::sleep(CHANGE_PAUSE).await;
     }
+
     let changes = u32::try_from(count.max(1))?;
     let now = CpuTimes::read(plane, sidecars)?;
     results.servers_cpu = (now.servers - spent.servers) / changes;

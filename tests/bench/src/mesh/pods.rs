@@ -64,6 +64,7 @@ impl Pods {
         // The proxy runs as an unprivileged user, as in a pod, and needs access to its binary and files.
         let parent = directory.parent().context("directory has no parent")?;
         fs::set_permissions(parent, fs::Permissions::from_mode(0o755))?;
+
         let binary_copy = directory.join("trireme-proxy");
         fs::copy(program, &binary_copy)?;
         fs::write(directory.join("root-cert.pem"), &plane.ca_pem)?;
@@ -71,6 +72,7 @@ impl Pods {
             let token = token(plane, namespace, SERVICE_ACCOUNT).await?;
             fs::write(directory.join(format!("{namespace}.token")), token)?;
         }
+
         let network = PodNetwork::new(PodNetworkConfig {
             directory: directory.join("namespaces"),
             node_ip: HOST_ADDRESS,
@@ -95,6 +97,7 @@ impl Pods {
         let name = format!("caller-{}", self.count);
         let path = self.network.setup(&name, address)?;
         Interception::default().apply(&path)?;
+
         // Rotate the server list, so that the proxies are spread across the servers as they would be if they connected
         // through a Service's cluster IP.
         let mut servers = self.servers.clone();
@@ -114,6 +117,7 @@ impl Pods {
             .stderr(File::create(self.directory.join(format!("{name}.log")))?)
             .uid(PROXY_USER)
             .gid(PROXY_USER);
+
         // Spawn the proxy from a thread that is already in the pod's network namespace, because the proxy's
         // unprivileged user is not allowed to enter the namespace.
         let process = run_in(&path, || Process::start(command, &name))??;

@@ -108,6 +108,7 @@ async fn renewals(
         all.push(Workload::create(plane, directory, namespace, number).await?);
     }
     let idle_nanos = plane.settle().await?;
+
     // Start the workloads' xDS clients at even intervals over one certificate renewal period, to resemble pods that
     // started at different times.
     let mut ticks = tokio::time::interval(CERTIFICATE_TTL / 2 / u32::from(count));
@@ -117,11 +118,13 @@ async fn renewals(
         let options = workload.options.clone();
         tokio::task::spawn_local(xds::run(shared, Rc::new(System), options));
     }
+
     wait_for_new_keys(&all, vec![None; all.len()]).await?;
     eprintln!("bench: {count} workloads in {namespace} received certificates");
     let begin = Instant::now();
     let before = (plane.cpu_nanos()?, process::own_cpu_nanos()?);
     wait_for_new_keys(&all, all.iter().map(Workload::key).collect()).await?;
+
     let scale = |time: Duration| time * REFERENCE_WORKLOADS / u32::from(count);
     let spent = Duration::from_nanos(plane.cpu_nanos()? - before.0);
     // The servers' idle CPU usage does not depend on the number of workloads, so scale only the remaining CPU time.
@@ -187,6 +190,7 @@ impl Workload {
             json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}});
         let kind = kinds::SERVICE_ACCOUNT;
         plane.client.create(kind, namespace, &account).await?;
+
         let [token, authorities] =
             ["token", "pem"].map(|it| directory.join(format!("{name}.{it}")));
         std::fs::write(&token, pods::token(plane, namespace, &name).await?)?;
@@ -199,6 +203,7 @@ impl Workload {
             namespace: namespace.to_owned(),
             domain: format!("{namespace}.svc.cluster.local"),
         };
+
         let metadata = NodeMetadata {
             name: name.clone(),
             namespace: namespace.to_owned(),
@@ -209,6 +214,7 @@ impl Workload {
         };
         let mut servers = plane.addresses.clone();
         servers.rotate_left(usize::from(number) % plane.addresses.len());
+
         let now = u64::try_from(UNIX_EPOCH.elapsed()?.as_nanos())?;
         Ok(Workload {
             identity: format!("spiffe://cluster.local/ns/{namespace}/sa/{name}"),

@@ -96,6 +96,7 @@ fn print_configuration(report: &Report) {
         report.served,
     );
     println!("\nproxy memory                                RSS MiB  PSS MiB  limit");
+
     let names = [
         "scoped to 5 services (Sidecar), calls 5",
         "unscoped, calls 5",
@@ -116,6 +117,7 @@ fn print_configuration(report: &Report) {
             mib(memory.proportional_bytes),
         );
     }
+
     println!(
         "{:<42} {:>8.1}        -  -",
         "scoped, maximum after all changes",
@@ -152,6 +154,7 @@ fn print_configuration(report: &Report) {
             changes.slowest_latencies.len(),
         );
     }
+
     println!(
         "\nendpoint change, CPU of all servers          pushed to all (us)  ratio pushed to one (us)  ratio     \
          idle %"
@@ -189,6 +192,7 @@ fn values(report: &Report) -> Value {
             "changes": changes.slowest_latencies.len(),
         })
     };
+
     let costs: Vec<Value> = report
         .costs
         .iter()

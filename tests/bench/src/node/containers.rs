@@ -55,6 +55,7 @@ pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
             Err(error) => eprintln!("bench: skipping {peer}, which fails on this host: {error}"),
         }
     }
+
     let mut ours = Vec::new();
     for round in 1..=rounds {
         let (time, config) = fixture.start(&format!("ours-{round}")).await?;
@@ -63,6 +64,7 @@ pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
             times.push(fixture.start_with_peer(peer, round, config.clone())?);
         }
     }
+
     ours.sort_unstable();
     let trireme_median = percentile(&ours, 50);
     let mut metrics = vec![Metric::time("container start, p50", trireme_median)];
@@ -145,6 +147,7 @@ impl Fixture {
         config["ociVersion"] = "1.0.2".into();
         config["root"]["path"] = "rootfs".into();
         drop_nulls(&mut config);
+
         // Give the container its own cgroup in place of the one that Trireme's runtime used. The path appears in the
         // mounts as well as in `cgroupsPath`, so replace it throughout the OCI configuration.
         let ours = config["linux"]["cgroupsPath"].as_str();
@@ -154,6 +157,7 @@ impl Fixture {
             bundle.join("config.json"),
             config.to_string().replace(ours, &peer_cgroup),
         )?;
+
         let run: [&OsStr; 5] = [
             "run".as_ref(),
             "--detach".as_ref(),
@@ -163,6 +167,7 @@ impl Fixture {
         ];
         let begin = Instant::now();
         self.call(peer, &run)?;
+
         let time = begin.elapsed();
         let delete: [&OsStr; 3] = ["delete".as_ref(), "--force".as_ref(), id.as_ref()];
         self.call(peer, &delete)?;

@@ -121,6 +121,7 @@ impl Pods {
             self.remove_all().await?;
             tokio::time::sleep(PAUSE).await;
         }
+
         for list in &mut times {
             list.sort_unstable();
         }
@@ -135,6 +136,7 @@ impl Pods {
                 _ => metric,
             });
         }
+
         for (step, list) in [("written", written), ("bound to its node", bound)] {
             let label = format!("pod created -> {step}, p50");
             metrics.push(Metric::time(label, percentile(&list, 50)));
@@ -153,6 +155,7 @@ impl Pods {
             let pod = pod(name);
             creating.spawn(async move { client.create(kinds::POD, NAMESPACE, &pod).await });
         }
+
         let written = async {
             while let Some(created) = creating.join_next().await {
                 created??;
@@ -171,6 +174,7 @@ impl Pods {
             }
             anyhow::Ok(begin.elapsed())
         };
+
         let both = async { tokio::try_join!(written, running) };
         let ((), elapsed) = with_timeout("all pods to be running", both).await?;
         self.running.extend(names);

@@ -35,6 +35,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let listener = TcpListener::bind(at(options.port))?;
     let epoll = Epoll::new(EpollCreateFlags::empty())?;
     epoll.add(&listener, EpollEvent::new(EpollFlags::EPOLLIN, LISTENER))?;
+
     // Each pair holds a client connection and its upstream connection.
     let mut pairs: Vec<Option<[TcpStream; 2]>> = Vec::new();
     let mut events = [EpollEvent::empty(); EVENTS];
@@ -66,6 +67,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
                 _ => pairs[number / 2] = None,
             }
         }
+
         for ((number, read), buffer) in messages.drain(..).zip(&buffers) {
             if let Some(pair) = &mut pairs[number / 2]
                 && pair[1 - number % 2].write_all(&buffer[..read]).is_err()
@@ -73,6 +75,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
                 pairs[number / 2] = None;
             }
         }
+
         if count > 1 {
             std::thread::sleep(PAUSE);
         }

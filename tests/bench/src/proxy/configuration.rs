@@ -126,6 +126,7 @@ pub fn envoy(ports: &Ports) -> String {
                 "@type": "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router"}}],
         }}]}]})
     };
+
     let back = |name: &str, port: u16, http2: bool| {
         let mut cluster = json!({
             "name": name, "type": "STATIC", "connect_timeout": "5s",
@@ -139,6 +140,7 @@ pub fn envoy(ports: &Ports) -> String {
         }
         cluster
     };
+
     let tcp_listener = json!({"name": "tcp", "address": socket(ports.tcp), "filter_chains": [{"filters": [{
         "name": "envoy.filters.network.tcp_proxy",
         "typed_config": {

@@ -109,6 +109,7 @@ pub fn measure(
             )
         }
     };
+
     let cpu = cpu_nanos()? - before;
     #[allow(clippy::cast_precision_loss)]
     Ok(Measurement {
@@ -161,6 +162,7 @@ fn wrk(address: SocketAddr, options: &Options) -> anyhow::Result<(f64, f64, f64,
         .arg(format!("-c{}", options.connections))
         .arg(format!("-d{}s", options.seconds));
     command.arg(format!("http://{address}{PATH}"));
+
     let text = output(command)?;
     if text.contains("Non-2xx") {
         bail!("wrk: {text}");

@@ -165,11 +165,13 @@ impl Peer {
                 command
             }
         };
+
         let mut process = Process::start(command, &system.to_string())?;
         wait_for(
             SocketAddr::from(([127, 0, 0, 1], ports.http1)),
             &mut process,
         )?;
+
         let pair = match system {
             System::Trireme => secure::start(system, proxy, directory, &ports, &core)?,
             System::Envoy => secure::start(system, envoy, directory, &ports, &core)?,

@@ -115,6 +115,7 @@ fn policies() -> http::HttpFilter {
         };
         (path, policy)
     });
+
     let rules = Some(rbac::Rbac {
         policies: policies.collect(),
         ..Default::default()
@@ -155,11 +156,13 @@ pub fn start(
             require_client_certificate: Some(BoolValue { value: true }),
             ..Default::default()
         })));
+
     let mut server = upstream_cluster("next", ports.mutual, false);
     server.transport_socket = Some(socket(pack(&tls::UpstreamTlsContext {
         common_tls_context: Some(mtls_context(directory)),
         ..Default::default()
     })));
+
     let mut processes = Vec::new();
     for (port, listeners, cluster) in [
         (

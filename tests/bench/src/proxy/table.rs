@@ -47,6 +47,7 @@ pub fn print(rows: &[Row], as_json: bool) {
         println!("{:#}", values(rows, envoy));
         return;
     }
+
     println!(
         "protocol   system      req/s   p50 us   p99 us  CPU us/req   CPU vs. Envoy   p99 vs. Envoy"
     );
@@ -74,6 +75,7 @@ pub fn print(rows: &[Row], as_json: bool) {
             );
         }
     }
+
     println!();
     println!("system    idle MiB  1,000 connections MiB  added latency at 1,000/s us (median)");
     for row in rows {

@@ -72,6 +72,7 @@ impl Client {
             .ready()
             .await
             .with_context(|| request_line.clone())?;
+
         let response = self
             .requests
             .send_request(request)
@@ -81,6 +82,7 @@ impl Client {
         if status.is_success() {
             return Ok(response);
         }
+
         let body = response.into_body().collect().await?.to_bytes();
         bail!(
             "{request_line}: {status}: {}",

@@ -109,6 +109,7 @@ impl Load {
                 }
             }
         }
+
         let start = Instant::now() + WARM_UP;
         let end = start + time;
         let mut tasks = Vec::new();
@@ -118,6 +119,7 @@ impl Load {
                 client, write, prefix, start, end,
             )));
         }
+
         tokio::time::sleep_until(start.into()).await;
         let before = self.plane.cpu_nanos()?;
         tokio::time::sleep_until(end.into()).await;
@@ -128,6 +130,7 @@ impl Load {
             latencies.extend(measured);
             self.objects += if write == Write::Create { written } else { 0 };
         }
+
         latencies.sort_unstable();
         ensure!(!latencies.is_empty(), "no write completed");
         let count = latencies.len() as f64;

@@ -101,6 +101,7 @@ impl HollowNode {
                 let _ = sender.send(pod);
             }
         };
+
         let syncing = async {
             while let Some(pod) = pods.recv().await {
                 self.sync(&pod).await?;
@@ -162,6 +163,7 @@ impl HollowNode {
         } else {
             heartbeat::INTERVAL
         };
+
         // Spread the nodes over the period, as their start times do in a real cluster.
         let offset = period * (self.number % 997) / 997;
         let mut ticks = tokio::time::interval_at(Instant::now() + offset, period);

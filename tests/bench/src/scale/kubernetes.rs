@@ -33,6 +33,7 @@ pub async fn start(binaries: &Path, directory: &Path) -> anyhow::Result<System> 
         raft: None,
     };
     write_credentials(&system, directory)?;
+
     let spawn = |name: &str, flags: String| {
         let mut command = Command::new(std::path::absolute(binaries.join(name))?);
         command
@@ -48,6 +49,7 @@ pub async fn start(binaries: &Path, directory: &Path) -> anyhow::Result<System> 
          --initial-advertise-peer-urls={peer} --initial-cluster=default={peer} --snapshot-count=10000"
     );
     system.processes.push(spawn("etcd", flags)?);
+
     let flags = format!(
         "--etcd-servers={etcd} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={api_port}
          --feature-gates=WatchList=false
@@ -58,6 +60,7 @@ pub async fn start(binaries: &Path, directory: &Path) -> anyhow::Result<System> 
     );
     system.processes.push(spawn("kube-apiserver", flags)?);
     wait_for(&mut system, "/readyz").await?;
+
     let flags = format!(
         "{CLIENT_FLAGS} --kubeconfig=kube-controller-manager.json --use-service-account-credentials
          --root-ca-file=ca.pem --service-account-private-key-file=server-key.pem --flex-volume-plugin-dir=flex
@@ -66,6 +69,7 @@ pub async fn start(binaries: &Path, directory: &Path) -> anyhow::Result<System> 
     system
         .processes
         .push(spawn("kube-controller-manager", flags)?);
+
     let flags = format!("{CLIENT_FLAGS} --kubeconfig=kube-scheduler.json");
     system.processes.push(spawn("kube-scheduler", flags)?);
     wait_for(
@@ -88,6 +92,7 @@ fn write_credentials(system: &System, directory: &Path) -> anyhow::Result<()> {
         )
     };
     std::fs::write(directory.join("ca.pem"), system.ca.certificate_pem())?;
+
     let server = Subject {
         common_name: "kube-apiserver".into(),
         organization: None,

@@ -63,6 +63,7 @@ pub fn print(options: &Options, trireme: &Report, kubernetes: Option<&Report>) {
         ),
         None => println!("{title:<46}{:>10}", "Trireme"),
     }
+
     for (index, phase) in trireme.phases.iter().enumerate() {
         let baseline = kubernetes.map(|report| figures(&report.phases[index], *pods));
         for (row, (label, value)) in figures(phase, *pods).into_iter().enumerate() {
@@ -73,6 +74,7 @@ pub fn print(options: &Options, trireme: &Report, kubernetes: Option<&Report>) {
             }
         }
     }
+
     for (name, report) in [("Trireme", Some(trireme)), ("Kubernetes", kubernetes)] {
         let Some(report) = report else { continue };
         print!(

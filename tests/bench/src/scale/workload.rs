@@ -76,6 +76,7 @@ pub async fn run(mut system: System, options: &Options) -> anyhow::Result<Report
             sleep(POLL_INTERVAL).await;
         }
     }
+
     let node_clients = (0..options.nodes).map(|number| {
         let user = format!("system:node:{}", hollow_node::name(number));
         system
@@ -91,6 +92,7 @@ pub async fn run(mut system: System, options: &Options) -> anyhow::Result<Report
         system,
         options,
     };
+
     let mut nodes = workload
         .within_timeout("registration", workload.start_nodes())
         .await?;
@@ -190,6 +192,7 @@ impl Workload<'_> {
         if self.options.kill_leader {
             self.rebalance_nodes().await;
         }
+
         sleep(Duration::from_secs(self.options.settle_seconds)).await;
         let idle = async {
             sleep(Duration::from_secs(self.options.idle_seconds)).await;
@@ -201,6 +204,7 @@ impl Workload<'_> {
             phases.push(self.measure("rolling update", self.update()).await?);
             needed_pods *= 2;
         }
+
         if !self.options.rollout_only {
             phases.push(self.measure("deletion", self.delete(needed_pods)).await?);
         }

@@ -126,6 +126,7 @@ fn pod(namespace: &str, number: usize, shape: Shape) -> Value {
             }],
         },
     });
+
     let same = json!({"matchLabels": {"color": color}});
     let near = |key: &str| {
         json!({"requiredDuringSchedulingIgnoredDuringExecution": [
@@ -210,6 +211,7 @@ impl Workload {
                 in_zone[number % self.zones.len()] += 1;
             }
         }
+
         let max_pods = on_node.values().max().copied().unwrap_or(0);
         ensure!(
             max_pods

@@ -89,6 +89,7 @@ impl Cluster {
                 )?);
             members.push(Process::start(command, "etcd")?);
         }
+
         Ok(Cluster {
             name: "etcd",
             members,

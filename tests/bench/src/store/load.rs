@@ -66,6 +66,7 @@ impl Load {
                 .map(|it| cluster.connect(*it)),
         )
         .await?;
+
         let start = Instant::now() + WARM_UP;
         let window = start..start + self.time;
         let mut clients = JoinSet::new();
@@ -81,12 +82,14 @@ impl Load {
                 _ => clients.spawn_local(self.clone().request(client, number, window.clone())),
             };
         }
+
         if self.operation == Operation::Watch {
             let client = cluster.connect(leader).await?;
             for number in 0..WRITERS {
                 writers.spawn_local(self.clone().request(client.clone(), number, window.clone()));
             }
         }
+
         tokio::time::sleep_until(window.start.into()).await;
         let cpu_before = cluster.cpu()?;
         tokio::time::sleep_until(window.end.into()).await;
@@ -96,6 +99,7 @@ impl Load {
             .await
             .into_iter()
             .try_for_each(|it| it.map(drop))?;
+
         let mut latencies = clients
             .join_all()
             .await
@@ -108,6 +112,7 @@ impl Load {
             "{}: no operation completed",
             cluster.name
         );
+
         let latency_at = |quantile: f64| {
             latencies[((latencies.len() - 1) as f64 * quantile) as usize].as_secs_f64() * 1e3
         };

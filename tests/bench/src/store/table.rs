@@ -91,6 +91,7 @@ pub fn text(names: &[&str], rows: &[Row], options: &Options) -> String {
         "values of {} bytes, three members with fsync, clients on {to}; medians of {} x {} s",
         options.value_bytes, options.rounds, options.seconds
     ));
+
     let mut header = format!("{:>13}  {:<8}", "clients", "system");
     for column in &COLUMNS {
         let _ = write!(header, " {:>10}", column.title);

@@ -66,6 +66,7 @@ pub fn check() -> Result<()> {
             with_data.extend((empty * 2 < queries.len()).then(|| file.clone()));
         }
     }
+
     for name in OWN_METRICS {
         ensure!(
             with_data.contains(&format!("{name}.json")),

@@ -194,11 +194,13 @@ impl Fixture {
             "proxy.istio.io/config": "{concurrency: 2, image: {}}",
         });
         pod["spec"]["shareProcessNamespace"] = true.into();
+
         let applied = self
             .kubectl
             .with_input(&["apply", "-f", "-"], &pod.to_string())?;
         let warnings = String::from_utf8_lossy(&applied.stderr);
         ensure!(warnings.contains("image has no effect"), "{warnings}");
+
         let merged = pod_path("app", 15020) + "/stats/prometheus";
         let page = self.wait_for(&["get", "--raw", &merged], "\norders_total 7")?;
         ensure!(page.contains("# TYPE istio_"), "{page}");

@@ -115,6 +115,7 @@ fn jobs(fixture: &Fixture, cluster: &Cluster) -> Result<Vec<Value>> {
         &ca_file,
         fixture.run(r"get configmap kube-root-ca.crt -o=jsonpath={.data.ca\.crt}")?,
     )?;
+
     let server = address(cluster, "server-1")? + ":6443";
     let node = address(cluster, "node-1")? + ":10250";
     let job = |name: &str, target: &str, path: &str| {
@@ -160,6 +161,7 @@ fn rule_groups() -> Result<Vec<Value>> {
             json!({"name": "own", "rules": ALERTS.map(|(alert, expr)| json!({"alert": alert, "expr": expr}))}),
         ]);
     };
+
     let mut groups = Vec::new();
     for text in fs::read_to_string(path)?
         .split("\n---\n")
@@ -172,6 +174,7 @@ fn rule_groups() -> Result<Vec<Value>> {
                 .unwrap_or_default(),
         );
     }
+
     groups
         .iter_mut()
         .for_each(|it| it["interval"] = "2s".into());

@@ -61,6 +61,7 @@ pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
     let pod =
         json!({"metadata": {"name": "costly"}, "spec": {"containers": containers}}).to_string();
     let mut attempts = Vec::new();
+
     // Try up to three times. Load on the host can delay an occasional probe, whereas a request that blocks the server's
     // async runtime would delay the probe in all three attempts.
     for _ in 0..3 {
@@ -91,6 +92,7 @@ pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
         }
         attempts.push((slowest_probe, request));
     }
+
     Err(anyhow!(
         "the expensive request blocked /readyz; (slowest probe, request) durations: {attempts:?}"
     ))

@@ -41,6 +41,7 @@ fn probe_leader_under_load(cluster: &Cluster) -> Result<()> {
         let object = json!({"metadata": {"name": format!("large-{index}")}, "data": {"key": data}});
         send(rest, "POST", CONFIG_MAPS, &object.to_string())?;
     }
+
     let term = raft_term(rest)?;
     std::thread::scope(|scope| -> Result<()> {
         let crds = scope.spawn(|| create_and_delete_crds(rest));
@@ -78,6 +79,7 @@ fn probe_leader_under_load(cluster: &Cluster) -> Result<()> {
             }
         }
     })?;
+
     let current = raft_term(rest)?;
     ensure!(
         current == term,

@@ -49,6 +49,7 @@ fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     let data = data.to_str().context("path is not valid UTF-8")?;
     let (created, token) = run(&["token", "create", "--data", data])?;
     ensure!(created, "{token}");
+
     let address = cluster.machine("server-1")?["address"].clone();
     let join = format!(
         "{}:6443",
@@ -68,11 +69,13 @@ fn join_tokens_are_scoped_and_revocable() -> Result<()> {
         let args = ["server", "--join", &join, "--token", token.trim()];
         run(&[&args[..], &identity].concat())
     };
+
     let (joined, output_text) = server()?;
     ensure!(
         !joined && output_text.contains("is valid only for nodes"),
         "{output_text}"
     );
+
     let (_, listed) = run(&["token", "list", "--data", data])?;
     let name = listed
         .lines()
@@ -81,6 +84,7 @@ fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     let name = name.with_context(|| listed.clone())?;
     let (revoked, output_text) = run(&["token", "revoke", name, "--data", data])?;
     ensure!(revoked, "{output_text}");
+
     let (joined, output_text) = server()?;
     ensure!(
         !joined && output_text.contains("was revoked or belongs to another cluster"),

@@ -134,6 +134,7 @@ impl Pods<'_> {
                 "create rolebinding {role} --clusterrole={role} --user={role}"
             ))?;
         }
+
         let kill = format!("{WEB}, action: pod-kill");
         eventually("the namespace is not enabled", TIMEOUT, || {
             create("admin", &kill, "trireme chaos enable default")
@@ -152,6 +153,7 @@ impl Pods<'_> {
             "action: pod-kill, mode: all, selector: {namespaces: [kube-system]}",
             "its own namespace",
         )?;
+
         let annotated = fixture.kubectl("--as edit annotate pod web fault.chaos.trireme.io/x={} kept=yes -o jsonpath={.metadata.annotations}")?;
         contains(&annotated, r#"{"kept":"yes"}"#)?;
         // Chaos Mesh's own CRD must not disturb the experiments that follow.
@@ -198,11 +200,13 @@ impl Pods<'_> {
             self.wait_until_healthy()
         })?;
         self.fixture.trireme("chaos enable default")?;
+
         let other_port =
             "action: partition, direction: both, externalTargets: ['0.0.0.0/0:443', 'localhost']";
         self.during("NetworkChaos", other_port, || {
             contains(&self.get("/")?, "200 OK")
         })?;
+
         // `e2e_kernel` measures the delay on a kernel that is known to have netem.
         let has_netem = Command::new("unshare")
             .args("-n tc qdisc add dev lo root netem".split(' '))

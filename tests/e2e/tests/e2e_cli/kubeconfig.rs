@@ -150,6 +150,7 @@ fn check_dashboard_sends_token(kubeconfig: &Path) -> Result<()> {
         curl.args(["--header", &format!("Authorization: Bearer {secret}")]);
         succeeds(curl.arg(format!("{address}/api/v1/nodes")))
     };
+
     let nodes = request();
     relay.kill()?;
     relay.wait()?;

@@ -71,6 +71,7 @@ fn check_version_reporting(cluster: &Cluster) -> Result<()> {
     let commit = suffix
         .context("unexpected --version output")?
         .trim_matches([' ', '(', ')']);
+
     // Check only that the commit that `trireme --version` reports exists in the repository. Do not compare it with
     // HEAD, which may have moved since the binary was built.
     let is_known = |name: &str| {
@@ -78,6 +79,7 @@ fn check_version_reporting(cluster: &Cluster) -> Result<()> {
         succeeds(git.args(["--git-dir=../../.git", "cat-file", "-e", name])).is_ok()
     };
     ensure!(is_known(commit) == is_known("HEAD"), "{stdout}");
+
     let semver = match commit {
         "" => release.to_owned(),
         commit => format!("{release}+{commit}"),

@@ -60,6 +60,7 @@ fn mounted_token(context: &CaseContext) -> Result<()> {
         &json!({"ca.crt": read("ca.crt")?}),
     )?;
     expect_fields(&pod["metadata"], &json!({"namespace": read("namespace")?}))?;
+
     let user = user_of(context, &read("token")?)?;
     for group in [
         "authenticated",
@@ -68,11 +69,13 @@ fn mounted_token(context: &CaseContext) -> Result<()> {
     ] {
         find_item(&user["groups"], &json!(format!("system:{group}")))?;
     }
+
     let extra = |key: &str| items(&user["extra"][format!("authentication.kubernetes.io/{key}")]);
     ensure!(
         matches!(extra("credential-id"), [id] if text(id).starts_with("JTI=")),
         "the token has no credential ID: {user}"
     );
+
     let node = context
         .cluster_scoped("v1", "Node")
         .get(text(&pod["spec"]["nodeName"]))?;

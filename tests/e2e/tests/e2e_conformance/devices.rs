@@ -132,6 +132,7 @@ impl<'a> CrudTest<'a> {
         if let Some(namespace) = self.objects.namespace {
             identity["metadata"]["namespace"] = namespace.into();
         }
+
         let patch = if media_type == JSON_PATCH {
             steps.clone()
         } else {
@@ -142,6 +143,7 @@ impl<'a> CrudTest<'a> {
         } else {
             ""
         };
+
         let path = format!(
             "{}{subresource}?fieldValidation=Strict{manager}",
             self.selector

@@ -127,6 +127,7 @@ fn custom_resource(context: &CaseContext, accept: &str) -> Result<()> {
         )
     };
     wait_for_discovery(true)?;
+
     let things = context
         .namespaced(&format!("{group}/v1"), "thing")
         .dynamic();

@@ -79,6 +79,7 @@ fn read_remaining_pages(
         );
         revisions.insert(revision(&page)?);
     }
+
     ensure!(
         revisions.len() == 1,
         "pages have different revisions: {revisions:?}"
@@ -152,6 +153,7 @@ fn by_fields(context: &CaseContext) -> Result<()> {
         json!({"name": name, "served": true, "storage": name == "v1", "selectableFields": selectable,
             "schema": {"openAPIV3Schema": {"type": "object", "properties": Value::Object(strings.collect())}}})
     };
+
     let conversion =
         json!({"clientConfig": webhook.client, "conversionReviewVersions": ["v1", "v1beta1"]});
     let group = crate::discovery::create_crd(
@@ -170,6 +172,7 @@ fn by_fields(context: &CaseContext) -> Result<()> {
     wait_until("the conversion webhook works", &|| {
         v2.send("POST", "?dryRun=All", object_named("trial"))
     })?;
+
     let by = |selector: &str| format!("?fieldSelector={}", escaped(selector));
     let views: [(&Objects, String, &[&str]); 4] = [
         (&v2, by("host=near"), &["a", "b"]),
@@ -184,6 +187,7 @@ fn by_fields(context: &CaseContext) -> Result<()> {
             (objects.streaming_list(query)?, *names),
         ]);
     }
+
     v2.create(with(
         object_named("a"),
         json!({"host": "near", "port": "80"}),
@@ -197,6 +201,7 @@ fn by_fields(context: &CaseContext) -> Result<()> {
         let expected: Vec<Value> = names.iter().map(|name| object_named(name)).collect();
         expect_fields(&objects.get(query)?["items"], &json!(expected)).context(query.clone())?;
     }
+
     // Delete one object, and change another so that it no longer matches the field selector. The watches must report a
     // `DELETED` event for each of the two.
     v2.send(
@@ -208,6 +213,7 @@ fn by_fields(context: &CaseContext) -> Result<()> {
     for (objects, query, _) in &views {
         expect_fields(&objects.get(query)?["items"], &json!([])).context(query.clone())?;
     }
+
     v2.expect_count("", 2)?;
     for (mut watch, names) in watches {
         for type_ in ["ADDED", "DELETED"] {

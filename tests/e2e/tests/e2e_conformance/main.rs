@@ -89,6 +89,7 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
         "--registries",
         registries,
     ];
+
     let cluster = Cluster::up_with(&size, environment)?;
     let rest = Rest::of_kubeconfig(&cluster.data().join("kubeconfig"), cluster.scratch())?;
     let filter = std::env::var("TRIREME_CASES").unwrap_or_default();
@@ -118,6 +119,7 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
                     .context(error)
             })
     };
+
     let work = || {
         loop {
             let number = next_case.fetch_add(1, Ordering::Relaxed);
@@ -139,6 +141,7 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
             scope.spawn(work);
         }
     });
+
     let passed = passed.into_inner();
     let all = cases.len();
     println!("{passed} of {all} cases passed");

@@ -85,6 +85,7 @@ fn numbered_and_named(context: &CaseContext) -> Result<[ServiceTargets; 2]> {
             .core("Pod")
             .create(with(context.pod(name, json!({"ports": ports})), labels))?;
     }
+
     for (name, label, target) in [
         ("numbered", "one", json!(3000)),
         ("named", "any", json!("web")),
@@ -96,6 +97,7 @@ fn numbered_and_named(context: &CaseContext) -> Result<[ServiceTargets; 2]> {
             json!({"selector": {label: "yes"}, "publishNotReadyAddresses": true, "ports": [port]}),
         )?;
     }
+
     let one = context.ready("one")?;
     let two = context.ready("two")?;
     Ok([

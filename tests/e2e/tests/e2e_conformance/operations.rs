@@ -54,12 +54,14 @@ fn run_operations(
     let object = json!({"metadata": {"generateName": format!("{selector}-"), "labels": {selector: "its"}}, "spec": first});
     objects.create(object.clone())?;
     objects.create(object.clone())?;
+
     let created = objects.create(object)?;
     expect_fields(
         &objects.get(name(&created))?["metadata"],
         &json!({"uid": created["metadata"]["uid"]}),
     )?;
     objects.expect_count(selector, 3)?;
+
     let mut watch = objects.watch_from_list(selector)?;
     let change = |note: &str, spec: Value| json!({"metadata": {"annotations": {note: "true"}}, "spec": spec});
     let patched = change("patched", patched);

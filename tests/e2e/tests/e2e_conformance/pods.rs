@@ -166,6 +166,7 @@ fn preempted(context: &CaseContext) -> Result<()> {
     context
         .cluster_scoped("v1", "Node")
         .patch("node-1/status", STRATEGIC, &capacity_patch)?;
+
     let term =
         json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["node-1"]}]});
     let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}});
@@ -182,11 +183,13 @@ fn preempted(context: &CaseContext) -> Result<()> {
             json!({"spec": {"priorityClassName": class, "affinity": affinity}}),
         ))
     };
+
     let pods = context.core("Pod");
     context.start(with_finalizer(pod("low", 1)?))?;
     let mut watch = pods.watch("?fieldSelector=metadata.name%3Dlow")?;
     expect_event(&mut watch, "ADDED", &json!({}))?;
     pods.create(pod("high", 1000)?)?;
+
     // The pod that is being preempted must have the `DisruptionTarget` condition from the start of its deletion until
     // it terminates.
     let disruption =

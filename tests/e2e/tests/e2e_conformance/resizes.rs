@@ -72,6 +72,7 @@ impl Size {
             anyhow::bail!("unexpected cgroup output: {output}");
         };
         let Size((requested, _), (cpu, mebibytes)) = self;
+
         // The kernel's minimum CPU quota is 1 ms, and the minimum value of `cpu.shares` is 2.
         let quota_us = (cpu > 0).then(|| (cpu * 100).max(1000).to_string());
         let shares = (requested * 1024 / 1000).max(2);
@@ -87,6 +88,7 @@ impl Size {
             quota == format!("{} 100000", quota_us.as_deref().unwrap_or("max"))
                 && [1 + (shares - 2) * 9999 / 262_142, curved].contains(&weight.parse()?)
         };
+
         let memory_matches = match mebibytes {
             0 => version == "1" || memory == "max",
             _ => memory == (mebibytes << 20).to_string(),

@@ -165,6 +165,7 @@ fn volume_and_claim_status(context: &CaseContext) -> Result<()> {
             "{read}"
         );
     }
+
     let custom_condition = |type_: &str| json!({"type": type_, "status": "True", "reason": "Test", "message": "by a client"});
     claims.patch_and_verify(
         &claim,
@@ -172,6 +173,7 @@ fn volume_and_claim_status(context: &CaseContext) -> Result<()> {
         MERGE,
         &json!({"status": {"conditions": [custom_condition("Patched")]}}),
     )?;
+
     let with_message = |message: &str| json!({"status": {"reason": "Test", "message": message}});
     volumes.patch_and_verify(&volume, "/status", MERGE, &with_message("patched"))?;
     let updated = claims.update(&claim_status_path, &|claim| {

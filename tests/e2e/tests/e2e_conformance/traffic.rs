@@ -153,11 +153,13 @@ fn both_protocols(context: &CaseContext) -> Result<()> {
     context
         .core("Pod")
         .create(context.pod("client", json!({})))?;
+
     let pod = context.start(with(
         server(context, "one", &[80]),
         json!({"metadata": {"labels": {"serves": "both"}}}),
     ))?;
     expect_endpoints(context, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
+
     let listener = socket_in(&pod, 80)?;
     let client = context.ready("client")?;
     // Send each test datagram from a new UDP source port, as a new client process would.
@@ -287,6 +289,7 @@ fn affinity(context: &CaseContext, type_: &str, settings: &[&str]) -> Result<()>
         json!({"metadata": {"labels": labels}, "spec": server(context, "any", &[80])["spec"]});
     let deployments = context.namespaced("apps/v1", "Deployment");
     deployments.create(json!({"metadata": {"name": "three"}, "spec": {"replicas": 3, "selector": {"matchLabels": labels}, "template": template}}))?;
+
     let client = context.start(context.pod("client", json!({})))?;
     deployments.wait_for("three", &|it| {
         expect_fields(&it["status"], &json!({"availableReplicas": 3}))
@@ -299,6 +302,7 @@ fn affinity(context: &CaseContext, type_: &str, settings: &[&str]) -> Result<()>
         ),
         _ => text(&spec["clusterIP"]).to_owned(),
     };
+
     let script = format!(
         "for _ in {}; do wget -qO- http://{target}/ || exit; done",
         "x ".repeat(CONSECUTIVE_REQUESTS)

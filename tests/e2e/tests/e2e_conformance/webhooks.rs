@@ -113,6 +113,7 @@ fn handle_review(
                 .ok()
         })
         .last();
+
     let mut body = vec![0; length.context("request has no Content-Length")?];
     stream.read_exact(&mut body)?;
     let review: Value = serde_json::from_slice(&body)?;

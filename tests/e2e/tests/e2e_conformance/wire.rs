@@ -103,6 +103,7 @@ impl ApiConnection {
             .get_mut()
             .write_all(&[head.as_bytes(), body].concat())?;
         stream.get_mut().flush()?;
+
         let first = read_trimmed_line(&mut stream)?;
         let mut response = StreamingResponse {
             code: first
@@ -123,6 +124,7 @@ impl ApiConnection {
                 _ => {}
             }
         }
+
         if response.code >= 300 {
             let code = response.code;
             let status = response.document()?;
@@ -185,6 +187,7 @@ impl ApiConnection {
             "exec returned status {}",
             response.code
         );
+
         let mut stream = response.stream;
         let mut output = Vec::new();
         loop {

@@ -68,12 +68,14 @@ impl Fixture {
                 "resources": {"requests": {"storage": "1Gi"}}, "dataSource": source},
         });
         self.kubectl.apply(&claim.to_string())?;
+
         let made = self.kubectl.json(&["get", "pvc", name])?;
         ensure!(made["spec"]["dataSourceRef"] == *source, "{made}");
         let volume = self.provision(name)?;
         let own = self.driver_dir(node)?.join("volumes").join(&volume);
         std::fs::create_dir_all(&own)?;
         std::fs::copy(content.join("names"), own.join("names"))?;
+
         let mounted = json!({"persistentVolumeClaim": {"claimName": name}});
         self.pod(name, Some(node), &mounted)?;
         self.attach(&volume)?;

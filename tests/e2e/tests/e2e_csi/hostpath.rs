@@ -218,6 +218,7 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
         // served yet.
         eventually(manifest, TIMEOUT, || kubectl.apply(&list))?;
     }
+
     eventually("the driver is registered", SIDECAR_TIMEOUT, || {
         let node = kubectl.json(&["get", "csinode", "node-1"])?;
         let drivers = &node["spec"]["drivers"];

@@ -426,11 +426,13 @@ impl Fixture {
             Ok(())
         })?;
         self.kubectl.ok(&["delete", "pv", volume])?;
+
         let folder = self.driver_dir(node)?.join("volumes").join(volume);
         ensure!(
             folder.join("names").exists(),
             "the cluster must not delete a driver's data"
         );
+
         let set = [
             "delete",
             "daemonset",

@@ -262,6 +262,7 @@ fn check_validation(old: &Kubectl, new: &Kubectl) -> Result<()> {
         &with("web-tls", "other"),
         &["Forbidden: secretName is immutable"],
     )?;
+
     // Patch the custom resource with the old and the new kubectl. Use JSON merge patches, because custom resources do
     // not support strategic merge patches.
     for (kubectl, name) in [(old, "a.example.com"), (new, "b.example.com")] {
@@ -279,6 +280,7 @@ fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&["wait", "--for=condition=Ready", "cert/web"])?;
     let listed = kubectl.ok(&["get", "secured", "-o", "wide"])?;
     expect_contains(&listed, &["READY", "ISSUER", "True", "web-tls", "own"])?;
+
     let chosen = |secret: &str| {
         let selector = format!("spec.secretName={secret}");
         kubectl.ok(&["get", "certs", "-o", "name", "--field-selector", &selector])
@@ -289,6 +291,7 @@ fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
         "{found}"
     );
     ensure!(chosen("other")?.is_empty());
+
     // Prepare a server-side apply from a second field manager. Each field manager owns only the DNS names that it
     // applied. The field `issuerRef` is atomic, so the manifest must specify all of it, including the `kind` that the
     // server had set by default.
@@ -299,6 +302,7 @@ fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
     let output = kubectl.with_input(&arguments, &applied)?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.success(), "{stderr}");
+
     let names = kubectl.json(&["get", "cert", "web"])?["spec"]["dnsNames"].clone();
     ensure!(names.as_array().is_some_and(|it| it.len() == 2), "{names}");
     Ok(())
@@ -349,6 +353,7 @@ fn check_quota_and_ownership(kubectl: &Kubectl) -> Result<()> {
     })?;
     kubectl.apply(&database("one"))?;
     expect_rejected(kubectl, &database("two"), &["exceeded quota: few"])?;
+
     let uid = [
         "get",
         "db",
@@ -426,6 +431,7 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
             Ok(())
         },
     )?;
+
     let dispatched = "apiserver_flowcontrol_dispatched_requests_total{priority_level=\"crawler\",flow_schema=\"crawler\"} ";
     eventually(
         "requests are classified into the priority level",
@@ -442,6 +448,7 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
             Ok(())
         },
     )?;
+
     // Delete one of the default PriorityLevelConfigurations, and check that the API server recreates it.
     let level = ["prioritylevelconfiguration", "workload-low"];
     kubectl.ok(&[&["delete", "--wait=false"][..], &level].concat())?;
@@ -486,6 +493,7 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
             .replace("shortNames: [cert, certs], ", "");
         format!("---{renamed}")
     };
+
     let all: String = (0..CRD_COUNT).map(numbered).collect();
     let arguments = ["create", "-f", "-", "--validate=false"];
     let output = kubectl.with_input(&arguments, &all)?;
@@ -500,6 +508,7 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
         Ok(())
     })?;
     kubectl.ok(&["get", "certificate999s"])?;
+
     let cost = resident_mb(pid)?.saturating_sub(before);
     println!("{CRD_COUNT} CRDs: {cost} MB");
     ensure!(cost <= MAX_MEMORY_MB, "the CRDs used {cost} MB");

@@ -128,6 +128,7 @@ fn client_go_controller_reconciles() -> Result<()> {
             Ok(())
         })
     };
+
     let all = || {
         kubectl.apply("{apiVersion: v1, kind: Node, metadata: {name: far}}")?;
         wait_for_annotation()?;

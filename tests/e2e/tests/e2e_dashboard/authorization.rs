@@ -41,6 +41,7 @@ pub fn check_namespace_scoping(shop: &Shop) -> Result<()> {
         let response = dashboard_get(client, query)?;
         ensure!(response.code == code, "{query}: {response:?}");
     }
+
     eventually("a trace through two namespaces", TIMEOUT, || {
         let found = dashboard_get(admin, "traces?workload=payments")?.json()?;
         let id = found["found"][0]["trace"]

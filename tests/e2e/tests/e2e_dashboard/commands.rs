@@ -36,6 +36,7 @@ pub fn top(shop: &Shop) -> Result<()> {
         );
         Ok(())
     })?;
+
     let text = shop.trireme("mesh top deploy/checkout -n shop")?;
     println!("{text}");
     ensure!(

@@ -102,6 +102,7 @@ impl Shop {
         prometheus.check_panels()?;
         prometheus.check_alerts()?;
         drop(prometheus);
+
         let mut relay = Command::new(trireme()?);
         relay.args(["dashboard", "--data"]).arg(self.cluster.data());
         let mut relay = ChildGuard(relay.stdout(Stdio::piped()).spawn()?);
@@ -109,6 +110,7 @@ impl Shop {
         BufReader::new(relay.0.stdout.take().context("piped")?).read_line(&mut link)?;
         authorization::check_local_relay_requires_token(link.trim())?;
         self.write_simulation_report()?;
+
         let servers = ["server-1", "server-2", "server-3"].map(|name| self.cluster.machine(name));
         let tour_status = Command::new("python3")
             .arg("-B")

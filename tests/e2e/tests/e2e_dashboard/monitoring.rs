@@ -63,6 +63,7 @@ impl Prometheus {
                 .context("machine has no address")?;
             targets.push(json!({"targets": [format!("{address}:6443")]}));
         }
+
         let api = targets[0]["targets"].clone();
         targets.extend(paths(shop)?.iter().map(
             |path| json!({"targets": api, "labels": {"__metrics_path__": path, "instance": path}}),
@@ -75,6 +76,7 @@ impl Prometheus {
                 "tls_config": {"ca_file": shop.admin.ca_file, "cert_file": certificate, "key_file": key},
             }],
         });
+
         let directory = shop.cluster.scratch().join("prometheus");
         std::fs::create_dir(&directory)?;
         std::fs::write(directory.join("all.yaml"), configuration.to_string())?;

@@ -278,11 +278,13 @@ fn new_features_wait_for_the_upgrade_to_be_finalized() -> Result<()> {
     else {
         return Ok(());
     };
+
     let mut cluster = Cluster::unstarted(scratch).with_environment(&[
         ("TRIREME_ETCD_PORT", "2379"),
         ("TRIREME_RAISE_SECONDS", "1"),
     ]);
     cluster.start_with_binary(&older, &["--servers", "3", "--nodes", "0", "--no-sample"])?;
+
     let fixture = Fixture::of(cluster, 1)?;
     let upgrade = |server| {
         fixture
@@ -296,6 +298,7 @@ fn new_features_wait_for_the_upgrade_to_be_finalized() -> Result<()> {
             fixture.wait_for(&format!("(! {command}) |& grep 'upgrade.* finalized'"))?;
         }
     }
+
     upgrade("server-3")?;
     fixture
         .wait_for(&format!("etcdctl put a 1; {apply}"))

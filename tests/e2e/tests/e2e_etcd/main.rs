@@ -92,6 +92,7 @@ impl Fixture {
             .into_iter()
             .chain(peers)
             .chain(std::env::split_paths(&system));
+
         let endpoints: Vec<_> = self
             .addresses
             .iter()

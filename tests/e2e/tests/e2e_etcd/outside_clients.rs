@@ -27,6 +27,7 @@ fn kube_apiserver_runs_and_survives_the_loss_of_the_leader() -> Result<()> {
         kubectl config set-credentials a --token token
         kubectl config set-context a --cluster a --user a; kubectl config use-context a"
     ))?;
+
     let _server = fixture.spawn("apiserver", &format!("kube-apiserver --etcd-servers $ETCDCTL_ENDPOINTS
         --etcd-cafile ca.pem --etcd-certfile guest.pem --etcd-keyfile guest-key.pem
         --bind-address 127.0.0.1 --secure-port {} --advertise-address 192.0.2.1 --cert-dir certificates --token-auth-file tokens
@@ -34,6 +35,7 @@ fn kube_apiserver_runs_and_survives_the_loss_of_the_leader() -> Result<()> {
         --service-cluster-ip-range 10.96.0.0/16 --etcd-compaction-interval 3s --event-ttl 5s", address.port()))?;
     let guest = |script: &str| fixture.wait_for(&format!("KUBECONFIG=guest; {script}"));
     guest("kubectl get --raw /readyz")?;
+
     let _controllers = fixture.spawn(
         "controllers",
         "kube-controller-manager --kubeconfig guest --secure-port 0",
@@ -45,6 +47,7 @@ fn kube_apiserver_runs_and_survives_the_loss_of_the_leader() -> Result<()> {
     guest(
         "kubectl scale deployment web --replicas 3; [ $(kubectl get pods -o name | wc -l) = 3 ]",
     )?;
+
     // Events expire through leases, and kube-apiserver compacts.
     guest("events=$(kubectl get events -o name); [ -z \"$events\" ]; kubectl get --raw /readyz")?;
     fixture.fails("etcdctl get a --rev 2", "has been compacted")
@@ -57,11 +60,13 @@ fn patroni_fails_over() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::start(3, &[])?;
+
     // PostgreSQL does not run as root, and another user cannot read root's home.
     fixture.run("chmod 755 .; chmod 644 *.pem; install -d -o nobody data
         cp -r $(dirname $(which patroni))/../lib/*/site-packages python
         etcdctl role add db; etcdctl role grant-permission db readwrite /service/ --prefix; etcdctl user add db:secret
         etcdctl user grant-role db db; etcdctl user add root:secret; etcdctl auth enable")?;
+
     let start = |name: &str| {
         let api = free_address()?;
         let database = free_address()?;
@@ -85,6 +90,7 @@ fn patroni_fails_over() -> Result<()> {
             env HOME=data PYTHONPATH=python /usr/bin/python3 -m patroni {name}"))?;
         anyhow::Ok((process, format!("psql postgres://postgres@{database} -Atc")))
     };
+
     let (first, on_first) = start("first")?;
     fixture.wait_for(&format!(
         "{on_first} 'create table orders as select 1 as id'"

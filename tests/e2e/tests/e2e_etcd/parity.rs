@@ -324,6 +324,7 @@ async fn generated_requests_get_the_same_responses() -> Result<()> {
             }
         }
     }
+
     println!(
         "{REQUESTS} responses are the same; {errors} are errors; the revision is {}",
         generator.revision

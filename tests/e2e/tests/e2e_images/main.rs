@@ -107,6 +107,7 @@ impl Fixture {
                 }
             }
         }
+
         let tables = Command::new("nft").args(["list", "tables"]).output()?;
         let tables = String::from_utf8_lossy(&tables.stdout).into_owned();
         leftovers.extend(

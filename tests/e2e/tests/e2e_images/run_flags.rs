@@ -48,6 +48,7 @@ pub fn check(fixture: &Fixture) -> Result<()> {
     let folder = fixture.write("flags/Dockerfile", DOCKERFILE)?;
     let _agent = std::os::unix::net::UnixListener::bind(format!("{folder}/agent"))?;
     std::fs::create_dir_all("/var/run/cdi")?;
+
     let device = tempfile::Builder::new()
         .suffix(".yaml")
         .tempfile_in("/var/run/cdi")?;
@@ -67,6 +68,7 @@ pub fn check(fixture: &Fixture) -> Result<()> {
             &folder,
         ])
     };
+
     let both = "network.host,security.insecure";
     let first = build("a", both)?;
     ensure!(
@@ -74,6 +76,7 @@ pub fn check(fixture: &Fixture) -> Result<()> {
         "{first}"
     );
     ensure!(std::fs::read_to_string(Path::new(&folder).join("input"))? == "original");
+
     let second = build("b", both)?;
     ensure!(
         !second.contains("awk ran") && second.contains("rounds: ab."),
@@ -93,6 +96,7 @@ pub fn check(fixture: &Fixture) -> Result<()> {
             "{error}"
         );
     }
+
     fixture.image(&["prune"])?;
     let pruned = build("c", both)?;
     ensure!(pruned.contains("rounds: c."), "{pruned}");

@@ -49,6 +49,7 @@ fn start_source(programs: &Path, directory: &Path) -> Result<Vec<ChildGuard>> {
     ] {
         std::fs::write(directory.join(name), text)?;
     }
+
     ensure!(
         Command::new("openssl")
             .args("pkey -in key -pubout -out public".split(' '))
@@ -56,6 +57,7 @@ fn start_source(programs: &Path, directory: &Path) -> Result<Vec<ChildGuard>> {
             .status()?
             .success()
     );
+
     let start = |name: &str, arguments: &str| {
         let mut command = Command::new(programs.join(name));
         command
@@ -68,6 +70,7 @@ fn start_source(programs: &Path, directory: &Path) -> Result<Vec<ChildGuard>> {
                 .spawn()?,
         ))
     };
+
     let mut processes = vec![
         start("etcd", &format!("--listen-client-urls http://{client} --advertise-client-urls http://{client} --listen-peer-urls http://{peer}"))?,
         start("kube-apiserver", &format!(
@@ -93,6 +96,7 @@ fn start_source(programs: &Path, directory: &Path) -> Result<Vec<ChildGuard>> {
     kubectl.apply(
         "apiVersion: example.com/v1\nkind: Database\nmetadata: {name: main, namespace: shop}",
     )?;
+
     let uid = run(
         &kubectl,
         r#"patch database main --subresource=status --type=merge -p {"status":{"phase":"Ready"}} -o jsonpath={.metadata.uid}"#,
@@ -107,6 +111,7 @@ fn start_source(programs: &Path, directory: &Path) -> Result<Vec<ChildGuard>> {
         ),
     )?;
     run(&kubectl, "delete configmap deleted")?;
+
     let saved = Command::new("etcdctl")
         .args([
             "--endpoints",

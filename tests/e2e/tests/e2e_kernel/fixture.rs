@@ -35,6 +35,7 @@ impl Fixture {
             .prefix("trireme-e2e-")
             .tempdir_in("/var/tmp")?;
         let machine = Machine::boot(downloads, scratch.path(), kernel_args)?;
+
         // Enable IP forwarding, so that the QEMU guest can reach the image registry. The setting affects only the
         // test's private network namespace.
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
@@ -49,6 +50,7 @@ impl Fixture {
                 .arg(&data),
             &scratch.path().join("server.log"),
         )?;
+
         let (token, _) = eventually("the server issues a join token", TIMEOUT, || {
             output(
                 Command::new(trireme()?)
@@ -62,6 +64,7 @@ impl Fixture {
                 kubectl.ok(&["scale", MESH, gateway, "--replicas=0"])
             })?;
         }
+
         let host = registry.host();
         machine.run(&format!(
             "{setup_script}
@@ -69,6 +72,7 @@ impl Fixture {
             trireme node --join {GATEWAY}:6443 --token '{token}' --address {ADDRESS} --data {DATA} \
                 --registries /etc/registries.yaml --pod-max-pids {POD_MAX_PIDS} > /node.log 2>&1 &"
         ))?;
+
         let fixture = Fixture {
             kubectl,
             machine,

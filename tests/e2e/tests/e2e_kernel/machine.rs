@@ -85,6 +85,7 @@ impl Machine {
         ] {
             output(Command::new("ip").args(args.split(' ')))?;
         }
+
         let path = |relative: &str| downloads.join("emulator").join(relative);
         let libraries = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu"].map(path);
         let disk = scratch.join("disk");
@@ -106,6 +107,7 @@ impl Machine {
             .arg(format!("file={},format=raw,if=virtio,cache=unsafe", disk.display()))
             .args(["-netdev", "tap,id=cable,ifname=guest,script=no,downscript=no"])
             .args(["-device", "virtio-net-pci,netdev=cable,romfile="]);
+
         let console = scratch.join("console");
         let machine = Machine {
             _emulator: Process::start(&mut command, &console)?,

@@ -15,6 +15,7 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
     };
     kubectl("annotate namespace default chaos-mesh.org/inject=enabled")?;
     fixture.start("shaped", json!({}))?;
+
     let address = kubectl("get pod shaped -o jsonpath={.status.podIP}")?;
     let ping = || {
         fixture

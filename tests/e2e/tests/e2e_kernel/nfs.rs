@@ -48,6 +48,7 @@ fn shared(fixture: &Fixture) -> Result<()> {
         "claimed",
         mounting(json!({"persistentVolumeClaim": {"claimName": "shared"}})),
     )?;
+
     let mut volume = export(ADDRESS, "/srv/shared");
     volume["nfs"]["readOnly"] = true.into();
     fixture.start("reader", mounting(volume))?;
@@ -64,6 +65,7 @@ fn shared(fixture: &Fixture) -> Result<()> {
         let has = |option: &&str| line.split([' ', ',']).any(|it| it == *option);
         ensure!(options.iter().all(has), "{line}");
     }
+
     expect_mount_count(fixture, 3)?;
     fixture.delete(&["claimed", "reader"])?;
     expect_mount_count(fixture, 1)?;

@@ -64,6 +64,7 @@ pub fn volume_sizes(fixture: &Fixture) -> Result<()> {
         }})
     };
     fixture.apply(&disk("16Mi"))?;
+
     let mut class = fixture
         .kubectl
         .json(&["get", "storageclass", "local-path"])?;
@@ -95,6 +96,7 @@ pub fn volume_sizes(fixture: &Fixture) -> Result<()> {
                 .run("truncate -s 64M /disk.img; losetup -c /dev/loop7")?;
             fixture.apply(&disk("64Mi"))?;
         }
+
         eventually(&format!("{name} has grown"), TIMEOUT, || {
             allocate(fixture, name, 24)
         })?;

@@ -43,6 +43,7 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
     kubectl("expose pod web --port=8080 --type=NodePort")?;
     fixture.start("client", json!({"nodeName": "guest"}))?;
     fixture.wait_until_ready("web")?;
+
     let large = format!(
         "exec client -- busybox timeout 10 busybox wget -qO- http://web:8080/?{}",
         "x".repeat(5000)
@@ -52,6 +53,7 @@ pub fn check_all(fixture: &Fixture) -> Result<()> {
         kubectl(&large)
     })
     .with_context(state)?;
+
     let port = kubectl("get service web -o jsonpath={..nodePort}")?;
     output(Command::new("curl").args(["-fsS", "-m", "20", &format!("http://{ADDRESS}:{port}/")]))
         .with_context(state)?;

@@ -39,6 +39,7 @@ fn run_and_remove(kubectl: &Kubectl, image: &str) -> Result<()> {
             "-c",
             command,
         ];
+
         let output = kubectl.with_input(&arguments, "given")?;
         let text = String::from_utf8_lossy(&output.stdout);
         let actual = text

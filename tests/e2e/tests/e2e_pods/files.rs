@@ -120,6 +120,7 @@ pub fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
         let found = exec_script(kubectl, pod, script)?;
         ensure!(found.trim() == expected, "{pod}: {script}: {found:?}");
     }
+
     let status = |pod: &str| -> Result<_> {
         Ok(kubectl.json(&["get", "pod", pod])?["status"]["containerStatuses"][0].take())
     };
@@ -146,6 +147,7 @@ pub fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
             Ok(())
         })?;
     }
+
     let names = ["furnished", "strict", "no-part", "no-image", "last-words"];
     kubectl
         .ok(&[&["delete", "pod", "--now", "--wait=false"][..], &names].concat())

@@ -91,6 +91,7 @@ pub fn check_enforced(kubectl: &Kubectl, image: &str) -> Result<()> {
             Ok(())
         })?;
     }
+
     eventually("the unknown runtime handler is reported", TIMEOUT, || {
         let description = kubectl.ok(&["describe", "pod", "runs-otherwise"])?;
         ensure!(
@@ -99,6 +100,7 @@ pub fn check_enforced(kubectl: &Kubectl, image: &str) -> Result<()> {
         );
         Ok(())
     })?;
+
     let names = [
         "fills-its-volume",
         "fills-its-layer",

@@ -34,11 +34,13 @@ fn pods_run_as_specified() -> Result<()> {
             private_registry.host()
         ),
     )?;
+
     let registries = registries.to_str().context("path is not valid UTF-8")?;
     let size = ["--servers", "1", "--nodes", "2", "--registries", registries];
     let mut cluster = Cluster::up(&size)?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     drop_forwarded_traffic(&cluster)?;
+
     let all = || -> Result<()> {
         limits::create_pods(&kubectl, &image)?;
         files::check_all(&kubectl, &image)?;
@@ -65,6 +67,7 @@ fn pods_run_as_specified() -> Result<()> {
         python(&kubectl)
     };
     all().with_context(|| cluster.logs())?;
+
     let resized = resizes::after_a_restart(&mut cluster, &kubectl, &size);
     resized.with_context(|| cluster.logs())?;
     let static_result = static_pods::without_servers(&mut cluster, &kubectl, &image, &size);
@@ -218,6 +221,7 @@ spec:
 "
     ))?;
     wait_until_ready(kubectl, "shares")?;
+
     let page = kubectl.ok(&[
         "exec",
         "shares",
@@ -232,6 +236,7 @@ spec:
         page == "made by init\n",
         "unexpected response over the shared loopback: {page:?}"
     );
+
     let names = ["server", "client"]
         .map(|container| kubectl.ok(&["exec", "shares", "-c", container, "--", "hostname"]));
     for name in names {
@@ -240,6 +245,7 @@ spec:
             "the hostname must be the pod name"
         );
     }
+
     let file = kubectl.ok(&[
         "exec",
         "shares",
@@ -496,6 +502,7 @@ fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
         output.status.code() == Some(7),
         "unexpected exit code: {output:?}"
     );
+
     let echoed = kubectl.with_input(&["exec", "-i", "shell", "--", "cat"], "through and back")?;
     ensure!(echoed.stdout == b"through and back", "{echoed:?}");
     // Test `kubectl exec -it`. The test process has no terminal, so run kubectl under script(1), which provides a
@@ -509,6 +516,7 @@ fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
         "-c",
         "stty size; tty=yes; echo $tty",
     ]);
+
     let words: Vec<String> = std::iter::once(program.get_program())
         .chain(program.get_args())
         .map(|word| format!("'{}'", word.to_string_lossy()))
@@ -578,6 +586,7 @@ spec:
 "
         ));
     }
+
     manifest.push_str(
         "apiVersion: v1
 kind: Service
@@ -601,6 +610,7 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
     for name in ["web-node-1", "web-node-2", "asks"] {
         wait_until_ready(kubectl, name)?;
     }
+
     // Resolve the name with `getent`, which uses the pod's `resolv.conf` and its search path. The statically linked
     // `wget` in the test image would crash if it called glibc's DNS resolver.
     let fetch = |name: &str| {
@@ -629,12 +639,14 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
     ] {
         eventually(&format!("http://{name}/ responds"), TIMEOUT, || get(name))?;
     }
+
     let mut responders = std::collections::BTreeSet::new();
     eventually("both pods receive traffic", TIMEOUT, || {
         responders.insert(get("pages")?.trim().to_owned());
         ensure!(responders.len() == 2, "only {responders:?}");
         Ok(())
     })?;
+
     let addresses = kubectl.ok(&[
         "exec",
         "asks",

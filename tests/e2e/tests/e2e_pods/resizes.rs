@@ -128,6 +128,7 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         json!({"requests": {"cpu": "150m"}, "limits": {"cpu": "300m"}}),
     )?;
     wait_until_applied(kubectl, "300m", "30000")?;
+
     let edit = ["edit", "pod", "grows", "--subresource=resize"];
     let edited = kubectl
         .command(&edit)
@@ -136,6 +137,7 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let text = String::from_utf8_lossy(&edited.stderr);
     ensure!(edited.status.success(), "{text}");
     wait_until_applied(kubectl, "400m", "40000")?;
+
     let old = cluster.kubectl(e2e::kubectl::VERSIONS[0])?;
     // Retry on a conflict, which occurs if another client updates the pod between the read and the `kubectl replace`.
     eventually("the update succeeds", TIMEOUT, || {
@@ -149,6 +151,7 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         Ok(())
     })?;
     wait_until_applied(kubectl, "500m", "50000")?;
+
     let after = status(kubectl, "main")?;
     ensure!(after["containerID"] == before["containerID"], "{after}");
     ensure!(after["allocatedResources"]["cpu"] == "150m", "{after}");
@@ -256,6 +259,7 @@ pub fn after_a_restart(cluster: &mut Cluster, kubectl: &Kubectl, arguments: &[&s
     patch(kubectl, "main", json!({"limits": {"cpu": "350m"}}))?;
     cluster.start(arguments)?;
     wait_until_applied(kubectl, "350m", "35000")?;
+
     let first = status(kubectl, "main")?;
     ensure!(first["restartCount"] == 0, "{first}");
     kubectl.ok(&[

@@ -37,10 +37,12 @@ pub fn check_all(kubectl: &Kubectl, image: &str) -> Result<()> {
             &json!({"spec": spec}).to_string(),
         ])
     };
+
     // While a pod has a scheduling gate, an update may add to its `nodeSelector` but must not remove entries from it.
     change(json!({"nodeSelector": {"kubernetes.io/os": "linux"}}))?;
     ensure!(change(json!({"nodeSelector": null})).is_err());
     change(json!({"schedulingGates": null}))?;
+
     // Patch the pod with a toleration list that omits the default tolerations, which an admission plugin added at
     // creation. The patch must be accepted, and the default tolerations must be preserved.
     change(json!({"tolerations": [{"key": "mine", "operator": "Exists"}]}))?;

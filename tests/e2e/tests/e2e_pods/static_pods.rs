@@ -147,6 +147,7 @@ pub fn without_servers(
         std::fs::write(manifests.join("late.yaml"), manifest("late", image, "late"))?;
         Ok(())
     };
+
     let done = while_server_paused();
     let pod_started = std::thread::scope(|scope| {
         let started = scope.spawn(|| cluster.start(arguments));

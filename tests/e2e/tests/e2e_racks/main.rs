@@ -84,6 +84,7 @@ impl Site {
                     .map_or(token, str::to_owned);
             }
         }
+
         let kubeconfig = self
             .rack
             .run("a1", "cat /var/lib/trireme/server/kubeconfig")?;

@@ -52,6 +52,7 @@ pub fn backups(site: &mut Site) -> Result<()> {
         ("MINIO_ROOT_USER", "test"),
         ("MINIO_ROOT_PASSWORD", SECRET),
     ]);
+
     let _minio = ChildGuard(
         minio
             .spawn()
@@ -70,6 +71,7 @@ pub fn backups(site: &mut Site) -> Result<()> {
         echo '{{s3-bucket: backups, s3-folder: a b&c, s3-endpoint: s3.test, s3-access-key: test, s3-secret-key: {SECRET},
           backup-keep: 1}}' > /etc/trireme/config.yaml.d/s3.yaml"
     ))?;
+
     let mut run = |script: &str| {
         site.rack.run(
             "c1",
@@ -92,6 +94,7 @@ pub fn backups(site: &mut Site) -> Result<()> {
     ] {
         expect(cause, || run(&format!("! {command}")))?;
     }
+
     // A server without a local backup writes one at once. The second one replaces the first in the bucket.
     for _ in 0..2 {
         run("rm -rf /var/lib/trireme/server/backups; sleep 1; systemctl restart trireme-server")?;
@@ -101,6 +104,7 @@ pub fn backups(site: &mut Site) -> Result<()> {
             )
         })?;
     }
+
     expect("restored", || {
         run(
             "trireme backup restore --s3 $(grep -o '^.*backup' list) --data restored --address 10.1.3.11",

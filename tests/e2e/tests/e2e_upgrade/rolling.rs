@@ -228,6 +228,7 @@ impl MixedCluster<'_> {
             let stored = newest.entry(write.key.clone()).or_default();
             *stored = write.revision.max(*stored);
         }
+
         let list = self
             .kubectl
             .json(&["-n", NAMESPACE, "get", "configmaps", "-l", "writer"])?;
@@ -243,12 +244,14 @@ impl MixedCluster<'_> {
             let revision: u64 = text(&metadata["resourceVersion"])?.parse()?;
             stored.insert(text(&metadata["name"])?, revision);
         }
+
         durability::check_newest(&newest, &stored)?;
         ensure!(
             newest.len() == stored.len(),
             "found {} unexpected objects",
             stored.len() - newest.len()
         );
+
         let mut sessions = 0;
         let count = watches.len();
         for (number, watch) in watches.into_iter().enumerate() {
@@ -260,6 +263,7 @@ impl MixedCluster<'_> {
             watch::check(&record, &writes, 0)?;
             sessions += record.sessions.len();
         }
+
         println!(
             "{} writes to {} objects are all stored; {count} watches in {sessions} sessions received each once, in order",
             writes.len(),

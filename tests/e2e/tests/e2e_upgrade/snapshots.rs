@@ -64,6 +64,7 @@ impl MixedCluster<'_> {
                 written.map_err(|_| anyhow::anyhow!("a writer panicked"))?
             })
         })?;
+
         let begin = Instant::now();
         self.servers
             .wait_until_serving(self.cluster.start_machine(name, program, &args)?)?;
@@ -72,6 +73,7 @@ impl MixedCluster<'_> {
             after != before,
             "{name} caught up from the log instead of a snapshot: column family is still {before}"
         );
+
         let direct = stream::at(rest, &self.address(name)?);
         for number in [0, BULK_OBJECTS / 2, BULK_OBJECTS - 1] {
             let path = format!("{OBJECTS}/{prefix}-{number}?resourceVersion=0");
@@ -93,6 +95,7 @@ impl MixedCluster<'_> {
                 },
             )?;
         }
+
         println!(
             "{name} installed a snapshot from the other version: {} MB, serving after {:.1} s",
             BULK_OBJECTS * BULK_OBJECT_BYTES / 1_000_000,

@@ -70,6 +70,7 @@ pub fn job(workshop: &Workshop, busybox: &str) -> Result<()> {
         );
         Ok(())
     })?;
+
     let log = workshop.kubectl.ok(&["logs", "batch", "-c", "batch"])?;
     ensure!(log.contains("hello from"), "the job's call failed: {log}");
     let object = workshop.kubectl.json(&["get", "pod", "batch"])?;
@@ -78,6 +79,7 @@ pub fn job(workshop: &Workshop, busybox: &str) -> Result<()> {
         "{}",
         object["status"]
     );
+
     let proxy = status(&object, "initContainerStatuses", "istio-proxy")
         .context("pod has no sidecar status")?;
     ensure!(proxy["state"]["terminated"].is_object(), "{proxy}");
@@ -154,6 +156,7 @@ fn under_load(
         }
         outcomes
     };
+
     let outcomes = thread::scope(|scope| -> Result<Vec<RequestOutcome>> {
         let callers: Vec<_> = (0..4).map(|_| scope.spawn(calling)).collect();
         let changed = change();
@@ -241,6 +244,7 @@ pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result
         })
     };
     wait_for_split(workshop)?;
+
     let server = nix::unistd::Pid::from_raw(workshop.cluster.pid_of("server-1")?);
     nix::sys::signal::kill(server, nix::sys::signal::Signal::SIGKILL)?;
     let counts = workshop.versions(200)?;
@@ -248,6 +252,7 @@ pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result
         !counts.contains_key("v3") && counts.values().sum::<usize>() == 200,
         "{counts:?}"
     );
+
     let statuses = workshop.repeat(100, || Ok(workshop.via_gateway(HOST, "/", &[])?.status))?;
     ensure!(statuses.iter().all(|status| *status == 200), "{statuses:?}");
     workshop.cluster.start(arguments)?;

@@ -51,6 +51,7 @@ fn workshop_exercises_work() -> Result<()> {
         "--resolv-conf",
         &resolv_conf,
     ];
+
     let cluster = Cluster::up(&arguments)?;
     let mut workshop = Workshop::open(cluster)?;
     workshop.prepare()?;

@@ -71,6 +71,7 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
         output.contains("Warning"),
         "expected a warning about the deprecated field: {output}"
     );
+
     let delayed = || -> Result<bool> {
         let (response, elapsed) = timed(workshop, "/call/service-b/")?;
         ensure!(response.status == 200, "{response:?}");
@@ -84,6 +85,7 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
         ensure!(delayed()?, "not delayed");
         Ok(())
     })?;
+
     let results = workshop.concurrently(10, 5, delayed)?;
     let count = results.iter().filter(|delayed| **delayed).count();
     println!("workshop: delay: {count} of {}", results.len());
@@ -165,6 +167,7 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
         workshop.wait_for_access_log(&caller, &["503", "UH"])?;
         Ok(())
     };
+
     let result = run();
     workshop
         .kubectl
@@ -172,6 +175,7 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
     workshop.scale("deployment-v2", 1)?;
     workshop.scale("deployment-v3", 1)?;
     result?;
+
     // The DestinationRule with the outlier detection settings has been deleted, so the ejected host must receive
     // requests again.
     eventually("all versions respond again", TIMEOUT, || {

@@ -121,6 +121,7 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
         r#"run custom --image=trireme.local/hello --image-pull-policy=Never --overrides={"spec":{"serviceAccount":"custom"}}"#,
     )?;
     kubectl("wait --for=condition=Ready --timeout=90s pod/custom")?;
+
     let identity = "spiffe://cluster.local/ns/default/sa/custom";
     for (grep, expected) in [
         ("'Subject Alternative Name' -A 1", identity),
@@ -143,6 +144,7 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
             Ok(())
         })?;
     }
+
     let output = workshop.trireme(&["mesh", "identity", "pod/custom"])?;
     ensure!(
         output.contains(identity) && output.contains("trusts"),
@@ -196,6 +198,7 @@ pub fn rotation(workshop: &Workshop) -> Result<()> {
         "spec": {"host": "service-b", "trafficPolicy": {"connectionPool": {"http": {"maxRequestsPerConnection": 1}}}},
     });
     workshop.kubectl.apply(&rule.to_string())?;
+
     let pod = workshop.pod("app=service-a")?.name;
     let roots = || -> Result<Vec<Value>> {
         let output: Value =
@@ -217,6 +220,7 @@ pub fn rotation(workshop: &Workshop) -> Result<()> {
         "istio-ca-secret",
         "mesh.trireme.io/rotate=now",
     ])?;
+
     let mut failures = Vec::new();
     eventually("only the new root is trusted", 4 * TIMEOUT, || {
         let now = roots()?;

@@ -41,6 +41,7 @@ pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
         }
         Ok(())
     })?;
+
     let text = workshop.metrics(&caller)?;
     for name in [
         "istio_request_duration_milliseconds_bucket{",
@@ -49,6 +50,7 @@ pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
     ] {
         ensure!(text.contains(name), "metric {name} is missing");
     }
+
     let line = workshop.wait_for_access_log(
         &caller,
         &[

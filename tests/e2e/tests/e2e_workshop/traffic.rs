@@ -83,6 +83,7 @@ pub fn subsets(workshop: &Workshop) -> Result<()> {
             );
         }
     }
+
     let response = workshop.call_service_a("/call/service-b/status/418", &[])?;
     ensure!(
         response.status == 418 && version_in(&response.body)? == "v2",
@@ -100,6 +101,7 @@ pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
         output.contains("Warning") && output.contains("ghost"),
         "expected a warning from kubectl: {output}"
     );
+
     let get = ["get", "virtualservice", "service-b"];
     let condition = || -> Result<(String, String)> {
         let object = workshop.kubectl.json(&get)?;
@@ -127,6 +129,7 @@ pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
             Ok(())
         },
     )?;
+
     let events = [
         "get",
         "events",

@@ -54,6 +54,7 @@ impl Workshop {
             "service",
             "istio-ingressgateway",
         ];
+
         let service = kubectl.json(&service)?;
         let address = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
         let address = address

@@ -261,6 +261,7 @@ fn certificate_rotation() -> Case {
             ..http_without_timeout(scope, json!({ "transport_socket": socket }))
         }
     };
+
     let name = "busy pool uses a rotated certificate";
     Case::new(GROUP, name, 1, configuration, |fixture| async move {
         let presented =
@@ -311,6 +312,7 @@ fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
             _ => http_without_timeout(scope, extra),
         }
     };
+
     let name = format!("{protocol} with PROXY protocol v{version}");
     Case::new(GROUP, name, 1, configuration, move |fixture| async move {
         let mut list = Vec::new();
@@ -455,6 +457,7 @@ fn egress() -> Case {
             ..Resources::default()
         }
     };
+
     let name = "HTTPS and TCP to an egress proxy";
     Case::new(GROUP, name, 2, configuration, |fixture| async move {
         for (number, name) in ["a.oracle.test", "b.oracle.test"].into_iter().enumerate() {

@@ -92,6 +92,7 @@ fn case(grpc: bool, name: &str, service: Service, settings: Value, requests: Vec
         );
         resources(scope, listener, service, protocol)
     };
+
     let name = format!("{}: {name}", if grpc { "gRPC" } else { "HTTP" });
     Case::new(GROUP, name, 2, configuration, move |fixture| {
         let requests = requests.clone();
@@ -153,6 +154,7 @@ fn common_cases(grpc: bool) -> Vec<Case> {
             .header("content-type", "text/plain")
             .body(it)
     });
+
     let body = |partial, bytes| json!({ "with_request_body": { "max_request_bytes": 8, "allow_partial_message": partial, "pack_as_bytes": bytes } });
     let fail_open = json!({ "failure_mode_allow": true });
     let grpc_request = denied("/")

@@ -75,6 +75,7 @@ pub fn cases() -> Vec<Case> {
             plans,
         ));
     }
+
     cases.push(case(
         "removal",
         json!({ "request_headers_to_remove": ["x-a", "x-absent"], "response_headers_to_remove": ["x-host"] }),
@@ -82,6 +83,7 @@ pub fn cases() -> Vec<Case> {
         none(),
         both(),
     ));
+
     let level = |value: &str| {
         let change = add("x-level", value, "APPEND_IF_EXISTS_OR_ADD");
         json!({ "request_headers_to_add": [change], "response_headers_to_add": [change] })
@@ -103,6 +105,7 @@ pub fn cases() -> Vec<Case> {
         ),
         both(),
     ));
+
     let overwriting = |value: &str| json!({ "request_headers_to_add": [add("x-a", value, "OVERWRITE_IF_EXISTS_OR_ADD")] });
     cases.push(case(
         "levels that overwrite",
@@ -228,6 +231,7 @@ fn mirrors() -> Vec<Case> {
             }
         }
     };
+
     let all = Case::new(GROUP, "mirrored", 2, mirrored(100), |fixture| async move {
         let request = Request::get("/m?x=1")
             .method("POST")
@@ -241,6 +245,7 @@ fn mirrors() -> Vec<Case> {
             ..Observation::default()
         })
     });
+
     let half = Case::new(
         GROUP,
         "mirrored by percentage",

@@ -201,6 +201,7 @@ pub fn cases() -> Vec<Case> {
             concurrent(sides, 0),
         ]);
     }
+
     for sides in [Sides::Upstream, Sides::Both] {
         all.extend([
             case(
@@ -213,6 +214,7 @@ pub fn cases() -> Vec<Case> {
             concurrent(sides, 3),
         ]);
     }
+
     all.push(case(
         Sides::Both,
         "trailers",

@@ -150,6 +150,7 @@ fn signatures(cases: &mut Vec<Case>) {
             &untrusted_token,
         ]
         .map(bearer);
+
         let key = |more| merged(trusted.key(algorithm), more);
         let old = merged(untrusted.key(algorithm), json!({ "kid": "old" }));
         for (name, good, list) in [
@@ -302,6 +303,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             requests,
         ));
     }
+
     let times = [
         ("exp", now - 1800),
         ("nbf", now + 1800),
@@ -315,6 +317,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
         2,
         requests.to_vec(),
     ));
+
     let audiences = [
         json!("shop"),
         json!(["x", "till"]),
@@ -330,6 +333,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
         3,
         requests.to_vec(),
     ));
+
     let requests = vec![bearer(token(
         json!({ "groups": vec!["a group of many"; 1500] }),
     ))];
@@ -456,6 +460,7 @@ fn requirements(cases: &mut Vec<Case>) {
             }
         }
     }
+
     let filter = jwt_filter(
         json!({ "a": provider("a", json!({})) }),
         json!({ "allow_missing": {} }),
@@ -547,6 +552,7 @@ fn claim_matching(cases: &mut Vec<Case>) {
         .map(bearer)
         .chain([Request::get("/")])
         .collect();
+
     let settings = json!({ "clear_route_cache": true, "normalize_payload_in_metadata": { "space_delimited_claims": ["scope"] } });
     let tokens = jwt_filter(json!({ "a": provider("a", settings) }), optional("a"));
     for (name, path, value, invert) in [

@@ -336,6 +336,7 @@ fn hashes() -> Vec<Case> {
             true,
         ),
     ];
+
     let mut cases: Vec<Case> = kinds
         .into_iter()
         .map(|(name, extra, action, _)| {
@@ -408,6 +409,7 @@ fn subsets() -> Vec<Case> {
             one_route(scope, action, upstream)
         }
     };
+
     let kinds: [(&str, &'static str, &'static str, &[(&'static str, f64)]); 3] = [
         ("subset", "v1", "NO_FALLBACK", &[("0", 0.5), ("1", 0.5)]),
         ("empty subset", "v3", "NO_FALLBACK", &[("503", 1.0)]),

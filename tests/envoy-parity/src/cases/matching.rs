@@ -129,6 +129,7 @@ fn headers() -> Vec<Case> {
         requests.push(plain().append_header("X-V", "gold"));
         requests
     };
+
     let text = |matcher: Value| json!({ "name": "x-v", "string_match": matcher });
     let kinds = [
         ("header exact", text(json!({ "exact": "gold" }))),
@@ -174,6 +175,7 @@ fn headers() -> Vec<Case> {
             json!({ "name": "x-v", "range_match": { "start": "-5", "end": "10" }, "invert_match": true }),
         ),
     ];
+
     let mut cases: Vec<Case> = kinds
         .into_iter()
         .map(|(name, kind)| {
@@ -248,6 +250,7 @@ fn queries() -> Vec<Case> {
         "/?V=1",
         "/?v=%31",
     ];
+
     let requests = || targets.map(Request::get).to_vec();
     let kinds = [
         ("query exact", json!({ "string_match": { "exact": "1" } })),
@@ -285,6 +288,7 @@ fn hosts() -> Vec<Case> {
         "nobody",
         "b.test",
     ];
+
     let requests: Vec<Request> = names
         .iter()
         .map(|name| Request::get("/").header("host", name))
@@ -304,6 +308,7 @@ fn hosts() -> Vec<Case> {
             }
         }
     };
+
     let kinds: [(&str, &'static [&'static str], Value, Value); 5] = [
         (
             "domains",

@@ -97,6 +97,7 @@ async fn s_client(
         tokio::fs::write(&file, credential).await?;
         command.args(["-cert", &file]);
     }
+
     // Do not load the system CA bundle, because loading the bundle would take longer than the rest of this `openssl
     // s_client` run.
     command
@@ -104,6 +105,7 @@ async fn s_client(
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
+
     let mut client = command
         .kill_on_drop(true)
         .spawn()
@@ -112,6 +114,7 @@ async fn s_client(
         "GET / HTTP/1.1\r\nhost: a\r\nx-key: {}\r\nconnection: close\r\n\r\n",
         fixture.key(number)
     );
+
     // Ignore write errors, because openssl may already have exited if the proxy rejected the TLS handshake.
     let _ = client
         .stdin

@@ -107,6 +107,7 @@ pub fn cases() -> Vec<Case> {
             json!({ "or_rules": { "rules": [path(json!({ "exact": "/ab" })), header(":method", json!({ "exact": "POST" }))] } }),
         ),
     ];
+
     let principals = [
         ("any", json!({ "any": true })),
         ("any authenticated client", json!({ "authenticated": {} })),
@@ -141,6 +142,7 @@ pub fn cases() -> Vec<Case> {
             json!({ "or_ids": { "ids": [{ "authenticated": {} }, header("x-who", json!({ "contains": "AS" }))] } }),
         ),
     ];
+
     let any = json!([{ "any": true }]);
     let permission_cases =
         permissions.map(|(name, it)| (format!("permission: {name}"), json!([it]), any.clone()));
@@ -162,6 +164,7 @@ pub fn cases() -> Vec<Case> {
             ));
         }
     }
+
     for (name, rules) in [
         (
             "ALLOW without policies",

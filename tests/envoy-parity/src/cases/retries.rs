@@ -133,6 +133,7 @@ pub fn cases() -> Vec<Case> {
             cases.push(case(name, 1, policy.clone(), json!({}), request));
         }
     }
+
     let failing = || Request::get("/r").plan("*=503");
     let on_5xx = |retries: u32| json!({ "retry_on": "5xx", "num_retries": retries });
     for retries in [0, 1, 3] {
@@ -144,6 +145,7 @@ pub fn cases() -> Vec<Case> {
             failing(),
         ));
     }
+
     cases.push(case(
         "requested by client headers".to_owned(),
         1,

@@ -127,6 +127,7 @@ pub fn cases() -> Vec<Case> {
         ),
     ];
     cases.extend(redirects(&requests()));
+
     let plain = || json!({ "prefix": "/" });
     cases.push(local_reply(
         "direct response",
@@ -190,6 +191,7 @@ fn redirects(requests: &[Request]) -> Vec<Case> {
             json!({ "regex_rewrite": { "pattern": { "regex": "^/a(.*)$" }, "substitution": "/z\\1" } }),
         ),
     ];
+
     let mut requests = requests.to_vec();
     requests.push(Request::get("/a").header("host", "here:8080"));
     kinds

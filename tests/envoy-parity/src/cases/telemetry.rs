@@ -56,6 +56,7 @@ fn traced(scope: &CaseScope, direction: &str, grpc: bool) -> Resources {
         ],
         "provider": filter("envoy.tracers.opentelemetry", "envoy.config.trace.v3.OpenTelemetryConfig", merged(service, json!({ "service_name": "web.shop" }))),
     });
+
     let route = merged(
         route_to(scope, "a", json!({})),
         json!({ "decorator": { "operation": "web:80/*" } }),
@@ -88,6 +89,7 @@ async fn spans(fixture: Fixture) -> Result<Observation> {
             )
             .await?;
     }
+
     let mut spans = Vec::new();
     for number in 0..SPANS {
         while fixture.attempts(number).len() < 2 {

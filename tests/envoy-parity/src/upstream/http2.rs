@@ -95,6 +95,7 @@ async fn handle(
         services::HTTP_EXPORT_PATH => return services::collect(upstreams, &body, host),
         _ => {}
     }
+
     let text = |name: &str| {
         let value = parts.headers.get(name);
         value
@@ -110,6 +111,7 @@ async fn handle(
         observed["authority"] = json!(parts.uri.authority().map(ToString::to_string));
         observed["scheme"] = json!(parts.uri.scheme_str());
     }
+
     if let Some(trailers) = trailers {
         observed["trailers"] = json!(trailers);
     }
@@ -148,12 +150,14 @@ async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedRes
             _ => response = response.header(name, value),
         }
     }
+
     match kind {
         "reset" => bail!("reset as planned"),
         "grpc" => return grpc(&format!("host {host}"), 0),
         "hang" => tokio::time::sleep(MAX_HANG_DURATION).await,
         _ => {}
     }
+
     let status: u16 = kind.parse().unwrap_or(200);
     let body = match status {
         204 | 304 => Bytes::new(),
@@ -165,6 +169,7 @@ async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedRes
     } else {
         Full::new(body)
     };
+
     let body = match trailers.is_empty() {
         true => body.boxed(),
         false => body
@@ -196,6 +201,7 @@ fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Boxe
                 .collect()
         })
         .collect();
+
     let observed =
         json!({ "domain": query.domain, "descriptors": descriptors, "hits": query.hits_addend });
     upstreams.plan(key, "", host, observed);
@@ -206,6 +212,7 @@ fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Boxe
             .header("grpc-status", "13");
         return Ok(response.body(Full::new(Bytes::new()).boxed())?);
     }
+
     let header = |name: &str, value: &str| Header {
         key: name.to_owned(),
         value: value.to_owned(),

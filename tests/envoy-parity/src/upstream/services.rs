@@ -43,6 +43,7 @@ pub async fn authorize(
     } else {
         r#"{"status":{"code":7}}"#
     };
+
     let verdict = request
         .headers
         .remove("x-verdict")
@@ -64,6 +65,7 @@ pub async fn authorize(
         "broken" => return grpc(&CheckResponse::default(), 13),
         _ => {}
     }
+
     let response = transcode::pack(
         "envoy.service.auth.v3.CheckResponse",
         &serde_json::from_str(&verdict)?,

@@ -137,6 +137,7 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
     let sent = pings(theirs, 0);
     let acknowledged = pings(ours, ACK);
     assert!(sent.starts_with(&acknowledged));
+
     let settings = |all: &[Frame<'_>], ack: u8| {
         all.iter()
             .filter(|frame| frame.kind == SETTINGS && frame.flags & ACK == ack)
@@ -149,6 +150,7 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
         assert_eq!(acknowledged.len(), sent.len());
         assert_eq!(settings_acks, peer_settings);
     }
+
     let used: usize = theirs
         .iter()
         .filter(|frame| frame.kind == DATA)
@@ -178,6 +180,7 @@ pub fn h2_server(bytes: &[u8]) {
     } else {
         assert!(decoded.requests.is_empty());
     }
+
     let mut newest = 0;
     for (stream, request, ended) in &decoded.requests {
         assert!(stream % 2 == 1 && *stream > newest);
@@ -194,6 +197,7 @@ pub fn h2_server(bytes: &[u8]) {
         assert!(lengths.len() <= 1);
         assert_eq!(lengths.len(), usize::from(request.length.is_some()));
     }
+
     // The proxy may have sent responses of its own. The HPACK header block of each such response must decode, and must
     // contain only a status.
     let mut decoder = Decoder::new(TABLE_BYTES);
@@ -302,11 +306,13 @@ pub fn hpack(bytes: &[u8]) {
         });
         assert!(fields.len() <= block.len());
         assert!(sizes.iter().all(|size| *size >= FIELD_OVERHEAD_BYTES));
+
         let table_bytes: usize = table(&mut decoder).iter().map(|(_, size)| size).sum();
         assert!(
             table_bytes <= TABLE_BYTES,
             "the table holds {table_bytes} bytes"
         );
+
         // Encode the same fields twice, so that the second header block refers to entries that the first added to the
         // HPACK dynamic table.
         for _ in 0..2 {
@@ -326,6 +332,7 @@ pub fn hpack(bytes: &[u8]) {
                 "the table holds {table_bytes} bytes, above the limit of {allowed}"
             );
         }
+
         if read.is_err() {
             return;
         }

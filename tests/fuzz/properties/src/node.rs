@@ -125,6 +125,7 @@ pub fn websocket(bytes: &[u8]) {
         "v4.base64.channel.k8s.io",
         "",
     ];
+
     let Some((first, rest)) = bytes.split_first() else {
         return;
     };
@@ -142,6 +143,7 @@ pub fn websocket(bytes: &[u8]) {
         messages.push(message.to_vec());
         rest = after;
     }
+
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
     finish(async move {
         let client = async move {

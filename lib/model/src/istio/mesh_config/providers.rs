@@ -146,6 +146,7 @@ pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
         };
         return Err(format!("extensionProviders[{index}]: {problem}"));
     }
+
     let defaults = &config.default_providers;
     names.extend([BUILT_IN_TRACING, BUILT_IN_ACCESS_LOG]);
     let mut referenced = defaults.tracing.iter().chain(&defaults.access_logging);

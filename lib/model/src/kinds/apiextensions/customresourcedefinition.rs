@@ -66,6 +66,7 @@ pub fn set_condition(
     if !conditions.is_array() {
         *conditions = json!([]);
     }
+
     let Some(conditions) = conditions.as_array_mut() else {
         return;
     };

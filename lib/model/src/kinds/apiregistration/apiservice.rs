@@ -84,6 +84,7 @@ impl Rules for ApiService {
                 detail,
             ));
         }
+
         if group.is_empty() && version != "v1" {
             let detail = "only v1 may have an empty group and it better be legacy kube";
             errors.push(FieldError::required("spec.group", detail));
@@ -93,6 +94,7 @@ impl Rules for ApiService {
                 errors.push(FieldError::invalid("spec.group", group, problem));
             }
         }
+
         for problem in name::label_1035(version) {
             errors.push(FieldError::invalid("spec.version", version, problem));
         }
@@ -110,6 +112,7 @@ impl Rules for ApiService {
                 ));
             }
         }
+
         match is_local(object) {
             true => check_local(spec, errors),
             false => check_service(spec, errors),

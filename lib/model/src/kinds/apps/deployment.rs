@@ -205,6 +205,7 @@ fn check_rolling_update(rolling: &Value, errors: &mut Errors) {
             }
         }
     }
+
     if amounts == [0, 0] {
         let value = rolling["maxUnavailable"].clone();
         let detail = "may not be 0 when `maxSurge` is 0";

@@ -68,6 +68,7 @@ pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
                 detail,
             ));
         }
+
         if field == "labelSelector" {
             let mut selector_errors = Errors::new();
             metadata::selector(

@@ -92,6 +92,7 @@ impl Rules for HorizontalPodAutoscaler {
             let detail = "must be greater than or equal to 1";
             errors.push(FieldError::invalid("spec.minReplicas", min, detail));
         }
+
         let path = "spec.maxReplicas";
         match max.unwrap_or(0) {
             0 => errors.push(FieldError::required(path, "must be set and greater than 0")),
@@ -105,6 +106,7 @@ impl Rules for HorizontalPodAutoscaler {
             }
             _ => {}
         }
+
         let target = &spec["scaleTargetRef"];
         check_reference(target, "spec.scaleTargetRef", errors);
         let version = text(target, "apiVersion");
@@ -113,6 +115,7 @@ impl Rules for HorizontalPodAutoscaler {
             let detail = "apiVersion must specify API group";
             errors.push(FieldError::invalid(path, version, detail));
         }
+
         for (index, metric) in items(&spec["metrics"]).iter().enumerate() {
             check_metric(metric, &format!("spec.metrics[{index}]"), errors);
         }
@@ -192,6 +195,7 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::forbidden(format!("{path}.{other}"), detail));
         }
     }
+
     let source = &metric[*source_field];
     let path = format!("{path}.{source_field}");
     if source.is_null() {
@@ -199,6 +203,7 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::required(path, detail));
         return;
     }
+
     if type_ == "Object" {
         let path = format!("{path}.describedObject");
         check_reference(&source["describedObject"], &path, errors);
@@ -217,6 +222,7 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::invalid(name_path.clone(), input, problem));
         }
     }
+
     if type_ == "ContainerResource" {
         let input = text(source, "container");
         let path = format!("{path}.container");
@@ -249,6 +255,7 @@ fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::invalid(type_path, other, detail));
         }
     }
+
     for field in ["value", "averageValue"] {
         let input = &target[field];
         let quantity = input.as_str().and_then(|text| Quantity::parse(text).ok());
@@ -257,6 +264,7 @@ fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, input.clone(), "must be positive"));
         }
     }
+
     if let Some(percent) = target["averageUtilization"]
         .as_i64()
         .filter(|percent| *percent < 1)
@@ -264,6 +272,7 @@ fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
         let path = format!("{path}.averageUtilization");
         errors.push(FieldError::invalid(path, percent, "must be greater than 0"));
     }
+
     let has = |field: &str| !target[field].is_null();
     let (missing, detail) = match type_ {
         "Pods" if !has("averageValue") => (
@@ -283,6 +292,7 @@ fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
     if !missing.is_empty() {
         errors.push(FieldError::required(format!("{path}.{missing}"), detail));
     }
+
     if matches!(type_, "ContainerResource" | "Resource")
         && has("averageUtilization")
         && has("averageValue")
@@ -293,6 +303,7 @@ fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
             detail,
         ));
     }
+
     if type_ == "External" && has("value") && has("averageValue") {
         let detail = "may not set both a target value for metric and a per-pod target";
         errors.push(FieldError::forbidden(format!("{path}.value"), detail));
@@ -319,6 +330,7 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
         let detail = format!("must be less than or equal to {MAX_WINDOW_SECONDS}");
         reject(field(), window, detail);
     }
+
     let policies = items(&rules["policies"]);
     for (index, policy) in policies.iter().enumerate() {
         for field in ["value", "periodSeconds"] {
@@ -332,6 +344,7 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
             }
         }
     }
+
     for (index, policy) in policies.iter().enumerate() {
         let path = format!("{path}.policies[{index}]");
         one_of(policy, &path, "type", &["Percent", "Pods"], errors);
@@ -340,6 +353,7 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
         let detail = "must specify at least one Policy";
         errors.push(FieldError::required(format!("{path}.policies"), detail));
     }
+
     let selections = ["Disabled", "Max", "Min"];
     one_of(rules, path, "selectPolicy", &selections, errors);
     let tolerance = text(rules, "tolerance");
@@ -498,6 +512,7 @@ mod tests {
         ] {
             assert_eq!(validation_errors(valid.clone()), [""; 0], "{valid}");
         }
+
         let both = json!({"type": "Utilization", "averageUtilization": 50, "averageValue": "1"});
         for (invalid, field) in [
             (json!({"minReplicas": 0}), "spec.minReplicas"),

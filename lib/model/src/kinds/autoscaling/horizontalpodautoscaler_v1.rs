@@ -58,6 +58,7 @@ impl Rules for HorizontalPodAutoscaler {
                 spec.insert("behavior".to_owned(), behavior);
             }
         }
+
         if let Some(status) = object.get_mut("status").map(map_mut) {
             status.remove(CPU_CURRENT);
             status.retain(|name, count| name != "currentReplicas" || *count != 0);
@@ -89,6 +90,7 @@ impl Rules for HorizontalPodAutoscaler {
                 extra_fields.push((BEHAVIOR, behavior));
             }
         }
+
         if let Some(status) = object.get_mut("status").map(map_mut) {
             // `status.currentReplicas` is optional in `autoscaling/v2` but required in v1, so set it to 0 if it is
             // missing.
@@ -112,6 +114,7 @@ impl Rules for HorizontalPodAutoscaler {
                 extra_fields.push((CONDITIONS, conditions));
             }
         }
+
         if extra_fields.is_empty() {
             return;
         }
@@ -256,6 +259,7 @@ mod tests {
                 "conditions": [{"type": "AbleToScale", "status": "True"}],
             },
         });
+
         let mut served = object.clone();
         HorizontalPodAutoscaler.to_served(&mut served);
         assert_eq!(served["spec"], json!({"maxReplicas": 3, CPU_TARGET: 50}));
@@ -263,6 +267,7 @@ mod tests {
             served["status"],
             json!({"currentReplicas": 0, "desiredReplicas": 2, CPU_CURRENT: 20})
         );
+
         let others = served["metadata"]["annotations"][METRICS].as_str().unwrap();
         assert_eq!(
             serde_json::from_str::<Value>(others).unwrap()[0],

@@ -66,6 +66,7 @@ impl Rules for CronJob {
             &["Allow", "Forbid", "Replace"],
             errors,
         );
+
         let template = &spec["jobTemplate"];
         // Apply the Job defaults to a copy of the CronJob's Job template, and validate that copy. The Jobs that are
         // created from the template get the same defaults.
@@ -81,6 +82,7 @@ impl Rules for CronJob {
                 detail,
             ));
         }
+
         if template["spec"]["manualSelector"] == true {
             errors.push(FieldError::not_supported(
                 "spec.jobTemplate.spec.manualSelector",

@@ -158,6 +158,7 @@ impl Rules for Job {
                 errors.push(FieldError::invalid("spec.completions", value, detail));
             }
         }
+
         for field in [
             "selector",
             "completionMode",
@@ -168,12 +169,14 @@ impl Rules for Job {
         ] {
             check_immutable(new, old, &["spec", field], "field is immutable", errors);
         }
+
         let scheduling_is_mutable =
             before["suspend"] == true && old["status"]["startTime"].is_null();
         let mut compared = spec["template"].clone();
         if scheduling_is_mutable {
             copy_scheduling_directives(&mut compared, &before["template"]);
         }
+
         if compared != before["template"] {
             let value = spec["template"].clone();
             errors.push(FieldError::invalid(
@@ -261,6 +264,7 @@ pub(super) fn default_spec(spec: &mut serde_json::Map<String, Value>) {
     default(spec, "completionMode", "NonIndexed");
     default(spec, "suspend", false);
     default(spec, "manualSelector", false);
+
     let has_policy = spec.contains_key("podFailurePolicy");
     let replacement_policy = if has_policy {
         "Failed"
@@ -268,6 +272,7 @@ pub(super) fn default_spec(spec: &mut serde_json::Map<String, Value>) {
         "TerminatingOrFailed"
     };
     default(spec, "podReplacementPolicy", replacement_policy);
+
     let policy = spec
         .get_mut("podFailurePolicy")
         .and_then(Value::as_object_mut);
@@ -311,6 +316,7 @@ fn check_generated_labels(object: &Value, errors: &mut Errors) {
             }
         }
     }
+
     let selector = &object["spec"]["selector"];
     if !workload::selects(selector, &generated) {
         let detail = "`selector` not auto-generated";
@@ -356,6 +362,7 @@ pub(super) fn check_spec(spec: &Value, path: &str, errors: &mut Errors) {
             }
         }
     }
+
     if !spec["maxFailedIndexes"].is_null() && spec["backoffLimitPerIndex"].is_null() {
         let detail = "when maxFailedIndexes is specified";
         errors.push(FieldError::required(
@@ -363,6 +370,7 @@ pub(super) fn check_spec(spec: &Value, path: &str, errors: &mut Errors) {
             detail,
         ));
     }
+
     check_failure_policy(spec, path, errors);
     check_success_policy(spec, path, errors);
     one_of(
@@ -379,6 +387,7 @@ pub(super) fn check_spec(spec: &Value, path: &str, errors: &mut Errors) {
             &["Failed"],
         ));
     }
+
     workload::template_of(spec, path, errors);
     let restart = text(&spec["template"]["spec"], "restartPolicy");
     let restart_path = format!("{path}.template.spec.restartPolicy");
@@ -430,6 +439,7 @@ fn check_failure_policy(spec: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::too_many(path, rules.len(), MAX_FAILURE_RULES));
         return;
     }
+
     let containers: Vec<&str> = ["containers", "initContainers"]
         .into_iter()
         .flat_map(|list| items(&spec["template"]["spec"][list]))
@@ -449,6 +459,7 @@ fn check_failure_policy(spec: &Value, path: &str, errors: &mut Errors) {
             let actions = ["Count", "FailIndex", "FailJob", "Ignore"];
             one_of(rule, &path, "action", &actions, errors);
         }
+
         let codes = &rule["onExitCodes"];
         let conditions = items(&rule["onPodConditions"]);
         match (codes.is_null(), conditions.is_empty()) {
@@ -479,6 +490,7 @@ fn check_exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut
             detail,
         ));
     }
+
     let values = items(&codes["values"]);
     let values_path = format!("{path}.values");
     if values.is_empty() {
@@ -489,6 +501,7 @@ fn check_exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut
         ));
         return;
     }
+
     if values.len() > MAX_EXIT_CODES {
         errors.push(FieldError::too_many(
             values_path,
@@ -497,6 +510,7 @@ fn check_exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut
         ));
         return;
     }
+
     for (index, value) in values.iter().enumerate() {
         if *value == 0 && text(codes, "operator") == "In" {
             let detail = "must not be 0 for the In operator";
@@ -528,6 +542,7 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::required(path, detail));
         return;
     }
+
     if rules.len() > MAX_SUCCESS_RULES {
         errors.push(FieldError::too_many(path, rules.len(), MAX_SUCCESS_RULES));
         return;
@@ -539,6 +554,7 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
             let detail = "at least one of succeededCount or succeededIndexes must be specified";
             errors.push(FieldError::required(path.clone(), detail));
         }
+
         let mut index_count = completions;
         if let Some(input) = rule["succeededIndexes"].as_str() {
             match Indexes::parse(input, completions) {
@@ -550,6 +566,7 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
                 )),
             }
         }
+
         not_negative(rule, &path, &["succeededCount"], errors);
         if let Some(count) = rule["succeededCount"].as_i64()
             && count > index_count

@@ -30,6 +30,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
             errors,
         );
     }
+
     for list in ["succeeded", "failed"] {
         let uids = items(&status["uncountedTerminatedPods"][list]).iter();
         for (index, _) in uids.enumerate().filter(|(_, uid)| *uid == "") {
@@ -37,6 +38,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, "", "must not be empty"));
         }
     }
+
     // Validate `completedIndexes` and `failedIndexes` only if this update changes them. An unchanged list may contain
     // indexes that are now out of range, because `spec.completions` can be lowered.
     for field in ["completedIndexes", "failedIndexes"] {

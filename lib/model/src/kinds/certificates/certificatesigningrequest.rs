@@ -190,6 +190,7 @@ fn check_signer_name(signer: &str, errors: &mut Errors) {
         ));
         return;
     }
+
     if signer.is_empty() {
         errors.push(FieldError::required(SIGNER, ""));
         return;
@@ -208,6 +209,7 @@ fn check_signer_name(signer: &str, errors: &mut Errors) {
         let detail = "should be a domain with at least two segments separated by dots";
         errors.push(FieldError::invalid(SIGNER, *domain, detail));
     }
+
     check_segments(path, name::subdomain, errors);
     if signer.len() > MAX_SIGNER_BYTES {
         errors.push(FieldError::too_long(SIGNER, MAX_SIGNER_BYTES));

@@ -68,6 +68,7 @@ impl Rules for Endpoints {
                 let detail = "must specify `addresses` or `notReadyAddresses`";
                 errors.push(FieldError::required(path.clone(), detail));
             }
+
             for list in ["addresses", "notReadyAddresses"] {
                 for (index, entry) in items(&subset[list]).iter().enumerate() {
                     routable(
@@ -77,6 +78,7 @@ impl Rules for Endpoints {
                     );
                 }
             }
+
             let entries = items(&subset["ports"]);
             for (index, port) in entries.iter().enumerate() {
                 let path = format!("{path}.ports[{index}]");

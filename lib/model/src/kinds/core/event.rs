@@ -175,6 +175,7 @@ pub(in crate::kinds) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value
         let count = field_in_either_group(object, "count", "deprecatedCount").as_i64();
         (last, count.filter(|count| *count > 0).unwrap_or(1))
     };
+
     let involved = field_in_either_group(object, "involvedObject", "regarding");
     let kind = string(involved, "kind").to_lowercase();
     let target = match string(involved, "name") {

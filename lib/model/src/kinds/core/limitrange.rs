@@ -120,6 +120,7 @@ fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
             }
         }
     }
+
     if type_ == "PersistentVolumeClaim"
         && item["min"]["storage"].is_null()
         && item["max"]["storage"].is_null()
@@ -128,6 +129,7 @@ fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
             "either minimum or maximum storage value is required, but neither was provided";
         errors.push(FieldError::required(format!("{path}.limits"), detail));
     }
+
     for resource in resource_names {
         check_resource(item, resource, path, errors);
     }
@@ -141,6 +143,7 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
         errors.push(FieldError::invalid(path, value.to_string(), detail));
     };
     let [max, min, default, request, ratio] = LIMIT_FIELDS.map(quantity);
+
     // Each tuple describes one requirement that `low <= high`. It also has the names of both values for the error
     // message, and the field and value that the error refers to.
     for (low, high, names, field, reported) in [
@@ -177,11 +180,13 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
             reject(field, reported, detail);
         }
     }
+
     let Some(ratio) = ratio else { return };
     if ratio.milli() < 1000 {
         let detail = format!("ratio {ratio} is less than 1");
         reject("maxLimitRequestRatio", ratio, detail);
     }
+
     if let (Some(min), Some(max)) = (min, max) {
         #[allow(
             clippy::cast_precision_loss,

@@ -159,6 +159,7 @@ impl Rules for Node {
         if spec["unschedulable"] == true {
             state.push_str(",SchedulingDisabled");
         }
+
         let labels = object["metadata"]["labels"].as_object();
         let roles: BTreeSet<&str> = labels
             .into_iter()
@@ -172,6 +173,7 @@ impl Rules for Node {
                 .filter(|role| !role.is_empty())
             })
             .collect();
+
         let roles: Vec<&str> = roles.into_iter().collect();
         let address = |address_type: &str| {
             list(status, "addresses")

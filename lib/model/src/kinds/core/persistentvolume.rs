@@ -115,6 +115,7 @@ impl Rules for PersistentVolume {
         if resource_count == 0 {
             errors.push(FieldError::required("spec.capacity", ""));
         }
+
         if storage.is_null() || resource_count > 1 {
             errors.push(FieldError::not_supported(
                 "spec.capacity",
@@ -122,6 +123,7 @@ impl Rules for PersistentVolume {
                 &["storage"],
             ));
         }
+
         claim::size(storage, "spec.capacity[storage]", errors);
         let policy = text(spec, "persistentVolumeReclaimPolicy");
         let policies = ["Delete", "Recycle", "Retain"];
@@ -129,6 +131,7 @@ impl Rules for PersistentVolume {
             let path = "spec.persistentVolumeReclaimPolicy";
             errors.push(FieldError::not_supported(path, policy, &policies));
         }
+
         let required = &spec["nodeAffinity"]["required"];
         if !required.is_null() {
             scheduling::node_selector(required, "spec.nodeAffinity.required", errors);
@@ -136,6 +139,7 @@ impl Rules for PersistentVolume {
             let detail = "must specify required node constraints";
             errors.push(FieldError::required("spec.nodeAffinity.required", detail));
         }
+
         let sources = sources(spec);
         if sources.is_empty() {
             errors.push(FieldError::required("spec", "must specify a volume type"));
@@ -144,6 +148,7 @@ impl Rules for PersistentVolume {
             let detail = "may not specify more than 1 volume type";
             errors.push(FieldError::forbidden(format!("spec.{extra}"), detail));
         }
+
         match sources.first() {
             Some(("hostPath", source)) => volume::host_path(source, "spec.hostPath", errors),
             Some(("nfs", source)) => volume::nfs(source, "spec.nfs", errors),
@@ -250,6 +255,7 @@ mod tests {
         let mut spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
             "local": {"path": "/disk"}, "nodeAffinity": affinity});
         assert_eq!(error_messages(&volume(spec.clone())), Vec::<String>::new());
+
         let old = volume(spec.clone());
         assert_eq!(old["spec"]["persistentVolumeReclaimPolicy"], "Retain");
         spec["local"]["path"] = "/other".into();
@@ -259,6 +265,7 @@ mod tests {
             errors.iter().map(|it| &it.field).collect::<Vec<_>>(),
             ["spec.persistentvolumesource"]
         );
+
         let elsewhere = |source: Value| {
             let mut spec =
                 json!({"accessModes": ["ReadWriteMany"], "capacity": {"storage": "1Gi"}});
@@ -269,6 +276,7 @@ mod tests {
         };
         let share = json!({"nfs": {"server": "s", "path": "/share"}});
         assert_eq!(elsewhere(share), Vec::<String>::new());
+
         let secret = json!({"name": "s"});
         let disk = json!({"csi": {"driver": "disks.example.com", "nodePublishSecretRef": secret}});
         let expected = [

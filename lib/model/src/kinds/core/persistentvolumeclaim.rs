@@ -309,17 +309,20 @@ mod tests {
                 assert_eq!(invalid_fields(&object, &object), Vec::<String>::new());
             }
         }
+
         assert_eq!(
             created(json!({"dataSourceRef": foreign}))["spec"]["dataSource"],
             foreign
         );
         assert!(created(json!({"dataSource": foreign}))["spec"]["dataSourceRef"].is_null());
+
         // Simulate an older client that knows only `dataSource`, and therefore drops `dataSourceRef` when it updates
         // the claim. The update must be accepted.
         let old = created(json!({"dataSourceRef": foreign}));
         let mut new = claim(&json!({"dataSource": foreign}), "Pending");
         PersistentVolumeClaim.prepare_update(&mut new, &old);
         assert_eq!(invalid_fields(&new, &old), Vec::<String>::new());
+
         let mut errors = Errors::new();
         let two = claim(&json!({"dataSource": disk, "dataSourceRef": snapshot}), "");
         PersistentVolumeClaim.validate(&two, &mut errors);

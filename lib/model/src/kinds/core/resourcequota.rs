@@ -137,6 +137,7 @@ fn check_scopes(
             errors.push(FieldError::invalid(path, reported_value.clone(), detail));
         }
     };
+
     // Check that the quota's scopes allow the resources in `spec.hard`. All scopes other than `BestEffort` allow the
     // same resources, so run the check at most twice: once for `BestEffort` and once for the rest.
     let mut checked = BTreeSet::new();
@@ -158,6 +159,7 @@ fn check_scopes(
             }
         }
     }
+
     for pair in [
         ["BestEffort", "NotBestEffort"],
         ["Terminating", "NotTerminating"],
@@ -181,6 +183,7 @@ fn check_requirement(requirement: &Value, path: &str, errors: &mut Errors) {
             detail,
         ));
     }
+
     let values = items(&requirement["values"]);
     let values_path = format!("{path}.values");
     match operator {

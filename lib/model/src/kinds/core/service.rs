@@ -46,6 +46,7 @@ impl Rules for Service {
             let client = map_mut(config.entry("clientIP").or_insert_with(|| json!({})));
             default(client, "timeoutSeconds", 10_800);
         }
+
         default_text(spec, "type", "ClusterIP");
         for port in each(Some(spec), "ports") {
             let port = map_mut(port);
@@ -59,6 +60,7 @@ impl Rules for Service {
                 port.insert("targetPort".to_owned(), number);
             }
         }
+
         let kind = field(spec, "type").to_owned();
         let external = spec
             .get("externalIPs")
@@ -68,6 +70,7 @@ impl Rules for Service {
         {
             default_text(spec, "externalTrafficPolicy", "Cluster");
         }
+
         if matches!(kind.as_str(), "ClusterIP" | "NodePort" | "LoadBalancer") {
             default(spec, "internalTrafficPolicy", "Cluster");
             let address = field(spec, "clusterIP").to_owned();
@@ -80,6 +83,7 @@ impl Rules for Service {
                 spec.insert("clusterIPs".to_owned(), json!([address]));
             }
         }
+
         if kind == "LoadBalancer" {
             default(spec, "allocateLoadBalancerNodePorts", true);
         }

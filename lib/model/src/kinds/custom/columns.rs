@@ -35,6 +35,7 @@ impl PrinterColumn {
             });
             return age.into_iter().collect();
         }
+
         let parse_column = |column: &Value| {
             let path = text(column, "jsonPath");
             let description = match text(column, "description") {

@@ -75,6 +75,7 @@ impl Path {
                 "the JSONPath exceeds the limit of {MAX_BYTES} bytes"
             ));
         }
+
         let mut steps = Vec::new();
         let mut rest = path;
         while !rest.is_empty() {
@@ -190,6 +191,7 @@ fn items(text: &str) -> Option<Step> {
             number => Some(number.parse::<i64>().ok()?),
         });
     }
+
     let step = match numbers.get(2) {
         Some(Some(step)) => usize::try_from(*step).ok().filter(|step| *step > 0)?,
         _ => 1,
@@ -416,6 +418,7 @@ mod tests {
             let found_there = Path::parse(path).expect(path);
             assert_eq!(found_there.find(&object), Some(&found), "{path}");
         }
+
         for unmatched in [".a.b", ".status.list[9]", ".status[?(@.a==1)]"] {
             assert_eq!(Path::parse(unmatched).unwrap().find(&object), None);
         }

@@ -63,6 +63,7 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
             None => Ok(value.to_owned()),
         }
     };
+
     let group = subdomain(spec, "group", "spec.group")?;
     let plural = subdomain(names, "plural", "spec.names.plural")?;
     let kind = text(names, "kind").to_owned();
@@ -72,6 +73,7 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
             format!("{kind:?} must start with a letter"),
         ));
     }
+
     let namespaced = match text(spec, "scope") {
         "Namespaced" => true,
         "Cluster" => false,
@@ -82,6 +84,7 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
     };
     let mut versions: Vec<&Value> = items(&spec["versions"]).iter().collect();
     versions.sort_by_key(|version| priority(text(version, "name")));
+
     let Some(stored) = versions.iter().position(|it| it["storage"] == true) else {
         let reason = "must have exactly one version marked as storage version";
         return Err(("spec.versions", reason.to_owned()));
@@ -117,6 +120,7 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
         kind,
         plural,
     });
+
     let served = |index: &usize| common.versions[*index].served;
     let served_kinds = (0..versions.len())
         .filter(served)

@@ -78,6 +78,7 @@ impl Rules for EndpointSlice {
                 &["FQDN", "IPv4", "IPv6"],
             )),
         }
+
         let entries = items(&object["endpoints"]);
         if entries.len() > MAX_ENDPOINTS {
             errors.push(FieldError::too_many(
@@ -87,6 +88,7 @@ impl Rules for EndpointSlice {
             ));
             return;
         }
+
         for (index, endpoint) in entries.iter().enumerate() {
             let path = format!("endpoints[{index}].addresses");
             let addresses = items(&endpoint["addresses"]);
@@ -111,11 +113,13 @@ impl Rules for EndpointSlice {
                 );
             }
         }
+
         let ports = items(&object["ports"]);
         if ports.len() > MAX_PORTS {
             errors.push(FieldError::too_many("ports", ports.len(), MAX_PORTS));
             return;
         }
+
         let mut names = BTreeSet::new();
         for (index, port) in ports.iter().enumerate() {
             let path = format!("ports[{index}]");

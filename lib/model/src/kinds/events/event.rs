@@ -91,6 +91,7 @@ impl Rules for Event {
             }));
             return;
         }
+
         FieldFormat::SUBDOMAIN.check(&new["metadata"]["name"], "metadata.name", errors);
         if new["eventTime"].is_null() {
             errors.push(FieldError::required("eventTime", ""));
@@ -100,6 +101,7 @@ impl Rules for Event {
             let detail = format!("has invalid value: {specified}");
             errors.push(FieldError::invalid("type", "", detail));
         }
+
         let old_fields = ["firstTimestamp", "lastTimestamp", "count", "source"];
         let specified = old_fields
             .into_iter()

@@ -161,6 +161,7 @@ fn check_rule(rule: &Value, path: &str, errors: &mut Errors) {
         let detail = "subjects must contain at least one value";
         errors.push(FieldError::required(format!("{path}.subjects"), detail));
     }
+
     for (index, subject) in subjects.iter().enumerate() {
         check_subject(subject, &format!("{path}.subjects[{index}]"), errors);
     }
@@ -170,6 +171,7 @@ fn check_rule(rule: &Value, path: &str, errors: &mut Errors) {
         let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
         errors.push(FieldError::required(path, detail));
     }
+
     for (index, rule) in resources.iter().enumerate() {
         check_resources(rule, &format!("{path}.resourceRules[{index}]"), errors);
     }
@@ -202,6 +204,7 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
         ("ServiceAccount", "serviceAccount"),
         ("User", "user"),
     ];
+
     let kind = text(subject, "kind");
     let Some((_, subject_field)) = KINDS.iter().find(|(supported, _)| *supported == kind) else {
         let supported = KINDS.map(|(supported, _)| supported);
@@ -218,6 +221,7 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
         }
     }
+
     let details = &subject[*subject_field];
     let path = format!("{path}.{subject_field}");
     if details.is_null() {
@@ -225,6 +229,7 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::required(path, detail));
         return;
     }
+
     let is_account = kind == "ServiceAccount";
     match text(details, "name") {
         "" => errors.push(FieldError::required(format!("{path}.name"), "")),
@@ -233,6 +238,7 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
         }
         _ => {}
     }
+
     if is_account {
         let path = format!("{path}.namespace");
         match text(details, "namespace") {

@@ -72,6 +72,7 @@ impl Rules for PriorityLevelConfiguration {
             let detail = "type must be 'Exempt' if and only if name is 'exempt'";
             errors.push(FieldError::invalid("spec.type", type_, detail));
         }
+
         let (current, other, condition) = match type_ {
             "Exempt" => ("exempt", "limited", "is not Limited"),
             "Limited" => ("limited", "exempt", "is Limited"),
@@ -85,6 +86,7 @@ impl Rules for PriorityLevelConfiguration {
             let detail = format!("must be nil if the type {condition}");
             errors.push(FieldError::forbidden(format!("spec.{other}"), detail));
         }
+
         if spec[current].is_null() {
             let detail = format!("must not be empty when type is {type_}");
             errors.push(FieldError::required(format!("spec.{current}"), detail));
@@ -197,6 +199,7 @@ fn check_queuing(queuing: &Value, path: &str, errors: &mut Errors) {
     if length <= 0 {
         invalid("queueLengthLimit", length, positive.to_owned());
     }
+
     if queues <= 0 {
         invalid("queues", queues, positive.to_owned());
     } else if queues > MAX_QUEUES {
@@ -206,6 +209,7 @@ fn check_queuing(queuing: &Value, path: &str, errors: &mut Errors) {
             format!("must not be greater than {MAX_QUEUES}"),
         );
     }
+
     if hand <= 0 {
         invalid("handSize", hand, positive.to_owned());
     } else if hand > queues {

@@ -109,6 +109,7 @@ fn check(object: &Value, errors: &mut Errors) {
         let detail = "either `defaultBackend` or `rules` must be specified";
         errors.push(FieldError::invalid("spec", spec["rules"].clone(), detail));
     }
+
     if !spec["defaultBackend"].is_null() {
         check_backend(&spec["defaultBackend"], "spec.defaultBackend", errors);
     }
@@ -117,12 +118,14 @@ fn check(object: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid("spec.ingressClassName", class, problem));
         }
     }
+
     for (index, tls) in items(&spec["tls"]).iter().enumerate() {
         for (number, input) in items(&tls["hosts"]).iter().enumerate() {
             let path = format!("spec.tls[{index}].hosts[{number}]");
             check_host(input.as_str().unwrap_or_default(), &path, errors);
         }
     }
+
     for (index, rule) in rules.iter().enumerate() {
         let path = format!("spec.rules[{index}]");
         let input = text(rule, "host");
@@ -246,6 +249,7 @@ fn check_backend(backend: &Value, path: &str, errors: &mut Errors) {
         }
         return;
     }
+
     let name_path = format!("{path}.service.name");
     match text(service, "name") {
         "" => errors.push(FieldError::required(name_path, "")),
@@ -255,6 +259,7 @@ fn check_backend(backend: &Value, path: &str, errors: &mut Errors) {
             }
         }
     }
+
     let port = &service["port"];
     let port_name = text(port, "name");
     let number = port["number"].as_i64().unwrap_or(0);
@@ -308,6 +313,7 @@ pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
     if hosts.len() > MAX_DISPLAYED_HOSTS {
         displayed += &format!(" + {} more...", hosts.len() - MAX_DISPLAYED_HOSTS);
     }
+
     let entries = list(&object["status"]["loadBalancer"], "ingress").iter();
     let addresses: Vec<&str> = entries
         .map(|entry| or(string(entry, "ip"), string(entry, "hostname")))

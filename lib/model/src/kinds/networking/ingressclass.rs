@@ -65,6 +65,7 @@ impl Rules for IngressClass {
         if controller.is_empty() {
             errors.push(FieldError::required(path, ""));
         }
+
         let parameters = &object["spec"]["parameters"];
         if parameters.is_null() {
             return;
@@ -75,6 +76,7 @@ impl Rules for IngressClass {
                 errors.push(FieldError::required(format!("{path}.{field}"), ""));
             }
         }
+
         let namespace = text(parameters, "namespace");
         let namespace_path = format!("{path}.namespace");
         match text(parameters, "scope") {
@@ -164,6 +166,7 @@ mod tests {
             class(json!({"controller": "example.com/a", "parameters": {"kind": "K", "name": "n"}}));
         assert_eq!(invalid_fields(&valid), [""; 0]);
         assert_eq!(IngressClass.warnings(&valid), [""; 0]);
+
         let parameters = json!({"kind": "K", "name": "n"});
         let ours = class(json!({"controller": CONTROLLER, "parameters": parameters}));
         assert_eq!(IngressClass.warnings(&ours).len(), 1);
@@ -176,6 +179,7 @@ mod tests {
             invalid_fields(&class(json!({"controller": "a"}))),
             ["spec.controller"]
         );
+
         let parameters = json!({"kind": "K", "name": "n", "scope": "Namespace"});
         let wrong = class(json!({"controller": "example.com/a", "parameters": parameters}));
         assert_eq!(invalid_fields(&wrong), ["spec.parameters.namespace"]);

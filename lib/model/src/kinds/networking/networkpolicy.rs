@@ -130,6 +130,7 @@ fn check_port(input: &Value, path: &str, errors: &mut Errors) {
         let path = format!("{path}.protocol");
         errors.push(FieldError::not_supported(path, protocol, &PROTOCOLS));
     }
+
     let port_path = format!("{path}.port");
     let last = input["endPort"].as_i64();
     let end_port_path = format!("{path}.endPort");
@@ -179,18 +180,21 @@ fn check_peer(input: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::required(path, detail));
         return;
     }
+
     for (field, selector) in [("podSelector", pods), ("namespaceSelector", namespaces)] {
         metadata::selector(selector, &format!("{path}.{field}"), errors);
     }
     if block.is_null() {
         return;
     }
+
     let path = format!("{path}.ipBlock");
     if !(pods.is_null() && namespaces.is_null()) {
         let detail = "may not specify both ipBlock and another peer";
         errors.push(FieldError::forbidden(path, detail));
         return;
     }
+
     let input = text(block, "cidr");
     let Some(cidr) = parse_cidr(input) else {
         let path = format!("{path}.cidr");
@@ -307,6 +311,7 @@ mod tests {
         assert_eq!(block("10.0.0.0/8", "10.1.0.0/16"), [""; 0]);
         assert_eq!(block("::/0", "2001:db8::/32"), [""; 0]);
         assert_eq!(at(json!({"port": 80, "endPort": 90})), [""; 0]);
+
         let peer = "spec.ingress[0].from[0]";
         assert_eq!(from(json!({})), [peer]);
         assert_eq!(
@@ -319,6 +324,7 @@ mod tests {
                 [format!("{peer}.ipBlock.except[0]")]
             );
         }
+
         assert_eq!(
             from(json!({"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8"}})),
             [format!("{peer}.ipBlock")]

@@ -36,6 +36,7 @@ impl Rules for ServiceCidr {
                 "at least one CIDR required",
             ));
         }
+
         let mut families = Vec::new();
         for (index, cidr) in items(cidrs).iter().enumerate() {
             let cidr = cidr.as_str().unwrap_or_default();

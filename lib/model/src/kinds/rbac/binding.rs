@@ -34,6 +34,7 @@ pub(super) fn check(object: &Value, namespaced: bool, errors: &mut Errors) {
             &[GROUP],
         ));
     }
+
     let allowed: &[&str] = if namespaced {
         &["Role", "ClusterRole"]
     } else {
@@ -47,6 +48,7 @@ pub(super) fn check(object: &Value, namespaced: bool, errors: &mut Errors) {
             allowed,
         ));
     }
+
     let target = text(role, "name");
     if target.is_empty() {
         errors.push(FieldError::required("roleRef.name", ""));
@@ -55,6 +57,7 @@ pub(super) fn check(object: &Value, namespaced: bool, errors: &mut Errors) {
             errors.push(FieldError::invalid("roleRef.name", target, problem));
         }
     }
+
     for (index, subject) in items(&object["subjects"]).iter().enumerate() {
         self::check_subject(subject, namespaced, &format!("subjects[{index}]"), errors);
     }
@@ -66,6 +69,7 @@ fn check_subject(subject: &Value, namespaced: bool, path: &str, errors: &mut Err
     if subject_name.is_empty() {
         errors.push(FieldError::required(format!("{path}.name"), ""));
     }
+
     match text(subject, "kind") {
         "ServiceAccount" => {
             if !subject_name.is_empty() {

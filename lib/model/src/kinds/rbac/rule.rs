@@ -20,6 +20,7 @@ fn rule(rule: &Value, namespaced: bool, path: &str, errors: &mut Errors) {
             "verbs must contain at least one value",
         ));
     }
+
     let urls = &rule["nonResourceURLs"];
     if !items(urls).is_empty() {
         let path = format!("{path}.nonResourceURLs");
@@ -37,6 +38,7 @@ fn rule(rule: &Value, namespaced: bool, path: &str, errors: &mut Errors) {
         }
         return;
     }
+
     if items(&rule["apiGroups"]).is_empty() {
         let detail = "resource rules must supply at least one api group";
         errors.push(FieldError::required(format!("{path}.apiGroups"), detail));

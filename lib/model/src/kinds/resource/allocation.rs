@@ -56,6 +56,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
             consumer.field(field).name(|_| Vec::new(), errors);
         }
     }
+
     let is_new = |it: &FieldCursor<'_>| !items(&before["reservedFor"]).contains(it.value);
     if meta::deletion_timestamp(new).is_some() && consumers.iter().any(is_new) {
         errors.push(FieldError::forbidden(
@@ -63,6 +64,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
             "new entries may not be added while the claim is being deleted",
         ));
     }
+
     match status.if_set("allocation") {
         None => status.forbid(
             "reservedFor",
@@ -75,6 +77,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
         }
         Some(_) => {}
     }
+
     let reports = status.field("devices").list(MAX_ALLOCATION_RESULTS, errors);
     check_unique(&reports, &IDENTITY, errors);
     for report in &reports {
@@ -103,6 +106,7 @@ fn check_allocation(allocation: &FieldCursor<'_>, spec: &Value, errors: &mut Err
             amount.not_negative(errors);
         }
     }
+
     for config in devices.field("config").list(MAX_CONFIGS, errors) {
         one_of(
             config.value,
@@ -114,6 +118,7 @@ fn check_allocation(allocation: &FieldCursor<'_>, spec: &Value, errors: &mut Err
         request::check_references(&config, spec, errors);
         request::check_config(&config, errors);
     }
+
     if let Some(selector) = allocation.if_set("nodeSelector") {
         scheduling::node_selector(selector.value, &selector.path, errors);
     }
@@ -135,6 +140,7 @@ fn check_device_status(report: &FieldCursor<'_>, errors: &mut Errors) {
             condition.field(field).name(|_| Vec::new(), errors);
         }
     }
+
     if let Some(data) = report.if_set("data") {
         data.opaque(errors);
     }
@@ -145,6 +151,7 @@ fn check_device_status(report: &FieldCursor<'_>, errors: &mut Errors) {
     network
         .field("hardwareAddress")
         .max_length(MAX_HARDWARE_ADDRESS_BYTES, errors);
+
     let addresses = network.field("ips").list(MAX_ADDRESSES, errors);
     check_unique(&addresses, &[], errors);
     for entry in addresses {

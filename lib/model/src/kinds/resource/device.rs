@@ -30,6 +30,7 @@ pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors
             "the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES_AND_CAPACITIES}"
         )));
     }
+
     for attribute in &attributes {
         check_attribute(attribute, errors);
     }
@@ -48,6 +49,7 @@ pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors
             );
         }
     }
+
     for taint in device.field("taints").list(MAX_TAINTS, errors) {
         taint.field("key").name(name::qualified, errors);
         taint
@@ -55,12 +57,14 @@ pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors
             .optional_name(name::label_value, errors);
         one_of(taint.value, &taint.path, "effect", &EFFECTS, errors);
     }
+
     for consumption in device
         .field("consumesCounters")
         .set("counterSet", MAX_COUNTER_SETS, errors)
     {
         check_counters(&consumption, errors);
     }
+
     if per_device_selection {
         check_node_selection(device, &NODE_SELECTION_FIELDS, errors);
     } else {
@@ -72,6 +76,7 @@ pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors
             );
         }
     }
+
     check_binding_conditions(device, errors);
     let detail = "mapping devices to a node's allocatable CPU or memory is not supported";
     device.forbid("nodeAllocatableResourceMappings", detail, errors);
@@ -108,6 +113,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
             errors.push(input.invalid("must be between 0 and the capacity's value"));
         }
     }
+
     if values.is_empty() && range.value.is_null() {
         return;
     }
@@ -132,6 +138,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
         }
         return;
     }
+
     let Some(min_amount) = min.amount() else {
         errors.push(FieldError::required(min.path, ""));
         return;
@@ -139,6 +146,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
     if !(min_amount..=max.amount().unwrap_or(capacity)).contains(&default_amount) {
         errors.push(default.invalid("must be within validRange"));
     }
+
     match step.amount() {
         None => {}
         Some(..=0) => errors.push(step.invalid("must be greater than zero")),

@@ -22,6 +22,7 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
             source.name(name::subdomain, errors);
         }
     }
+
     if let Some(resources) = spec.if_set("resources") {
         resources.forbid(
             "claims",
@@ -29,6 +30,7 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
             errors,
         );
     }
+
     let names = index_by(&value["resourceClaims"], "name");
     for list in ["initContainers", "containers"] {
         for (index, container) in items(&value[list]).iter().enumerate() {

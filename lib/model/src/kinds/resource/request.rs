@@ -86,6 +86,7 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
         &["All", "ExactCount"],
         errors,
     );
+
     let count = request.field("count");
     match (
         request.field("allocationMode").text(),
@@ -97,6 +98,7 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
         ("ExactCount", ..=0) => errors.push(count.invalid("must be greater than zero")),
         _ => {}
     }
+
     for amount in request
         .field("capacity")
         .field("requests")
@@ -104,6 +106,7 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
     {
         amount.not_negative(errors);
     }
+
     for toleration in request.field("tolerations").list(MAX_TOLERATIONS, errors) {
         toleration
             .field("key")
@@ -115,11 +118,13 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
             &["Equal", "Exists"],
             errors,
         );
+
         let value = toleration.field("value");
         value.optional_name(name::label_value, errors);
         if toleration.value["operator"] == "Exists" && !value.text().is_empty() {
             errors.push(value.invalid("must be empty for operator `Exists`"));
         }
+
         if !toleration.field("effect").text().is_empty() {
             one_of(
                 toleration.value,

@@ -76,6 +76,7 @@ impl Rules for ResourceSlice {
         let pool = spec.field("pool");
         pool.field("name").name(pool_name, errors);
         not_negative(pool.value, &pool.path, &["generation"], errors);
+
         let count = pool.field("resourceSliceCount");
         if count.value.as_i64().is_none_or(|count| count <= 0) {
             errors.push(count.invalid("must be greater than zero"));
@@ -97,12 +98,14 @@ impl Rules for ResourceSlice {
                 errors,
             );
         }
+
         for set in spec
             .field("sharedCounters")
             .set("name", MAX_COUNTER_SETS, errors)
         {
             device::check_counters(&set, errors);
         }
+
         let is_plain = |it: &Value| {
             items(&it["taints"]).is_empty() && items(&it["consumesCounters"]).is_empty()
         };

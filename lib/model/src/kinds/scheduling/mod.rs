@@ -29,6 +29,7 @@ fn check_group_spec(spec: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
         }
     }
+
     let policy = &spec["schedulingPolicy"];
     let path = format!("{path}.schedulingPolicy");
     match (policy["basic"].is_null(), policy["gang"].is_null()) {

@@ -43,11 +43,13 @@ impl Rules for Workload {
                 }
             }
         }
+
         let path = "spec.podGroupTemplates";
         let templates = items(&spec["podGroupTemplates"]);
         if templates.is_empty() {
             errors.push(FieldError::required(path, "must have at least one item"));
         }
+
         if templates.len() > MAX_TEMPLATES {
             let error = FieldError::too_many(path, templates.len(), MAX_TEMPLATES);
             errors.push(error);

@@ -65,11 +65,13 @@ impl Rules for CsiDriver {
                 errors.push(FieldError::not_supported(path, mode.clone(), &MODES));
             }
         }
+
         let policy = text(spec, "fsGroupPolicy");
         if !GROUP_POLICIES.contains(&policy) {
             let path = "spec.fsGroupPolicy";
             errors.push(FieldError::not_supported(path, policy, &GROUP_POLICIES));
         }
+
         let mut audiences = BTreeSet::new();
         for (index, request) in items(&spec["tokenRequests"]).iter().enumerate() {
             let path = format!("spec.tokenRequests[{index}]");
@@ -85,11 +87,13 @@ impl Rules for CsiDriver {
                 errors.push(FieldError::invalid(path, seconds, detail));
             }
         }
+
         if !spec["serviceAccountTokenInSecrets"].is_null() && audiences.is_empty() {
             let detail = "may not be set when tokenRequests is not specified";
             let path = "spec.serviceAccountTokenInSecrets";
             errors.push(FieldError::forbidden(path, detail));
         }
+
         if let Some(seconds) = spec["nodeAllocatableUpdatePeriodSeconds"].as_i64()
             && seconds < MIN_UPDATE_PERIOD_SECONDS
         {

@@ -75,12 +75,14 @@ impl Rules for StorageClass {
                 errors.push(FieldError::invalid("provisioner", provisioner, problem));
             }
         }
+
         let parameters = object["parameters"].as_object();
         let count = parameters.map_or(0, serde_json::Map::len);
         if count > MAX_PARAMETERS {
             let error = FieldError::too_many("parameters", count, MAX_PARAMETERS);
             errors.push(error);
         }
+
         if parameters.is_some_and(|parameters| parameters.contains_key("")) {
             let detail = "field can not be empty.";
             errors.push(FieldError::invalid("parameters", "", detail));
@@ -90,6 +92,7 @@ impl Rules for StorageClass {
             let error = FieldError::not_supported("reclaimPolicy", policy, &POLICIES);
             errors.push(error);
         }
+
         let mode = text(object, "volumeBindingMode");
         if !MODES.contains(&mode) {
             errors.push(FieldError::not_supported("volumeBindingMode", mode, &MODES));

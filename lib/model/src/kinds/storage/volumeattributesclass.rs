@@ -40,6 +40,7 @@ impl Rules for VolumeAttributesClass {
                 errors.push(FieldError::invalid("driverName", driver, problem));
             }
         }
+
         let Some(parameters) = object["parameters"].as_object().filter(|it| !it.is_empty()) else {
             let detail = "must contain at least one key/value pair";
             errors.push(FieldError::required("parameters", detail));
@@ -49,6 +50,7 @@ impl Rules for VolumeAttributesClass {
             let count = parameters.len();
             errors.push(FieldError::too_many("parameters", count, MAX_PARAMETERS));
         }
+
         if parameters.contains_key("") {
             let detail = "field can not be empty.";
             errors.push(FieldError::invalid("parameters", "", detail));

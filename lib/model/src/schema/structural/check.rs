@@ -46,6 +46,7 @@ impl Structural {
             }
             (Part::Status, ..) => {}
         }
+
         if part == Part::Whole {
             self.check_embedded_resources(new, "", errors);
         }
@@ -60,6 +61,7 @@ impl Structural {
         if !self.has_rules() {
             return Vec::new();
         }
+
         // CEL rules assume a structurally valid object, so they are not evaluated if there is an error of one of the
         // following kinds.
         let blocks_rules = |error: &FieldError| {
@@ -94,6 +96,7 @@ impl Structural {
         if errors.len() > MAX_CAUSES || value.is_null() && self.nullable {
             return;
         }
+
         let before = errors.len();
         if !self.type_matches(value) {
             let found = json_type_name(value);
@@ -101,6 +104,7 @@ impl Structural {
             let detail = format!("{path} in body must be of type {expected}: {found:?}");
             errors.push(FieldError::type_invalid(path, found, detail));
         }
+
         match value {
             Value::Object(map) => {
                 for (name, value) in map {
@@ -129,6 +133,7 @@ impl Structural {
             }
             _ => {}
         }
+
         if let Some(limits) = &self.limits {
             limits.check(value, path, errors);
         }

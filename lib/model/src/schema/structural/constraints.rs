@@ -105,6 +105,7 @@ impl Constraints {
                 ));
             }
         }
+
         if let Some(schema) = map.get("not") {
             combinations.push((Junctor::None, vec![Structural::read_subschema(schema)]));
         }
@@ -201,6 +202,7 @@ impl Constraints {
             }
             Value::Null | Value::Bool(_) => {}
         }
+
         if !self.allowed.is_empty() && !self.allowed.contains(value) {
             let allowed: Vec<String> = self
                 .allowed
@@ -255,6 +257,7 @@ impl Constraints {
                     nearest = Some(schema_errors);
                 }
             }
+
             let count = schemas.len();
             let (detail, causes) = match junctor {
                 Junctor::All if matching == count => continue,
@@ -285,6 +288,7 @@ impl Constraints {
                 Junctor::None if matching == 0 => continue,
                 Junctor::None => ("must not validate the schema (not)".to_owned(), Vec::new()),
             };
+
             // Kubernetes reports `allOf`, `anyOf`, `oneOf` and `not` failures without a field path, which it prints as
             // `<nil>`.
             errors.push(FieldError::invalid(

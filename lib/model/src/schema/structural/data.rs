@@ -81,6 +81,7 @@ fn object(schema: &Structural) -> Option<Shape> {
         }
         return Some(map);
     }
+
     let mut fields = BTreeMap::new();
     let mut add = |name: &str, shape: Shape| {
         if let Some(escaped) = escape(name) {
@@ -100,6 +101,7 @@ fn object(schema: &Structural) -> Option<Shape> {
         }
         add(name, shape);
     }
+
     if schema.is_resource {
         let text = || Shape::of(cel::ShapeKind::String);
         let names = ["name", "generateName"].map(|name| {
@@ -111,6 +113,7 @@ fn object(schema: &Structural) -> Option<Shape> {
         add("kind", text());
         add("metadata", Shape::of(cel::ShapeKind::Object(names.into())));
     }
+
     let mut object = Shape::of(cel::ShapeKind::Object(fields));
     object.min_serialized_size = min_size;
     Some(object)

@@ -171,6 +171,7 @@ impl RuleEvaluator<'_> {
         if let Some(rules) = &schema.rules {
             self.evaluate_all(rules, schema, new, before, path);
         }
+
         let child_state = |value_type: &Structural, new: &Value, old: Option<&'a Value>| {
             let correlated = old.map(|old| value_type.is_unchanged(new, old));
             let unchanged = correlated.unwrap_or(before.unchanged);
@@ -274,6 +275,7 @@ impl RuleEvaluator<'_> {
         if transition && before.old.is_none() && !rule.optional_old {
             return;
         }
+
         let variables = || {
             let mut all = vec![("self", Found::from_json(new, context.shape)?)];
             let old = before
@@ -288,12 +290,14 @@ impl RuleEvaluator<'_> {
             }
             Ok::<_, EvalError>(all)
         };
+
         let meter = Meter::new(MAX_RULE_COST);
         let result = variables().and_then(|variables| program.evaluate(variables, &meter));
         if !self.spend(&meter) {
             let reason = "validation failed due to running out of cost budget, no further validation rules will be run";
             return self.invalid(path, schema, reason.to_owned());
         }
+
         let name = rule.name();
         match result {
             Ok(Found::Bool(true)) => return,
@@ -316,6 +320,7 @@ impl RuleEvaluator<'_> {
                 return self.invalid(path, schema, format!("{error} evaluating rule: {name}"));
             }
         }
+
         let rendered = context.message.and_then(|program| {
             let meter = Meter::new(MAX_RULE_COST);
             let rendered = variables().and_then(|variables| program.evaluate(variables, &meter));
@@ -329,6 +334,7 @@ impl RuleEvaluator<'_> {
                 !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
             is_valid.then_some(text)
         });
+
         let detail = match rendered {
             Some(rendered) => rendered,
             None if rule.message.is_empty() => format!("failed rule: {}", rule.rule),

@@ -178,12 +178,14 @@ fn cel_rules_are_enforced() {
         messages(&schema, &of(1, "db-b"), Some(&of(1, "db-a"))),
         ["spec: Forbidden: the name stays"]
     );
+
     // Validation ratcheting turns a violation that the stored object already has into a warning. Ratcheting never
     // applies to transition rules.
     assert_eq!(
         messages(&schema, &of(2, "a"), Some(&of(1, "a"))),
         ["warning: spec.name: Invalid value: \"a\": failed rule: self.startsWith('db-')"]
     );
+
     let sized = |size: i64| json!({"spec": {"least": 1, "most": 1, "size": size}});
     assert_eq!(
         messages(&schema, &sized(-1), None),
@@ -193,6 +195,7 @@ fn cel_rules_are_enforced() {
         messages(&schema, &sized(2), Some(&sized(3))),
         ["spec.size: Invalid value: 2: only grows"]
     );
+
     // Rules are not evaluated on a structurally invalid object.
     assert_eq!(
         messages(&schema, &json!({"spec": {"least": "x"}}), None),
@@ -202,6 +205,7 @@ fn cel_rules_are_enforced() {
              existing errors to complete validation"
         ]
     );
+
     // If a rule reads a missing field, the error includes the field's name.
     assert_eq!(
         messages(&schema, &json!({"spec": {"least": 1}}), None),

@@ -38,6 +38,7 @@ fn policy(spec: &Value, is_mutating: bool, errors: &mut Errors) -> (Declarations
     if declarations.params {
         param_kind(&spec["paramKind"], errors);
     }
+
     let constraints = &spec["matchConstraints"];
     let path = "spec.matchConstraints";
     if constraints.is_null() {
@@ -48,12 +49,14 @@ fn policy(spec: &Value, is_mutating: bool, errors: &mut Errors) -> (Declarations
             errors.push(FieldError::required(format!("{path}.resourceRules"), ""));
         }
     }
+
     let variables = items(&spec["variables"]);
     let path = "spec.matchConditions";
     let mut all = VariableTypes::default();
     for variable in variables {
         all.add(declarations, variable);
     }
+
     conditions(&spec["matchConditions"], declarations, &all, path, errors);
     let mut earlier = VariableTypes::default();
     let mut names = BTreeSet::new();
@@ -112,6 +115,7 @@ fn param_kind(kind: &Value, errors: &mut Errors) {
             }
         }
     }
+
     let input = text(kind, "kind");
     let messages = name::label_1035(&input.to_lowercase());
     if input.is_empty() {
@@ -136,6 +140,7 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             errors.push(FieldError::required(field, detail));
         }
     }
+
     let expression = |declarations, expected_type| Expression {
         declarations,
         variables: &variables,
@@ -151,6 +156,7 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             required_detail,
             errors,
         );
+
         let message = text(validation, "message");
         let message_expression = text(validation, "messageExpression");
         if !message_expression.is_empty() && message_expression.trim().is_empty() {
@@ -165,6 +171,7 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             let expression = expression(declarations, ExpectedType::Text);
             expression.check(validation, "messageExpression", &path, "", errors);
         }
+
         let field_path = format!("{path}.message");
         if !message.is_empty() && message.trim().is_empty() {
             let detail = "message must be non-empty if specified";
@@ -175,11 +182,13 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
         }
         super::optional_one_of(validation, &path, "reason", &REASONS, errors);
     }
+
     if annotations.len() > MAX_AUDIT_ANNOTATIONS {
         let detail = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
         let input = spec["auditAnnotations"].clone();
         errors.push(FieldError::invalid("spec.auditAnnotations", input, detail));
     }
+
     let mut keys = BTreeSet::new();
     for (index, annotation) in annotations.iter().enumerate() {
         let path = format!("spec.auditAnnotations[{index}]");
@@ -193,6 +202,7 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
                 reason,
             ));
         }
+
         if !keys.insert(key) {
             errors.push(FieldError::duplicate(field_path, key));
         }
@@ -204,6 +214,7 @@ pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
             ));
             continue;
         }
+
         let required_detail = "valueExpression is not specified";
         let expression = expression(declarations, ExpectedType::TextOrNull);
         expression.check(
@@ -225,6 +236,7 @@ pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
         let detail = "mutations must contain at least one item";
         errors.push(FieldError::required("spec.mutations", detail));
     }
+
     for (index, mutation) in mutations.iter().enumerate() {
         let path = format!("spec.mutations[{index}]");
         one_of(mutation, &path, "patchType", &PATCH_TYPES, errors);
@@ -246,6 +258,7 @@ pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
             let path = format!("{path}.{field}");
             expression.check(&mutation[field], "expression", &path, "", errors);
         }
+
         if !mutation[other].is_null() {
             let detail = format!("must not be specified when patchType is {patch_type}");
             let input = format!("{{{other}}}");

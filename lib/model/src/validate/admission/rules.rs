@@ -57,6 +57,7 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
     if all.is_empty() {
         errors.push(FieldError::required(path, ""));
     }
+
     // Record the `resource/*` and `*/subresource` wildcards seen so far, to reject later entries that a wildcard
     // already covers.
     let mut wildcard_resources = BTreeSet::new();
@@ -85,6 +86,7 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
             wildcard_subresources.insert(subresource);
         }
     }
+
     if all.len() > 1 && all.contains(&"*/*") {
         let detail = "if '*/*' is present, must not specify other resources";
         errors.push(FieldError::invalid(path, list.clone(), detail));

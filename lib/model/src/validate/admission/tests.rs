@@ -50,6 +50,7 @@ fn invalid_webhooks_are_rejected() {
              pods/status"
         ]
     );
+
     let errors = webhook(|it| {
         it["matchConditions"] = json!([{"name": "x", "expression": "object.spec"}]);
     });

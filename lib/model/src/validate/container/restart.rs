@@ -32,6 +32,7 @@ pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
         let supported = ["Always", "Never", "OnFailure"];
         one_of(container, path, "restartPolicy", &supported, errors);
     }
+
     if list == "initContainers" && declared != "Always" {
         for field in [
             "lifecycle",
@@ -45,6 +46,7 @@ pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
             }
         }
     }
+
     let path = format!("{path}.restartPolicyRules");
     if rules.len() > MAX_RULES {
         errors.push(FieldError::too_many(&path, rules.len(), MAX_RULES));

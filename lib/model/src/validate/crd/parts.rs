@@ -111,6 +111,7 @@ pub fn selectable(fields: &Value, schema: &Value, path: &str, errors: &mut Error
             errors.push(FieldError::required(path, ""));
             continue;
         }
+
         let found = match json_path.contains('[') {
             true => Err("array notation is not allowed".to_owned()),
             false => field_path(json_path, &schema),
@@ -120,11 +121,13 @@ pub fn selectable(fields: &Value, schema: &Value, path: &str, errors: &mut Error
             errors.push(FieldError::invalid(path, json_path, detail));
             continue;
         }
+
         let names: Vec<&str> = json_path.split('.').skip(1).collect();
         if names.first() == Some(&"metadata") {
             let detail = "must not point to fields in metadata";
             errors.push(FieldError::invalid(path.clone(), json_path, detail));
         }
+
         let schema_type = schema.at(&names).map(|schema| schema.schema_type);
         if !matches!(
             schema_type,
@@ -134,10 +137,12 @@ pub fn selectable(fields: &Value, schema: &Value, path: &str, errors: &mut Error
                        are allowed.";
             errors.push(FieldError::invalid(path.clone(), json_path, detail));
         }
+
         if !seen.insert(json_path) {
             errors.push(FieldError::duplicate(path, json_path));
         }
     }
+
     if seen.len() > MAX_SELECTABLE_FIELDS {
         errors.push(FieldError::too_many(
             path,

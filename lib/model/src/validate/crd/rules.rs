@@ -149,11 +149,13 @@ impl Costs {
             let position = child_position(&format!("properties[{name}]"), Some(1), None);
             self.schema(&schema["properties"][name], property, position, errors);
         }
+
         if let Some(values) = &structural.additional {
             let max = schema["maxProperties"].as_u64();
             let position = child_position("additionalProperties", max, None);
             self.schema(&schema["additionalProperties"], values, position, errors);
         }
+
         if let Some(items) = &structural.items {
             let max = schema["maxItems"].as_u64();
             let map = text(schema, "x-kubernetes-list-type") == "map";
@@ -178,6 +180,7 @@ impl Costs {
             let detail = "validation rules are not supported on a schema without a type that CEL can represent";
             return errors.push(FieldError::forbidden(path, detail));
         };
+
         let cardinality = position
             .cardinality
             .unwrap_or_else(|| shape.max_occurrences());
@@ -213,6 +216,7 @@ impl Costs {
                     ));
                     None
                 };
+
             let cost = check_program(&compiled.program, Type::Bool, "");
             let message = compiled.message.as_ref();
             let message =
@@ -239,6 +243,7 @@ impl Costs {
                 self.total = self.total.saturating_add(cost);
                 self.rule_costs.push((cost, rule_field(field)));
             }
+
             let transition = matches!(&compiled.program, Ok(it) if it.mentions("oldSelf"));
             if let (true, Some(uncorrelatable)) = (transition, &position.uncorrelatable) {
                 let detail = format!(
@@ -250,6 +255,7 @@ impl Costs {
                     detail,
                 ));
             }
+
             if !transition && !source["optionalOldSelf"].is_null() {
                 let detail = "may not be set if oldSelf is not used in rule";
                 let value = source["optionalOldSelf"].clone();

@@ -141,18 +141,21 @@ fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut E
             &TYPES,
         ));
     }
+
     for keyword in UNSUPPORTED {
         if !schema[keyword].is_null() {
             let detail = format!("{keyword} is not supported");
             errors.push(FieldError::forbidden(keyword_path(keyword), detail));
         }
     }
+
     if let Some(meta) = meta
         && !schema["default"].is_null()
     {
         let detail = format!("must not be set in top-level {meta}");
         errors.push(FieldError::forbidden(keyword_path("default"), detail));
     }
+
     if schema["items"].is_array() {
         let detail = "items must be a schema object and not an array";
         errors.push(FieldError::forbidden(keyword_path("items"), detail));
@@ -162,11 +165,13 @@ fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut E
         let error = FieldError::forbidden(keyword_path("x-kubernetes-embedded-resource"), detail);
         errors.push(error);
     }
+
     if schema["uniqueItems"] == true {
         let detail =
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
         errors.push(FieldError::forbidden(keyword_path("uniqueItems"), detail));
     }
+
     let fields = schema["properties"]
         .as_object()
         .is_some_and(|it| !it.is_empty());
@@ -178,11 +183,13 @@ fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut E
             detail,
         ));
     }
+
     if schema["x-kubernetes-preserve-unknown-fields"] == false {
         let detail = "must be true or undefined";
         let path = keyword_path("x-kubernetes-preserve-unknown-fields");
         errors.push(FieldError::invalid(path, false, detail));
     }
+
     check_topology(schema, path, errors);
     rules::check_rule_fields(schema, path, errors);
     let root = !path.contains(".openAPIV3Schema.");
@@ -229,6 +236,7 @@ fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
             ));
         }
     }
+
     let keys = items(&schema["x-kubernetes-list-map-keys"]);
     let list = text(schema, "x-kubernetes-list-type");
     let item_schema = &schema["items"];
@@ -240,6 +248,7 @@ fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
             _ => FieldError::invalid(path, list, detail),
         });
     }
+
     if matches!(list, "set" | "map") && item_schema["nullable"] == true {
         let detail = format!("cannot be nullable when x-kubernetes-list-type is {list}");
         errors.push(FieldError::forbidden(
@@ -247,6 +256,7 @@ fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
             detail,
         ));
     }
+
     match list {
         "set" => set(item_schema, path, errors),
         "map" => list_map(keys, item_schema, path, errors),
@@ -285,6 +295,7 @@ fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors
         let detail = "must not be empty if x-kubernetes-list-type is map";
         errors.push(FieldError::required(keys_path.clone(), detail));
     }
+
     if item_schema.is_null() {
         let detail = "must have a schema if x-kubernetes-list-type is map";
         return errors.push(FieldError::required(keyword_path("items"), detail));
@@ -298,6 +309,7 @@ fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors
             detail,
         ));
     }
+
     let required: BTreeSet<_> = items(&item_schema["required"])
         .iter()
         .map(Value::as_str)
@@ -317,6 +329,7 @@ fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors
         if !seen.insert(name) {
             errors.extend(invalid("must not contain duplicate entries"));
         }
+
         if property.is_null() {
             errors.extend(invalid("entries must all be names of item properties"));
             continue;
@@ -325,6 +338,7 @@ fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors
             let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
             errors.push(FieldError::invalid(keyword_path("type"), kind, detail));
         }
+
         if !required.contains(&key.as_str()) && property["default"].is_null() {
             let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
             errors.push(FieldError::required(keyword_path("default"), detail));

@@ -77,6 +77,7 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
             "must be specified",
         ));
     }
+
     if schema["items"].is_object() {
         check_structure(
             &schema["items"],
@@ -85,6 +86,7 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
             errors,
         );
     }
+
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
         let path = keyword_path(&format!("properties[{name}]"));
         check_structure(property, Level::Field, &path, errors);
@@ -114,6 +116,7 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
             );
         }
     }
+
     for (keyword, is_set) in [
         ("x-kubernetes-preserve-unknown-fields", preserves),
         ("x-kubernetes-embedded-resource", embedded),
@@ -123,6 +126,7 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
             errors.push(FieldError::invalid(keyword_path(keyword), true, detail));
         }
     }
+
     check_value_validations(schema, path, errors);
     if embedded && kind != "object" {
         let detail = "must be object if x-kubernetes-embedded-resource is true";
@@ -141,6 +145,7 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
         let detail = "must be object at the root";
         errors.push(FieldError::invalid(keyword_path("type"), kind, detail));
     }
+
     let has_properties = schema["properties"]
         .as_object()
         .is_some_and(|it| !it.is_empty());
@@ -148,6 +153,7 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
         let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
         errors.push(FieldError::required(keyword_path("properties"), detail));
     }
+
     if embedded || level == Level::Root {
         metadata(schema, level, path, errors);
     }
@@ -226,6 +232,7 @@ fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Er
             errors.push(forbidden(keyword, required_state));
         }
     }
+
     if has_keyword(schema, "additionalProperties") {
         errors.push(forbidden("additionalProperties", "undefined"));
     }
@@ -235,6 +242,7 @@ fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Er
     if schema["items"].is_object() {
         check_nested(&schema["items"], false, &format!("{path}.items"), errors);
     }
+
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
         let path = format!("{path}.properties[{name}]");
         if name == "metadata" {
@@ -261,6 +269,7 @@ fn check_completeness(
     for (junctor_path, inner) in junctors(junctor, junctor_path) {
         check_completeness(inner, schema, path, &junctor_path, errors);
     }
+
     if junctor["items"].is_object() {
         let path = format!("{path}.items");
         let junctor_path = format!("{junctor_path}.items");
@@ -272,6 +281,7 @@ fn check_completeness(
             errors,
         );
     }
+
     for (name, property) in junctor["properties"].as_object().into_iter().flatten() {
         let property_path = |path: &str| format!("{path}.properties[{name}]");
         let declared = &schema["properties"][name];

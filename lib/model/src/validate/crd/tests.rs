@@ -88,6 +88,7 @@ fn names_and_versions_are_validated() {
           from status.storedVersions"
         ]
     );
+
     let webhook =
         validation_errors(|object| object["spec"]["conversion"] = json!({"strategy": "Webhook"}));
     assert_eq!(
@@ -197,6 +198,7 @@ fn rules_are_compiled_and_their_cost_estimated() {
             "x-kubernetes-validations[0].optionalOldSelf: Invalid value: true: may not be set if oldSelf is not used in rule"
         ]
     );
+
     let costly = in_spec(|spec| {
         spec["properties"]["hosts"] = json!({"type": "array", "items": {"type": "string"}});
         spec["x-kubernetes-validations"] =
@@ -208,6 +210,7 @@ fn rules_are_compiled_and_their_cost_estimated() {
         ),
         "{costly:?}"
     );
+
     // A rule on the items of an atomic list cannot use `oldSelf`, because those items cannot be matched to their old
     // versions.
     let uncorrelatable = in_spec(|spec| {

@@ -97,6 +97,7 @@ pub fn check(spec: &AuthorizationPolicySpec, report: &mut Report) {
         }
         _ => {}
     }
+
     for (index, rule) in spec.rules.iter().enumerate() {
         let path = item_path("spec", "rules", index);
         for (index, from) in rule.from.iter().enumerate() {
@@ -195,16 +196,19 @@ fn check_source(source: &AuthorizationSource, path: &str, report: &mut Report) {
         ("notRequestPrincipals", &source.not_request_principals),
     ];
     check_values(path, request_principals, report, any_value);
+
     let principals = [
         ("principals", &source.principals),
         ("notPrincipals", &source.not_principals),
     ];
     check_values(path, principals, report, any_value);
+
     let namespaces = [
         ("namespaces", &source.namespaces),
         ("notNamespaces", &source.not_namespaces),
     ];
     check_values(path, namespaces, report, any_value);
+
     let accounts = [
         ("serviceAccounts", &source.service_accounts),
         ("notServiceAccounts", &source.not_service_accounts),
@@ -217,11 +221,13 @@ fn check_source(source: &AuthorizationSource, path: &str, report: &mut Report) {
             false => Ok(()),
         }
     });
+
     let blocks = [
         ("ipBlocks", &source.ip_blocks),
         ("notIpBlocks", &source.not_ip_blocks),
     ];
     check_values(path, blocks, report, check_address);
+
     let blocks = [
         ("remoteIpBlocks", &source.remote_ip_blocks),
         ("notRemoteIpBlocks", &source.not_remote_ip_blocks),
@@ -276,12 +282,14 @@ pub(super) fn check_condition(condition: &AuthorizationCondition, path: &str, re
         );
         report.invalid(field, key, detail);
     }
+
     if condition.values.is_empty() && condition.not_values.is_empty() {
         report.required(
             format!("{path}.values"),
             "at least one of `values` or `notValues` must be set",
         );
     }
+
     let values = [
         ("values", &condition.values),
         ("notValues", &condition.not_values),

@@ -14,6 +14,7 @@ pub fn check(spec: &DestinationRuleSpec, namespace: &str, report: &mut Report) {
         host::wildcard_domain(&spec.host),
     );
     traffic_policy::check(spec.traffic_policy.as_ref(), "spec.trafficPolicy", report);
+
     let mut names = BTreeSet::new();
     for (index, subset) in spec.subsets.iter().enumerate() {
         let path = item_path("spec", "subsets", index);
@@ -27,6 +28,7 @@ pub fn check(spec: &DestinationRuleSpec, namespace: &str, report: &mut Report) {
         let policy = subset.traffic_policy.as_ref();
         traffic_policy::check(policy, &format!("{path}.trafficPolicy"), report);
     }
+
     let exporter = match &spec.workload_selector {
         Some(_) => Exporter::RuleWithSelector,
         None => Exporter::Other,

@@ -15,6 +15,7 @@ pub fn check(gateway: &Gateway, report: &mut Report) {
             format!("invalid gateway name: {name:?}"),
         );
     }
+
     let servers = &gateway.spec.servers;
     if servers.is_empty() {
         report.required("spec.servers", "gateway must have at least one server");
@@ -50,6 +51,7 @@ fn server(server: &Server, path: &str, report: &mut Report) {
     if let Some(settings) = &server.tls {
         tls::server(settings, &format!("{path}.tls"), report);
     }
+
     let Some(server_port) = &server.port else {
         return;
     };
@@ -58,6 +60,7 @@ fn server(server: &Server, path: &str, report: &mut Report) {
     if report.errors.len() > before {
         return;
     }
+
     let field = format!("{path}.tls");
     match (Protocol::parse(&server_port.protocol), &server.tls) {
         (Some(Protocol::Tls), None) => {

@@ -84,6 +84,7 @@ pub fn gateway(object: &Object<GatewaySpec>, report: &mut Report) {
         "spec.listeners",
         report,
     );
+
     let listener_key = |it: &Listener| format!("{} {}:{}", it.protocol, it.hostname, it.port);
     check_unique(
         spec.listeners.iter().map(listener_key),
@@ -93,6 +94,7 @@ pub fn gateway(object: &Object<GatewaySpec>, report: &mut Report) {
     for (index, entry) in spec.listeners.iter().enumerate() {
         listener(entry, &item_path("spec", "listeners", index), report);
     }
+
     for (index, address) in spec.addresses.iter().enumerate() {
         let path = item_path("spec", "addresses", index);
         let value = address.value.as_str();
@@ -102,6 +104,7 @@ pub fn gateway(object: &Object<GatewaySpec>, report: &mut Report) {
             _ => {}
         }
     }
+
     host::label_map(
         &spec.infrastructure.labels,
         "spec.infrastructure.labels",
@@ -125,6 +128,7 @@ fn listener(listener: &Listener, path: &str, report: &mut Report) {
             format!("must not be set for protocol {protocol}"),
         );
     }
+
     let field = format!("{path}.tls");
     match (protocol, &listener.tls) {
         ("HTTP" | "TCP" | "UDP", Some(_)) => {
@@ -145,6 +149,7 @@ fn listener(listener: &Listener, path: &str, report: &mut Report) {
         }
         _ => {}
     }
+
     let selector = &listener.allowed_routes.namespaces.selector;
     if let Err(error) = LabelSelector::from_json(selector)
         && !selector.is_null()

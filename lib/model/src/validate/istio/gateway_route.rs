@@ -65,6 +65,7 @@ fn route(spec: &RouteSpec, report: &mut Report) {
             );
         }
     }
+
     for (index, name) in spec.hostnames.iter().enumerate() {
         hostname(name, &item_path("spec", "hostnames", index), report);
     }
@@ -87,6 +88,7 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
             "must not be used together with a RequestRedirect filter",
         );
     }
+
     for (index, entry) in rule.backend_refs.iter().enumerate() {
         let path = item_path(path, "backendRefs", index);
         backend(&entry.to, &path, report);
@@ -95,6 +97,7 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
             report.invalid(path + ".weight", entry.weight, "must be from 0 to 1000000");
         }
     }
+
     if let (Some(all), Some(entry)) = (rule.timeouts.request, rule.timeouts.backend_request)
         && !all.is_zero()
         && entry.as_nanos() > all.as_nanos()
@@ -239,6 +242,7 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
         check_header_names(add.iter().map(|it| &it.name), path, report);
         check_header_names(remove.iter(), path, report);
     }
+
     if let Some(mirror) = &filter.request_mirror {
         let path = format!("{path}.requestMirror");
         backend(&mirror.backend_ref, &format!("{path}.backendRef"), report);
@@ -249,6 +253,7 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
             report.forbidden(path, "must not mirror more than 100% of requests");
         }
     }
+
     if let Some(redirect) = &filter.request_redirect {
         let path = format!("{path}.requestRedirect");
         location(redirect, rule, &path, report);
@@ -260,6 +265,7 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
             );
         }
     }
+
     if let Some(rewrite) = &filter.url_rewrite {
         location(rewrite, rule, &format!("{path}.urlRewrite"), report);
     }

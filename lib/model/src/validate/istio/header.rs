@@ -117,6 +117,7 @@ fn variables(text: &str) -> Check {
             rest = after;
             continue;
         }
+
         let unterminated = format!("Un-terminated variable expression '{text}'");
         let Some(end) = open.find(['%', '(']) else {
             return invalid(&unterminated);
@@ -126,6 +127,7 @@ fn variables(text: &str) -> Check {
             rest = after;
             continue;
         }
+
         let Some(close) = after.find(')') else {
             return invalid(&unterminated);
         };

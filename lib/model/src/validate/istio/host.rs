@@ -196,6 +196,7 @@ pub fn host_entry(entry: &str, is_gateway: bool, path: &str, report: &mut Report
     if name != "*" && !name.contains('.') {
         report.invalid(path, entry, "short names (non FQDN) are not allowed");
     }
+
     if let Err(detail) = wildcard_domain(name)
         && !(is_gateway && is_address(name))
     {
@@ -300,6 +301,7 @@ pub fn export_to(namespace: &str, entries: &[String], exporter: Exporter, report
         };
         report.invalid(path, entry.as_str(), reason);
     }
+
     if exporter == Exporter::RuleWithSelector && !seen.is_empty() {
         if !seen.contains(namespace) {
             let detail = "destination rule with workload selector cannot have exportTo beyond current namespace";
@@ -310,6 +312,7 @@ pub fn export_to(namespace: &str, entries: &[String], exporter: Exporter, report
             report.forbidden("spec.exportTo", detail);
         }
     }
+
     if entries.len() > 1 && seen.contains("*") {
         let detail = "cannot have both public (*) and non-public exportTo values for a resource";
         report.forbidden("spec.exportTo", detail);

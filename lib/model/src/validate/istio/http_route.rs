@@ -83,6 +83,7 @@ fn conflicts(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Repo
         }
         return;
     }
+
     let others = [
         (
             "route",
@@ -100,6 +101,7 @@ fn conflicts(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Repo
             "HTTP route rule cannot contain both rewrite and",
         ),
     ];
+
     let action = if route.redirect.is_some() {
         Some("redirect")
     } else if route.direct_response.is_some() {
@@ -124,6 +126,7 @@ fn conflicts(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Repo
         }
         None => {}
     }
+
     if route.mirror.is_some() && !route.mirrors.is_empty() {
         let detail = "HTTP route cannot contain both mirror and mirrors";
         report.forbidden(format!("{path}.mirrors"), detail);
@@ -152,6 +155,7 @@ fn matches(request_match: &HttpMatchRequest, path: &str, report: &mut Report) {
         let path = format!("{path}.{field}");
         string_match(text.as_ref(), &path, field, field == "uri", report);
     }
+
     for (name, text) in &request_match.query_params {
         let path = format!("{path}.queryParams[{name}]");
         string_match(Some(text), &path, "queryParams", false, report);
@@ -160,12 +164,14 @@ fn matches(request_match: &HttpMatchRequest, path: &str, report: &mut Report) {
         let port = request_match.port;
         report.check(&format!("{path}.port"), port, host::port(port.into()));
     }
+
     host::label_map(
         &request_match.source_labels,
         &format!("{path}.sourceLabels"),
         report,
     );
     host::gateways(&request_match.gateways, path, report);
+
     let namespace = request_match.source_namespace.as_str();
     if !namespace.is_empty() && !host::is_dns_label(namespace) {
         let detail = format!("sourceNamespace match {namespace} is invalid");
@@ -227,6 +233,7 @@ fn cors(policy: Option<&CorsPolicy>, path: &str, report: &mut Report) {
             string_match(Some(origin), &path, "corsPolicy.allowOrigins", true, report);
         }
     }
+
     for (index, method) in policy.allow_methods.iter().enumerate() {
         if !CORS_METHODS.contains(&method.as_str()) {
             let detail = format!("{method:?} is not a supported HTTP method");
@@ -237,6 +244,7 @@ fn cors(policy: Option<&CorsPolicy>, path: &str, report: &mut Report) {
             );
         }
     }
+
     for (field, names) in [
         ("allowHeaders", &policy.allow_headers),
         ("exposeHeaders", &policy.expose_headers),
@@ -252,6 +260,7 @@ fn cors(policy: Option<&CorsPolicy>, path: &str, report: &mut Report) {
             report.invalid(item_path(&path, field, index), name.as_str(), fault);
         }
     }
+
     if let Some(age) = policy.max_age
         && age.subsec_nanos() > 0
     {
@@ -356,6 +365,7 @@ fn mirrors(route: &HttpRoute, path: &str, report: &mut Report) {
     if let Some(mirror) = &route.mirror {
         destination(mirror, &format!("{path}.mirror"), report);
     }
+
     for (index, mirror) in route.mirrors.iter().enumerate() {
         let path = item_path(path, "mirrors", index);
         destination(&mirror.destination, &format!("{path}.destination"), report);
@@ -380,6 +390,7 @@ fn redirect(
         let detail = "redirect may only specify one of uri or prefix_rewrite";
         report.forbidden(format!("{path}.prefixRewrite"), detail);
     }
+
     let other_match = |request_match: &HttpMatchRequest| {
         request_match
             .uri
@@ -390,6 +401,7 @@ fn redirect(
         let detail = "redirect prefix_rewrite requires all URI matches to use prefix match type";
         report.forbidden(format!("{path}.prefixRewrite"), detail);
     }
+
     if redirect.uri.is_empty()
         && redirect.prefix_rewrite.is_empty()
         && redirect.authority.is_empty()
@@ -400,11 +412,13 @@ fn redirect(
         let detail = "redirect must specify URI, authority, scheme, or port";
         report.required(path.as_str(), detail);
     }
+
     let code = redirect.redirect_code;
     if code != 0 && !(300..=399).contains(&code) {
         let detail = format!("{code} is not a valid redirect code, must be 3xx");
         report.invalid(format!("{path}.redirectCode"), code, detail);
     }
+
     if !matches!(redirect.scheme.as_str(), "" | "http" | "https") {
         let detail = "invalid redirect scheme, must be \"http\" or \"https\"";
         report.invalid(format!("{path}.scheme"), redirect.scheme.as_str(), detail);

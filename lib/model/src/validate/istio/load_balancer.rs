@@ -27,6 +27,7 @@ pub fn check(
     if let Some(hash) = &settings.consistent_hash {
         consistent_hash(hash, &format!("{path}.consistentHash"), report);
     }
+
     if settings.locality_lb_setting.is_some() && settings.zone_aware_lb_setting.is_some() {
         let detail = "only one of localityLbSetting and zoneAwareLbSetting can be set";
         report.forbidden(format!("{path}.zoneAwareLbSetting"), detail);
@@ -41,6 +42,7 @@ pub fn check(
             report,
         );
     }
+
     if let Some(setting) = &settings.zone_aware_lb_setting {
         let path = format!("{path}.zoneAwareLbSetting");
         zone_aware(setting, &path, report);
@@ -51,6 +53,7 @@ pub fn check(
             report,
         );
     }
+
     if let Some(settings) = &settings.warmup {
         warmup(settings, &format!("{path}.warmup"), report);
     }
@@ -119,6 +122,7 @@ fn locality(setting: &LocalityLbSetting, path: &str, report: &mut Report) {
             }
         }
     }
+
     let mut sources = Vec::new();
     for (index, distribute) in setting.distribute.iter().enumerate() {
         let path = item_path(path, "distribute", index);
@@ -138,6 +142,7 @@ fn locality(setting: &LocalityLbSetting, path: &str, report: &mut Report) {
         let localities: Vec<&str> = distribute.to.keys().map(String::as_str).collect();
         check_localities(&localities, &format!("{path}.to"), report);
     }
+
     check_localities(&sources, &format!("{path}.distribute"), report);
     failover(
         &setting.failover,

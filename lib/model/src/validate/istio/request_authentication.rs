@@ -41,6 +41,7 @@ pub(super) fn check_rule(rule: &JwtRule, path: &str, report: &mut Report) {
             "must be https://HOST/PATH or http://HOST/PATH",
         );
     }
+
     for (noun, values) in [
         ("an audience", &rule.audiences),
         ("a parameter", &rule.from_params),
@@ -51,6 +52,7 @@ pub(super) fn check_rule(rule: &JwtRule, path: &str, report: &mut Report) {
             report.invalid(path, "", format!("the name of {noun} must not be empty"));
         }
     }
+
     let input_headers = rule.from_headers.iter().map(|it| &it.name);
     let output_headers = rule.output_claim_to_headers.iter().map(|it| &it.header);
     let payload = Some(&rule.output_payload_to_header).filter(|it| !it.is_empty());

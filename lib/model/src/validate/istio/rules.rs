@@ -33,6 +33,7 @@ fn message(message_type: &Type, map: &Map<String, Value>, path: &str, report: &m
             None => {}
         }
     }
+
     let mut groups: Vec<&str> = message_type
         .fields
         .iter()

@@ -20,6 +20,7 @@ pub fn check(spec: &ServiceEntrySpec, namespace: &str, report: &mut Report) {
             report.forbidden("spec.endpoints", detail);
         }
     }
+
     hosts(spec, report);
     addresses(spec, report);
     let ports = ports(spec, report);
@@ -34,6 +35,7 @@ pub fn check(spec: &ServiceEntrySpec, namespace: &str, report: &mut Report) {
         Resolution::Dns | Resolution::DnsRoundRobin => check_dns_resolution(spec, &ports, report),
         Resolution::DynamicDns => check_dynamic_dns_resolution(spec, report),
     }
+
     if spec.resolution != Resolution::None && spec.hosts.len() > 1 {
         let routes_by_host =
             |name: &str| matches!(Protocol::parse(name), Some(Protocol::Http | Protocol::Tls));
@@ -104,11 +106,13 @@ fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
             let detail = format!("service entry port name {name:?} already defined");
             report.invalid(format!("{path}.name"), name, detail);
         }
+
         if !numbers.insert(number) {
             let detail = format!("service entry port {number} already defined");
             report.invalid(format!("{path}.number"), number, detail);
         }
         report.check(&format!("{path}.name"), name, host::port_name(name));
+
         let error = host::port(number.into());
         report.check(&format!("{path}.number"), number, error);
         let protocol = port.protocol.as_str();
@@ -121,6 +125,7 @@ fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
             let error = host::port(port.target_port.into());
             report.check(&format!("{path}.targetPort"), port.target_port, error);
         }
+
         if spec.addresses.is_empty() && matches!(protocol, "" | "TCP") {
             report.warn(
                 &path,
@@ -155,6 +160,7 @@ fn check_dns_resolution(spec: &ServiceEntrySpec, ports: &BTreeSet<String>, repor
             }
         }
     }
+
     if spec.resolution == Resolution::DnsRoundRobin && spec.endpoints.len() > 1 {
         let detail = format!("there must only be 0 or 1 endpoint for resolution mode {resolution}");
         report.forbidden("spec.endpoints", detail);
@@ -170,6 +176,7 @@ fn check_dns_resolution(spec: &ServiceEntrySpec, ports: &BTreeSet<String>, repor
         host::label_map(&entry.labels, &format!("{path}.labels"), report);
         endpoint_ports(entry, &path, Some(ports), report);
     }
+
     let by_address =
         |name: &str| matches!(Protocol::parse(name), Some(Protocol::Tcp | Protocol::Tls));
     if !spec.addresses.is_empty()

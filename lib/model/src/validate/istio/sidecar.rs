@@ -19,6 +19,7 @@ pub fn check(spec: &SidecarSpec, namespace: &str, report: &mut Report) {
             );
         }
     }
+
     if spec.egress.is_empty()
         && spec.ingress.is_empty()
         && spec.outbound_traffic_policy.is_none()
@@ -26,6 +27,7 @@ pub fn check(spec: &SidecarSpec, namespace: &str, report: &mut Report) {
     {
         return report.required("spec", "sidecar: empty configuration provided");
     }
+
     let mut numbers = BTreeSet::new();
     for (index, listener) in spec.ingress.iter().enumerate() {
         ingress(
@@ -35,6 +37,7 @@ pub fn check(spec: &SidecarSpec, namespace: &str, report: &mut Report) {
             report,
         );
     }
+
     traffic_policy::connection_pool(
         spec.inbound_connection_pool.as_ref(),
         "spec.inboundConnectionPool",
@@ -92,6 +95,7 @@ fn ingress(
     if !listener.default_endpoint.is_empty() {
         default_endpoint(&listener.default_endpoint, path, report);
     }
+
     if let Some(settings) = &listener.tls {
         let field = format!("{path}.tls");
         for (name, is_set, detail) in [
@@ -140,6 +144,7 @@ fn ingress(
         }
         tls::server(settings, &field, report);
     }
+
     let pool = listener.connection_pool.as_ref();
     traffic_policy::connection_pool(pool, &format!("{path}.connectionPool"), report);
     if pool.is_some_and(|pool| pool.http.is_some())

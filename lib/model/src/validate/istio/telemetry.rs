@@ -60,6 +60,7 @@ fn check_tracing(tracing: &Tracing, path: &str, report: &mut Report) {
             "at most one tracing provider is supported",
         );
     }
+
     let percentage = tracing.random_sampling_percentage.unwrap_or_default();
     if !(0.0..=100.0).contains(&percentage) {
         report.invalid(
@@ -68,6 +69,7 @@ fn check_tracing(tracing: &Tracing, path: &str, report: &mut Report) {
             "must be from 0 to 100",
         );
     }
+
     for (name, tag) in &tracing.custom_tags {
         let path = format!("{path}.customTags[{name}]");
         if name.is_empty() || *tag == Default::default() {

@@ -27,6 +27,7 @@ pub fn client(settings: Option<&ClientTlsSettings>, path: &str, report: &mut Rep
             _ => {}
         }
     }
+
     let uses_secret = has(&tls.credential_name)
         && matches!(tls.mode, ClientTlsMode::Simple | ClientTlsMode::Mutual);
     if uses_secret {
@@ -44,6 +45,7 @@ pub fn client(settings: Option<&ClientTlsSettings>, path: &str, report: &mut Rep
         }
         return;
     }
+
     if tls.mode == ClientTlsMode::Mutual {
         if !has(&tls.client_certificate) {
             let detail = "client certificate required for mutual tls";
@@ -68,6 +70,7 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
             "TLS version below TLSV1_2 require setting compatible ciphers as by default they no longer include compatible ciphers.",
         );
     }
+
     if tls.mode == ServerTlsMode::IstioMutual {
         for (field, is_set, noun) in [
             (
@@ -100,6 +103,7 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
         }
         return;
     }
+
     let sources = [
         has(&tls.server_certificate) && has(&tls.private_key),
         has(&tls.credential_name),
@@ -123,12 +127,14 @@ pub fn server(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
             format!("{mode} mode does not use certificates, they will be ignored"),
         );
     }
+
     if sources.into_iter().filter(|is_set| *is_set).count() > 1 {
         report.forbidden(path, "only one of credential_name, credential_names, server_certificate/private_key, tls_certificates should be specified");
     }
     if is_passthrough(tls.mode) || has(&tls.credential_name) || !tls.credential_names.is_empty() {
         return;
     }
+
     certificates(tls, path, report);
     if has(&tls.ca_crl) && tls.mode == ServerTlsMode::Simple {
         report.forbidden(
@@ -157,6 +163,7 @@ fn certificates(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
         let detail = format!("{prefix} requires a client CA bundle");
         report.required(format!("{path}.caCertificates"), detail);
     }
+
     if tls.tls_certificates.len() > MAX_CERTIFICATES {
         let detail = format!("{prefix} can support up to 2 server certificates");
         report.warn(&format!("{path}.tlsCertificates"), detail);
@@ -177,6 +184,7 @@ fn certificates(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
     if pairs.is_empty() {
         pairs.push((path.to_owned(), &tls.server_certificate, &tls.private_key));
     }
+
     for (path, certificate, key) in pairs {
         if certificate.is_empty() {
             let detail = format!("{prefix} requires a server certificate");

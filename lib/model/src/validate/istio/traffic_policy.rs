@@ -47,6 +47,7 @@ fn port_policy(policy: &PortTrafficPolicy, path: &str, report: &mut Report) {
             report.check(&field, number, host::port(number.into()));
         }
     }
+
     if policy.outlier_detection.is_none()
         && policy.connection_pool.is_none()
         && policy.load_balancer.is_none()
@@ -55,6 +56,7 @@ fn port_policy(policy: &PortTrafficPolicy, path: &str, report: &mut Report) {
         let detail = "port traffic policy must have at least one field";
         return report.required(path, detail);
     }
+
     outlier_detection(policy.outlier_detection.as_ref(), path, report);
     connection_pool(
         policy.connection_pool.as_ref(),
@@ -139,6 +141,7 @@ pub fn connection_pool(settings: Option<&ConnectionPoolSettings>, path: &str, re
             }
         }
     }
+
     if let Some(tcp) = &settings.tcp {
         limits.push(("tcp.maxConnections", tcp.max_connections, "max connections"));
     }

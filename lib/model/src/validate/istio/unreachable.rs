@@ -37,6 +37,7 @@ pub fn check(spec: &VirtualServiceSpec, report: &mut Report) {
         })
         .collect();
     rules("http", &http, report);
+
     let tls = spec.tls.iter().map(|route| as_values(&route.r#match));
     rules("tls", &numbered(tls), report);
     let tcp = spec.tcp.iter().map(|route| as_values(&route.r#match));
@@ -84,6 +85,7 @@ fn rules(field: &str, rules: &[Rule], report: &mut Report) {
             catch_all = true;
             continue;
         }
+
         if catch_all {
             unused("route without matches defined before");
             continue;
@@ -105,6 +107,7 @@ fn rules(field: &str, rules: &[Rule], report: &mut Report) {
                 }
             }
         }
+
         if duplicates == rule.matches.len() {
             let detail = format!(
                 "virtualService rule {} not used (all matches used by prior rules)",

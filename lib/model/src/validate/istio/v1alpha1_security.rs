@@ -37,6 +37,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
         let detail = "must be \"default\" if and only if the policy has no targets";
         report.invalid("metadata.name", object.name(), detail);
     }
+
     for (index, target) in spec.targets.iter().enumerate() {
         let path = item_path("spec", "targets", index);
         if !host::is_dns_label(&target.name) {
@@ -59,6 +60,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
             );
         }
     }
+
     let choices = spec.origins.iter().map(|it| it.jwt.trigger_rules.len() + 1);
     if choices.fold(1, usize::saturating_mul) > MAX_TRIGGER_COMBINATIONS {
         let detail = format!(
@@ -67,6 +69,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
         );
         report.forbidden("spec.origins", detail);
     }
+
     for (index, origin) in spec.origins.iter().enumerate() {
         let path = item_path("spec", "origins", index) + ".jwt";
         check_rule(&origin.jwt.rule(), &path, report);

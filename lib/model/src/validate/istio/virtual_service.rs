@@ -26,6 +26,7 @@ pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
             }
         }
     }
+
     host::gateways(&spec.gateways, "spec", report);
     let for_gateway = !spec.gateways.is_empty() && !spec.gateways.iter().any(|name| name == MESH);
     hosts(spec, for_gateway, report);
@@ -35,6 +36,7 @@ pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
             "http, tcp or tls must be provided in virtual service",
         );
     }
+
     for (index, route) in spec.http.iter().enumerate() {
         let path = item_path("spec", "http", index);
         http_route::check(route, is_delegate, &path, report);
@@ -42,6 +44,7 @@ pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
             claims(route, &path, &spec.gateways, report);
         }
     }
+
     for (index, route) in spec.tls.iter().enumerate() {
         let path = item_path("spec", "tls", index);
         for (index, route_match) in route.r#match.iter().enumerate() {
@@ -52,6 +55,7 @@ pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
         }
         destinations(&route.route, &path, report);
     }
+
     for (index, route) in spec.tcp.iter().enumerate() {
         let path = item_path("spec", "tcp", index);
         for (index, route_match) in route.r#match.iter().enumerate() {
@@ -82,6 +86,7 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
         all_valid = false;
         report.invalid(path, name.as_str(), error);
     }
+
     if !all_valid {
         return;
     }
@@ -96,6 +101,7 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
             !name.starts_with('*'),
         )
     });
+
     let mut pairs = Vec::new();
     let mut widest = None;
     for index in sorted {
@@ -104,6 +110,7 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
             None => widest = Some(index),
         }
     }
+
     pairs.sort_unstable();
     for (index, other) in pairs {
         let one = &spec.hosts[index];
@@ -169,6 +176,7 @@ fn tls_match(
             }
         }
     }
+
     layer4(
         &route_match.destination_subnets,
         route_match.port,

@@ -182,6 +182,7 @@ async fn prepare_one(
     if !is_reserved_for(&claim, pod) {
         return Err("the claim is not reserved for this pod".to_owned());
     }
+
     let mut claim_state = ClaimCheckpoint {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
@@ -192,6 +193,7 @@ async fn prepare_one(
             .collect(),
         devices: Vec::new(),
     };
+
     // Look up the drivers before writing the checkpoint. Every driver in the checkpoint must be called to unprepare the
     // claim when the pod is deleted. If the checkpoint listed a driver that never registers, the pod's deletion would
     // be blocked.
@@ -230,6 +232,7 @@ pub(crate) fn devices(
         let request = used.request.as_deref().unwrap_or_default();
         claims.extend(claim.and_then(|(_, name)| Some((name?, request))));
     }
+
     for extended in pod
         .status
         .iter()
@@ -246,6 +249,7 @@ pub(crate) fn devices(
             )
         }));
     }
+
     let mut names = Vec::new();
     for (claim, request) in claims {
         let claim_state = ClaimCheckpoint::all(directory)

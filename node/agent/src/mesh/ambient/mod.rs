@@ -281,6 +281,7 @@ pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
         ambient.release(worker.uid);
         return;
     };
+
     let desired = match (
         ambient.should_enroll(worker.pod),
         ambient::is_redirected(worker.pod),
@@ -296,6 +297,7 @@ pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
             .send_if_modified(|it| std::mem::replace(it, desired) != desired);
         return;
     }
+
     *worker.membership = (is_enrolled || desired == DesiredMembership::Enrolled).then(|| {
         let mut containers = worker.runtime.containers.values();
         let member = Member {
@@ -329,6 +331,7 @@ pub(crate) async fn wait_until_intercepted(
     if !ambient.should_enroll(pod) && !may_be_stale {
         return Ok(());
     }
+
     let stage = || {
         ambient
             .enrollments

@@ -143,6 +143,7 @@ fn start(ambient: &Ambient) -> io::Result<Child> {
         ambient.context.config.cgroup_root.trim_end_matches('/')
     ));
     cgroup.create().map_err(io::Error::other)?;
+
     let log = File::options()
         .append(true)
         .create(true)

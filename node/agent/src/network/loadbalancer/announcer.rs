@@ -87,6 +87,7 @@ impl Announcer {
                 Ok(false) => {}
                 Err(_) => return,
             }
+
             let now_ms = state.now_ms();
             if now_ms >= next_ms {
                 next_ms = now_ms + POLL_INTERVAL_MS;
@@ -214,6 +215,7 @@ impl State {
                 }
             }
         }
+
         let required_links = self
             .assignments
             .values()
@@ -374,6 +376,7 @@ impl State {
         if packet.sender_hardware == local_mac {
             return Vec::new();
         }
+
         let is_conflict_probe = packet.sender.is_unspecified() && packet.rank().is_some();
         if packet.is_query() && is_here(&packet.target) && !is_conflict_probe {
             if self.election.holds(packet.target.into()) {
@@ -381,6 +384,7 @@ impl State {
             }
             return Vec::new();
         }
+
         if !is_here(&packet.sender) {
             return Vec::new();
         }

@@ -184,6 +184,7 @@ fn allowed_announcers<'a>(
     if applicable.is_empty() && !advertisements.is_empty() {
         return None;
     }
+
     let any_interface = applicable.iter().any(|it| it.spec.interfaces.is_empty());
     let interfaces = (!applicable.is_empty() && !any_interface).then(|| {
         let names = applicable.iter().flat_map(|it| &it.spec.interfaces);
@@ -192,6 +193,7 @@ fn allowed_announcers<'a>(
             .collect();
         interfaces.into_iter().collect::<Vec<u32>>()
     });
+
     // None of the configured interfaces exists on this node.
     if interfaces.as_ref().is_some_and(Vec::is_empty) {
         return None;

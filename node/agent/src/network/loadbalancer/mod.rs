@@ -134,6 +134,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         () = wait_until_served(&network, kinds::L2_ADVERTISEMENT) => {}
         () = shutdown.cancelled() => return,
     }
+
     // Address pools and the election protocol support only IPv4.
     let mut node_ip = [network.context.config.internal_ip]
         .into_iter()
@@ -157,6 +158,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             return;
         }
     };
+
     let start = |kind| {
         Informer::start(
             network.context.client.clone(),
@@ -222,6 +224,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             due = due.min(Instant::now() + DEBOUNCE_DELAY);
         }
     }
+
     // Dropping the sender stops the thread.
     drop(sender);
     let joined = tokio::task::spawn_blocking(move || thread.join()).await;

@@ -97,6 +97,7 @@ impl VirtualIp {
         else {
             return;
         };
+
         let address = self.address;
         let assignments = watch::Sender::default();
         let (events, mut conflicts) = mpsc::channel(4);
@@ -106,6 +107,7 @@ impl VirtualIp {
             events,
         };
         let runtime = tokio::runtime::Handle::current();
+
         // The thread ends when `assignments` is dropped.
         std::thread::spawn(move || announcer.run(&runtime));
         let labels = BTreeMap::from([("kubernetes.io/hostname".to_owned(), first.name)]);
@@ -124,6 +126,7 @@ impl VirtualIp {
                     let _ = node.write_u32(address.into()).await;
                 }
             }
+
             if let Ok(AnnouncerEvent::Conflict(..)) = conflicts.try_recv() {
                 tracing::error!(%address, "another host uses the virtual IP; choose a free address");
             }
@@ -138,6 +141,7 @@ impl VirtualIp {
                     target = None;
                 }
             }
+
             let server = server.filter(|_| target.is_some());
             let place = server.as_ref().and_then(|it| assignment(address, it));
             uses_bgp = server.is_some() && place.is_none();
@@ -145,6 +149,7 @@ impl VirtualIp {
             if *assignments.borrow() != place {
                 assignments.send_replace(place);
             }
+
             let speaks = uses_bgp && asked_at.elapsed() > HANDOVER_TIMEOUT;
             let objects = server
                 .filter(|_| speaks)

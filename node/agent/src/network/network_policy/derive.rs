@@ -225,6 +225,7 @@ pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
         groups: Vec::new(),
         ports: Vec::new(),
     };
+
     let local_namespaces: BTreeSet<&str> =
         cluster.local.values().map(|pod| &*pod.namespace).collect();
     let mut chains = Vec::new();
@@ -255,6 +256,7 @@ pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
             }
         }
     }
+
     Policies {
         chains,
         groups: interner
@@ -317,6 +319,7 @@ impl<'a> SetInterner<'a> {
                 }
             }
         }
+
         let mut port = |port: &'a Port| match port {
             Port::Numbers(protocol, first, last) => Ports::Numbers(*protocol, *first, *last),
             Port::Named(protocol, name) => {

@@ -191,6 +191,7 @@ impl State {
             Change::Progress { .. } if self.listed => return false,
             Change::Progress { .. } => self.listed = true,
         }
+
         let needed = self
             .cluster
             .policies
@@ -301,6 +302,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     let mut local = network.policies.local_pods.subscribe();
     let mut state = State::default();
     let mut debounce = MIN_DEBOUNCE_DELAY;
+
     // Time of the next pending sync, if any.
     let mut due: Option<Instant> = None;
     let mut resync_at = Instant::now() + RESYNC_INTERVAL;

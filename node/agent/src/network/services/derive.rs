@@ -90,6 +90,7 @@ pub(super) fn rules_of<A: Address>(
     {
         return rules;
     }
+
     let mut external_ips: Vec<A> = spec
         .external_ips
         .iter()
@@ -105,6 +106,7 @@ pub(super) fn rules_of<A: Address>(
     for entry in ingress.into_iter().flatten() {
         restricted_ips.extend(entry.ip.iter().filter_map(|ip| ip.parse::<A>().ok()));
     }
+
     external_ips.extend(&restricted_ips);
     let service_only_ips: Vec<A> = metallb::allocated_ips_typed(service)
         .into_iter()
@@ -120,6 +122,7 @@ pub(super) fn rules_of<A: Address>(
         // list would allow every client, so deny all clients by allowing only the unspecified address.
         sources.push(Cidr::single(A::from_number(0)));
     }
+
     let local = |policy: &Option<String>| policy.as_deref() == Some("Local");
     for port in spec.ports.iter().flatten() {
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
@@ -167,6 +170,7 @@ pub(crate) fn snapshot(services: &Services, domain: &str) -> Snapshot {
         } else {
             ServiceAddress::Cluster(addresses(service))
         };
+
         let ports = spec.ports.iter().flatten().filter_map(|port| {
             Some(PortRecord {
                 name: port.name.clone().unwrap_or_default(),
@@ -247,6 +251,7 @@ pub(crate) fn environment(
         if is_headless(service) {
             continue;
         }
+
         let Some(address) = addresses::<IpAddr>(service).first().copied() else {
             continue;
         };
@@ -268,6 +273,7 @@ pub(crate) fn environment(
                 );
             }
         }
+
         for (index, port) in ports.iter().enumerate() {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
             let host = match address {
@@ -430,6 +436,7 @@ mod tests {
         };
         let all = check(&services, LOCAL_TOPOLOGY);
         assert_eq!(check(&services, LOCAL_TOPOLOGY), all);
+
         let slice = |address: &str, zone: &str| {
             json!({
                 "metadata": {"namespace": "default", "name": "my-web-1",
@@ -442,6 +449,7 @@ mod tests {
             })
         };
         services.apply_slice_change(Change::Upsert(slice("10.42.0.9", "z1")));
+
         let changed = check(&services, LOCAL_TOPOLOGY);
         assert_eq!(changed[0].endpoints.len(), 1);
         // In another zone, the node selects different endpoints.
@@ -478,23 +486,27 @@ mod tests {
             })));
             services.clone()
         };
+
         let both = set(&["10.43.0.7", "fd43::7"]);
         let ipv4 = &rules(&both, LOCAL_TOPOLOGY)[0];
         assert_eq!(ipv4.cluster_ips, [Ipv4Addr::new(10, 43, 0, 7)]);
         assert_eq!(ipv4.external_ips, [Ipv4Addr::new(192, 0, 2, 7)]);
         assert_eq!(ipv4.endpoints.len(), 1);
+
         // The Service's source ranges are all IPv6, so the IPv4 rule allows only the unspecified address, which matches
         // no client.
         assert_eq!(ipv4.sources, [Cidr::single(Ipv4Addr::UNSPECIFIED)]);
         let ipv6 = &RuleCache::<Ipv6Addr>::default().rules(&both, LOCAL_TOPOLOGY)[0];
         assert_eq!(ipv6.cluster_ips, ["fd43::7".parse::<Ipv6Addr>().unwrap()]);
         assert_eq!(ipv6.node_port, Some(30080));
+
         let address: Ipv6Addr = "fd42::5".parse().unwrap();
         assert_eq!(ipv6.endpoints[0].address, address);
         assert_eq!(
             ipv6.sources,
             ["2001:db8::/32".parse::<Cidr<Ipv6Addr>>().unwrap()]
         );
+
         // A NodePort is opened only in the IP families in which the Service has a cluster IP.
         let one = set(&["fd43::7"]);
         assert_eq!(rules(&one, LOCAL_TOPOLOGY), []);
@@ -504,6 +516,7 @@ mod tests {
                 .len(),
             1
         );
+
         let variables = environment(&one, "default", true);
         assert_eq!(variables["MY_WEB_SERVICE_HOST"], "fd43::7");
         assert_eq!(variables["MY_WEB_PORT"], "tcp://[fd43::7]:80");

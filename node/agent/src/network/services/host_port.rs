@@ -33,6 +33,7 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
     if spec.host_network == Some(true) {
         return Vec::new();
     }
+
     let rule_name = |port: u16| {
         let text = |value: &Option<String>| value.clone().unwrap_or_default();
         let metadata = &pod.metadata;
@@ -114,12 +115,14 @@ mod tests {
         assert_eq!((derived[1].node_port, derived[1].port), (None, 5353));
         assert_eq!(derived[1].host_ips, [Ipv4Addr::new(10, 0, 0, 9)]);
         assert_eq!(derived[1].protocol, Protocol::Udp);
+
         // The pod has no IPv6 address yet.
         assert_eq!(PodPorts::of(&pod, &addresses).ipv6, []);
         addresses.second = "fd42::5".parse().ok();
         let derived = PodPorts::of(&pod, &addresses).ipv6;
         assert_eq!((derived.len(), derived[0].node_port), (1, Some(80)));
         assert_eq!(Some(derived[0].endpoints[0].address), addresses.ipv6());
+
         let mut host_network_pod = pod.clone();
         host_network_pod.spec.as_mut().unwrap().host_network = Some(true);
         assert_eq!(

@@ -245,6 +245,7 @@ pub(crate) async fn run(
         }
         published.view.send_replace(view);
     }
+
     drop(kernel_sender);
     if let Err(error) = (&mut kernel_task).await {
         tracing::error!(%error, "the Service rule sync task failed");
@@ -300,6 +301,7 @@ async fn sync_rules_loop(
             .chain(config.second_ip)
             .collect(),
     );
+
     let mut ipv6_cidrs = network.ipv6.subscribe();
     let mut ipv4_rules = RuleCache::default();
     let mut ipv6_rules = RuleCache::default();
@@ -387,6 +389,7 @@ async fn sync_rules_loop(
                 }
             }
         }
+
         tokio::select! {
             changed = latest.changed() => if changed.is_err() { return },
             // Cannot fail, because `network` owns the senders.

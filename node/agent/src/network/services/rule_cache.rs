@@ -58,6 +58,7 @@ impl<A: Address> RuleCache<A> {
         }
         self.services
             .retain(|key, _| current.services.contains_key(key));
+
         let mut rules = Vec::new();
         let none = Arc::default();
         for (key, service) in &current.services {

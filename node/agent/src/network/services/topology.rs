@@ -144,6 +144,7 @@ fn filter_by_hints<A: Address>(
         }
         (!chosen.is_empty()).then_some(chosen)
     };
+
     let nodes = |hints: &EndpointHints| -> Vec<String> {
         let nodes = hints.for_nodes.iter().flatten();
         nodes.map(|node| node.name.clone()).collect()

@@ -323,6 +323,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
     if let Some(class) = spec.runtime_class_name.as_deref() {
         runtime_class::check(&manager.context.client, class).await?;
     }
+
     let host_network = spec.host_network == Some(true);
     let (hostname, _) = hosts::hostname_and_fqdn(
         pod,
@@ -355,6 +356,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
             .collect(),
         first_user,
     };
+
     let network = async |existing_netns: Option<PathBuf>| {
         if host_network {
             return Ok((None, manager.network.addresses()));
@@ -401,6 +403,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
             Err(error) => Err(error.to_string()),
         }
     };
+
     let sandbox = async {
         let start = std::time::Instant::now();
         let created = manager.runtime.create_sandbox(&sandbox_spec).await;
@@ -416,6 +419,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
     } else {
         tokio::join!(network(None), sandbox)
     };
+
     let (netns, addresses) = network?;
     let sandbox = sandbox?;
     huge_pages::limit(pod, &sandbox.cgroup_parent).map_err(|error| error.to_string())?;

@@ -69,6 +69,7 @@ impl PodBackend for LinuxPod {
                 pod_logs::publish(&self.directory, &state.pod, name, attempt);
             }
         }
+
         // The cache of service account tokens does not survive an agent restart.
         self.refresh.due_at = Some(trireme_client::now());
         Box::pin(async move {

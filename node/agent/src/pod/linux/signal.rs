@@ -54,6 +54,7 @@ pub(crate) async fn send(
         }
         return;
     }
+
     // Use the image's stop signal unless the container spec sets one.
     let spec_sets_signal = spec
         .and_then(|spec| spec.lifecycle.as_ref())
@@ -68,6 +69,7 @@ pub(crate) async fn send(
             name = image.config.stop_signal;
         }
     }
+
     let number = signal_number(&name).unwrap_or(libc::SIGTERM);
     match deliver(runtime, &id, number).await {
         Ok(()) | Err(ContainerError::NotRunning { .. } | ContainerError::NotFound { .. }) => {}

@@ -53,6 +53,7 @@ pub(crate) async fn ensure_image(
         if !is_mounted || volumes::image::layers(directory, volume).is_some() {
             continue;
         }
+
         let image = source.reference.as_deref().unwrap_or_default();
         let policy = source.pull_policy.as_deref().unwrap_or("IfNotPresent");
         let failed = |reason, cause| ImageOutcome::Failed {
@@ -63,6 +64,7 @@ pub(crate) async fn ensure_image(
         {
             return failed(reason, message);
         }
+
         let recorded = stored(context, image).await.and_then(|found| {
             volumes::image::record_layers(directory, volume, &found.layers)
                 .map_err(|error| error.to_string())
@@ -103,6 +105,7 @@ async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -
         }
         secrets
     };
+
     let pulling = async || {
         context
             .report(Report::Image {
@@ -165,6 +168,7 @@ async fn try_start(
     let namespace = context.pod.metadata.namespace.clone().unwrap_or_default();
     let mut view = manager.network.services.clone();
     let listed = async { view.wait_for(|view| view.listed()).await.is_ok() };
+
     // Static pods do not wait for the list of Services, because they must be able to start without an API server.
     if !manifest::is_static(&context.pod)
         && !tokio::time::timeout(SERVICE_LIST_TIMEOUT, listed)
@@ -174,6 +178,7 @@ async fn try_start(
         let message = "services have not yet been read at least once, cannot construct envvars";
         return Err(StartFailure::Config(message.to_owned()));
     }
+
     let view = manager.network.services.borrow().clone();
     let links = context
         .pod
@@ -187,6 +192,7 @@ async fn try_start(
         directory: &context.directory,
         services: services::environment(&view, &namespace, links),
     };
+
     let edits = manager
         .device_manager
         .devices
@@ -196,6 +202,7 @@ async fn try_start(
     let claimed = dra::devices(&context.pod, spec, &context.directory);
     edits.named.extend(claimed.map_err(StartFailure::Config)?);
     cdi::resolve(&mut edits, &cdi::DIRECTORIES, &manager.context.config.data).map_err(create)?;
+
     let log = context.directory.log(&spec.name, attempt);
     let termination_log_path = context.directory.termination_log(&spec.name, attempt);
     prepare_files(&log, &termination_log_path).map_err(|error| create(error.to_string()))?;
@@ -212,6 +219,7 @@ async fn try_start(
         edits,
     )
     .await?;
+
     let Ok(_permit) = manager.starts.acquire().await else {
         return Err(create("the agent is shutting down".to_owned()));
     };
@@ -228,6 +236,7 @@ async fn try_start(
             .map_err(|error| create(error.to_string()))?;
         started = manager.runtime.create_and_start(&runtime_spec).await;
     }
+
     tracing::debug!(
         id,
         took_ms = started_at_instant.elapsed().as_millis(),

@@ -49,6 +49,7 @@ impl Url<'_> {
             known @ ("http" | "https") => next.secure = known == "https",
             _ => return None,
         }
+
         let (mut path, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
         let mut own = self.path.split('?').next()?;
         if let Some(without_scheme) = path.strip_prefix("//") {
@@ -63,6 +64,7 @@ impl Url<'_> {
                 .unwrap_or(if next.secure { 443 } else { 80 });
             (own, path) = ("/", url_path);
         }
+
         let full_path = match path.chars().next() {
             None => own.to_owned(),
             Some('/') => path.to_owned(),
@@ -112,6 +114,7 @@ pub(super) async fn get(
         }
         Err(format!("stopped after {MAX_REQUESTS} redirects"))
     };
+
     let timeout_message =
         "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
     let outcome = tokio::time::timeout(timeout, outcome).await;
@@ -131,6 +134,7 @@ async fn send_request(
     for header in own {
         request = request.header(&header.name, &header.value);
     }
+
     for (name, value) in [
         ("host", address.as_str()),
         ("user-agent", user_agent),
@@ -141,6 +145,7 @@ async fn send_request(
             request = request.header(name, value);
         }
     }
+
     let request = request
         .body(Empty::new())
         .map_err(|error| error.to_string())?;
@@ -149,6 +154,7 @@ async fn send_request(
     if !url.secure {
         return exchange(stream, request).await;
     }
+
     let name = rustls_pki_types::ServerName::try_from(url.host.to_owned())
         .map_err(|error| error.to_string())?;
     let stream = tokio_rustls::TlsConnector::from(unverified())

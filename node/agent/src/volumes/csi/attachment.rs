@@ -55,6 +55,7 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
         let attached = node.wait_for(|node| node.as_deref().is_some_and(is_attached));
         attached.await.is_ok()
     };
+
     let uid = request.pod.metadata.uid.as_deref().unwrap_or_default();
     let snapshot = manager.pods.get(uid).map(|handle| handle.snapshot);
     let terminating = async {
@@ -71,6 +72,7 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
              {attachment})"
         )
     };
+
     let waiting = async {
         tokio::select! {
             attached = attach_completed => match attached {

@@ -114,6 +114,7 @@ pub(super) async fn write(
         }
         patched => drop(patched?),
     }
+
     if is_published(node, infos) {
         return Ok(());
     }

@@ -101,6 +101,7 @@ async fn watch_claim(
             },
             () = tokio::time::sleep(backoff), if due.is_some() => backoff = (backoff * 2).min(MAX_BACKOFF),
         }
+
         let (Some(claim), Some(pod)) = (&due, manager.pods.get(&key.0)) else {
             continue;
         };
@@ -139,6 +140,7 @@ async fn expand_volume(
     let Remote::Driver(volume) = &entry.record.remote else {
         return Ok(());
     };
+
     let kind = kinds::PERSISTENT_VOLUME;
     let persistent = manager.context.client.get(kind, "", &volume.name).await;
     let persistent = persistent.map_err(|error| error.to_string())?;
@@ -218,6 +220,7 @@ async fn expand_local_volume(
             .await
             .map(|()| true);
     }
+
     if storage_bytes(&capacity) <= storage_bytes(&claim["status"]["capacity"]) {
         return Ok(false);
     }

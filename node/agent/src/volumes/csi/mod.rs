@@ -206,6 +206,7 @@ impl MountRequest<'_> {
         };
         let _guard = manager.drivers.lock_volume(volume).await;
         entry.set_step(Step::Begun)?;
+
         let others = entry.others(&manager.context.config.data);
         if let Some(staging) = staging(manager, &driver, volume)
             && !others.iter().any(|other| other.is_mounted())
@@ -225,6 +226,7 @@ impl MountRequest<'_> {
             })
             .await?;
         }
+
         self.publish(&driver, publish_context).await?;
         if volume.block {
             block::require_block_device(self.target).map_err(|error| error.to_string())?;
@@ -237,6 +239,7 @@ impl MountRequest<'_> {
             let applied = blocking(move || group.apply(&path)).await;
             applied.map_err(|error| format!("applyFSGroup failed: {error}"))?;
         }
+
         // Record the mount as `Mounted` only after `NodeStageVolume` has succeeded. Other pods that use the volume take
         // a `Mounted` record as proof that it is staged, and skip staging.
         entry.set_step(Step::Mounted)
@@ -275,6 +278,7 @@ impl MountRequest<'_> {
                 false => context.insert(TOKENS_KEY.to_owned(), tokens),
             };
         }
+
         // Create only the parent, because the driver creates the target path.
         let parent = self.target.parent().unwrap_or(self.target).to_owned();
         blocking(move || std::fs::create_dir_all(parent)).await?;
@@ -377,6 +381,7 @@ pub(super) async fn unmount(
             };
         }
     };
+
     let node = &manager.context.config.data;
     let _guard = manager.drivers.lock_volume(volume).await;
     let request = NodeUnpublishVolumeRequest {
@@ -388,6 +393,7 @@ pub(super) async fn unmount(
     if volume.block {
         block::remove_publish_path(path);
     }
+
     let others = entry.others(node);
     if let Some(staging) = staging(manager, &driver, volume)
         && !others.iter().any(|other| other.step >= Step::Begun)

@@ -38,6 +38,7 @@ async fn republish_pod(manager: &VolumeManager, snapshot: PodSnapshot) {
     if snapshot.runtime.termination.is_some() {
         return;
     }
+
     for (name, entry) in Entry::all(&directory) {
         let Remote::Driver(volume) = &entry.record.remote else {
             continue;
@@ -45,6 +46,7 @@ async fn republish_pod(manager: &VolumeManager, snapshot: PodSnapshot) {
         if !entry.record.renewed || !entry.record.is_mounted() {
             continue;
         }
+
         let target = entry.record.remote.target_path(&directory);
         let republished = async {
             let spec = driver_spec(manager, &volume.driver).await?;
@@ -57,6 +59,7 @@ async fn republish_pod(manager: &VolumeManager, snapshot: PodSnapshot) {
             };
             request.republish(&entry).await
         };
+
         let republished: Result<(), String> = republished.await;
         if let Err(error) = republished {
             tracing::warn!(

@@ -120,6 +120,7 @@ fn services_have_addresses() {
         query("web.other.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
+
     // A pod's resolver first tries an external name with each cluster search domain appended. Cluster DNS must answer
     // those queries with NXDOMAIN.
     assert_eq!(
@@ -131,6 +132,7 @@ fn services_have_addresses() {
         "NXDomain | +SOA"
     );
     assert_eq!(query("example.org.", RecordType::A), "elsewhere");
+
     // Names such as `svc.cluster.local` have no records, but other names exist below them. These empty non-terminals
     // get an empty answer instead of NXDOMAIN.
     for name in [
@@ -183,10 +185,12 @@ fn dual_stack_has_a_and_aaaa_records() {
             format!("NoError | AAAA {address}")
         );
     }
+
     assert_eq!(
         lookup("10-42-1-6.db.shop.svc.cluster.local.", RecordType::AAAA),
         "NoError | +SOA"
     );
+
     // A pod with a hostname is one SRV target, even if it has several addresses.
     let ports = lookup("_web._tcp.db.shop.svc.cluster.local.", RecordType::SRV);
     assert_eq!(ports.matches(" db-0.db.shop.svc").count(), 1, "{ports}");

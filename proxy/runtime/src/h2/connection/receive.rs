@@ -44,6 +44,7 @@ impl Connection {
                 "the first frame is not SETTINGS",
             ));
         }
+
         if let Some(partial) = &self.partial_headers
             && (head.kind != kind::CONTINUATION || head.stream != partial.stream)
         {
@@ -52,6 +53,7 @@ impl Connection {
                 "unexpected frame inside a header block",
             ));
         }
+
         match head.kind {
             kind::DATA => self.data(head, payload),
             kind::HEADERS => self.headers(head, payload),
@@ -121,6 +123,7 @@ impl Connection {
                 "received a DATA frame on stream 0 or an idle stream",
             ));
         }
+
         // The entire payload counts towards flow control, including padding (§6.9.1).
         let bytes = payload.len();
         self.replenish(bytes);
@@ -143,6 +146,7 @@ impl Connection {
             };
             return Err(FrameError::Stream(stream_id, reason));
         }
+
         let fits = stream.receive_window.take(bytes);
         if !fits || !stream.check_length(data.len(), head.has(flag::END_STREAM)) {
             let reason = if fits {
@@ -152,11 +156,13 @@ impl Connection {
             };
             return Err(FrameError::Stream(stream_id, reason));
         }
+
         let queued = if stream.discards_data { 0 } else { data.len() };
         if queued > 0 {
             // Copy the data, so that a queued chunk does not keep the whole read buffer alive.
             stream.queue(Bytes::copy_from_slice(data));
         }
+
         if head.has(flag::END_STREAM) {
             stream.received = true;
         }
@@ -195,6 +201,7 @@ impl Connection {
                 "received a HEADERS frame with an invalid stream ID",
             ));
         }
+
         let mut block = unpadded(head, payload).ok_or(connection_error(
             Reason::PROTOCOL_ERROR,
             "padding is longer than its frame",
@@ -205,6 +212,7 @@ impl Connection {
                 "HEADERS frame is too short",
             ))?;
         }
+
         let end_stream = head.has(flag::END_STREAM);
         if head.has(flag::END_HEADERS) {
             return self.block(stream_id, end_stream, block);
@@ -251,6 +259,7 @@ impl Connection {
             .map_err(|_| {
                 connection_error(Reason::COMPRESSION_ERROR, "failed to decode a header block")
             })?;
+
         let Some(stream) = self.streams.get_mut(&stream_id) else {
             if self.role == Role::Server && stream_id > self.last_peer_stream {
                 return self.request(stream_id, end_stream, block);
@@ -263,6 +272,7 @@ impl Connection {
         if stream.received {
             return Err(FrameError::Stream(stream_id, Reason::STREAM_CLOSED));
         }
+
         let malformed = |_| FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR);
         if stream.head_received {
             let trailers = block.trailers().map_err(malformed)?;
@@ -288,6 +298,7 @@ impl Connection {
             }
             stream.set_response_head(response.status, response.headers);
         }
+
         stream.received = end_stream;
         stream.wake();
         Ok(())
@@ -357,12 +368,14 @@ impl Connection {
                 "received an RST_STREAM frame on stream 0 or an idle stream",
             ));
         }
+
         let Some(stream) = self.streams.get_mut(&head.stream) else {
             return Ok(());
         };
         if stream.lost.is_some() {
             return Ok(());
         }
+
         let early = !stream.sent
             && !stream.response_started
             && stream.opened_at.elapsed() < EARLY_RESET_WINDOW;
@@ -387,6 +400,7 @@ impl Connection {
                 "received a SETTINGS frame on a non-zero stream",
             ));
         }
+
         if head.has(flag::ACK) {
             if !payload.is_empty() {
                 return Err(connection_error(
@@ -402,18 +416,21 @@ impl Connection {
             }
             return Ok(());
         }
+
         if !payload.len().is_multiple_of(6) {
             return Err(connection_error(
                 Reason::FRAME_SIZE_ERROR,
                 "SETTINGS length is not a multiple of 6 octets",
             ));
         }
+
         if payload.len() / 6 > MAX_SETTINGS {
             return Err(connection_error(
                 Reason::ENHANCE_YOUR_CALM,
                 "too many settings",
             ));
         }
+
         self.settings_received = true;
         for one in payload.chunks_exact(6) {
             let (name, value) = one.split_at(2);
@@ -496,12 +513,14 @@ impl Connection {
             self.unblock();
             return Ok(());
         }
+
         if self.is_idle(head.stream) {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
                 "received a WINDOW_UPDATE frame on an idle stream",
             ));
         }
+
         let Some(stream) = self
             .streams
             .get_mut(&head.stream)
@@ -515,6 +534,7 @@ impl Connection {
         if !stream.send_window.change(i64::from(increment)) {
             return Err(FrameError::Stream(head.stream, Reason::FLOW_CONTROL_ERROR));
         }
+
         if self.blocked.is_empty() {
             stream.wake();
         } else if !std::mem::replace(&mut stream.blocked, true) {

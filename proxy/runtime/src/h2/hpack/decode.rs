@@ -215,6 +215,7 @@ impl Decoder {
             *block = rest;
             return Ok(entry.clone());
         }
+
         let entry = self.literal(block, prefix)?;
         let octets = &start[..start.len() - block.len()];
         // Do not cache a literal that takes its name from the dynamic table, because the same index may refer to a
@@ -310,6 +311,7 @@ mod tests {
             common
         );
         assert_eq!(decoder.bytes, 57);
+
         let second = [
             0x82, 0x86, 0x84, 0xbe, 0x58, 0x86, 0xa8, 0xeb, 0x10, 0x64, 0x9c, 0xbf,
         ];
@@ -320,6 +322,7 @@ mod tests {
             expected
         );
         assert_eq!(decoder.bytes, 110);
+
         let third = [
             0x82, 0x87, 0x85, 0xbf, 0x40, 0x88, 0x25, 0xa8, 0x49, 0xe9, 0x5b, 0xa9, 0x7d, 0x7f,
             0x89, 0x25, 0xa8, 0x49, 0xe9, 0x5b, 0xb8, 0xe8, 0xb4, 0xbf,

@@ -284,6 +284,7 @@ impl Encoder {
         if let Some(at) = Some(usize::from(*expected)).filter(is_match) {
             return put_integer(out, 0x80, 7, STATIC.len() + 1 + at);
         }
+
         let hash = hash(name, value);
         let (front, back) = self.hashes.as_slices();
         let same = |other: &u32| *other == hash;
@@ -296,12 +297,14 @@ impl Encoder {
             *expected = u8::try_from(at).unwrap_or(0);
             return put_integer(out, 0x80, 7, STATIC.len() + 1 + at);
         }
+
         let index = name_index.or_else(|| static_name(name));
         let slot = &mut self.seen[(hash >> 8) as usize % SEEN_SLOTS];
         let repeated = std::mem::replace(slot, hash) == hash;
         if !repeated || skip_indexing(name, value) {
             return literal(out, 0, 4, name, index, value);
         }
+
         match index {
             Some(index) => put_integer(out, 0x40, 6, index),
             None => {
@@ -309,6 +312,7 @@ impl Encoder {
                 put_huffman(out, name);
             }
         }
+
         put_huffman(out, value);
         let row = Row {
             name: name.into(),
@@ -318,6 +322,7 @@ impl Encoder {
         if bytes > self.max_bytes {
             return self.evict(0);
         }
+
         self.evict(self.max_bytes - bytes);
         self.bytes += bytes;
         self.rows.push_front(row);

@@ -89,6 +89,7 @@ const fn tables() -> Tables {
         code <<= 1;
         length += 1;
     }
+
     // Check at compile time that the code lengths form a complete prefix code, in which every bit pattern decodes to a
     // symbol.
     assert!(
@@ -122,6 +123,7 @@ pub fn decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
                 }
             }
         }
+
         let (octet, length) = TABLES.short[(window >> 56) as usize];
         let (octet, length) = if length > 0 {
             (octet, u32::from(length))
@@ -134,6 +136,7 @@ pub fn decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
         if length > bits {
             return padding(window, bits);
         }
+
         out.push(octet);
         window <<= length;
         bits -= length;

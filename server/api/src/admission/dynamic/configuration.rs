@@ -154,6 +154,7 @@ impl Table {
                 Entry::Binding(..) => {}
             }
         }
+
         for entry in all() {
             let Entry::Binding(policy_kind, policy, binding) = entry else {
                 continue;
@@ -163,6 +164,7 @@ impl Table {
                 false => bind(&mut table.validating_policies, policy, binding),
             }
         }
+
         table
             .mutating_policies
             .retain(|bound| !bound.bindings.is_empty());

@@ -44,6 +44,7 @@ pub(super) async fn resolve(
         let message = "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources";
         return Err(message.to_owned());
     }
+
     let found = match text(reference, "name").as_str() {
         "" => list_by_selector(&context.store, kind, &namespace, &reference["selector"])?,
         name => get_by_name(&context.store, &kind.key(&namespace, name)).await?,
@@ -52,6 +53,7 @@ pub(super) async fn resolve(
         let message = "no params found for policy binding with `Deny` parameterNotFoundAction";
         return Err(message.to_owned());
     }
+
     let mut params = Vec::with_capacity(found.len());
     for stored in found {
         let converted = conversion::document(&context.egress, kind, stored).await;

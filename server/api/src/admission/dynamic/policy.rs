@@ -60,6 +60,7 @@ async fn plan_evaluations<'a, Rules>(
             return evaluations;
         }
     }
+
     for binding in &bound.bindings {
         match matching_kind(&binding.constraints, review, kinds, namespace) {
             Ok(Some(_)) => {}
@@ -71,11 +72,13 @@ async fn plan_evaluations<'a, Rules>(
                 continue;
             }
         }
+
         // The cost of reading the parameters and evaluating CEL depends on user input. Essential writes stay on the
         // async runtime, so that they do not queue behind expensive requests.
         if !exemptions::is_essential_write(review) {
             offload::leave_runtime().await;
         }
+
         match parameters::resolve(review, &policy.param_kind, binding).await {
             Ok(params) => {
                 let all = params
@@ -150,6 +153,7 @@ pub(super) async fn mutate(
         if subject.object.is_null() {
             break;
         }
+
         let mutated = with_cel_variables(review, &subject, namespace, &params, |data| match policy
             .rules
             .matches(data)
@@ -184,6 +188,7 @@ pub(super) async fn mutate(
             }),
         }
     }
+
     let enforced = policy.fail_closed && !exemptions::is_essential_write(review);
     let Some(first) = denials.first().filter(|_| enforced) else {
         return Ok(matched);
@@ -198,6 +203,7 @@ pub(super) async fn mutate(
             None => format!("policy '{policy}' denied request: {why}"),
         }
     };
+
     let mut status = Status::forbidden(&review.write.target.kind, display_name(review), "");
     status.message = format_denial(first);
     status.reason.clone_from(&first.reason);
@@ -285,6 +291,7 @@ impl Verdict {
                 }
             }
         }
+
         for (key, annotation) in outcome.audit_annotations {
             review.add_audit_annotation(format!("{}/{key}", policy.name), annotation);
         }

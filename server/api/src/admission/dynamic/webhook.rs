@@ -103,6 +103,7 @@ impl Webhook {
             return Ok(None);
         };
         let subject = AdmissionSubject::of(review, kind).await?;
+
         // The cost of CEL depends on user input. Essential writes must not queue behind expensive requests.
         if !self.conditions.is_empty() && !exemptions::is_essential_write(review) {
             offload::leave_runtime().await;
@@ -114,6 +115,7 @@ impl Webhook {
             }
             Match::No | Match::Error(_) => return Ok(None),
         }
+
         if review.dry_run() && !self.supports_dry_run {
             let error = format!("admission webhook {:?} does not support dry run", self.name);
             return Err(Status::bad_request(error));
@@ -158,6 +160,7 @@ impl Webhook {
         request["uid"] = uid.as_str().into();
         request["object"] = subject.object.clone();
         request["oldObject"] = subject.old_object.clone();
+
         let body = json!({
             "apiVersion": format!("admission.k8s.io/{}", self.version),
             "kind": REVIEW,
@@ -173,6 +176,7 @@ impl Webhook {
                 response(reply, self.version, &uid, mutating)
                     .map_err(|error| format!("received invalid webhook response: {error}"))
             });
+
         let elapsed = started.elapsed();
         context
             .metrics
@@ -299,6 +303,7 @@ fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Resul
     let api_version = meta::api_version(&reply);
     let kind = meta::kind(&reply);
     let expected = format!("admission.k8s.io/{version}");
+
     // v1beta1 webhooks may omit `apiVersion` and `kind`.
     let untyped = !strict && api_version.is_empty() && kind.is_empty();
     if !untyped && (api_version != expected || kind != REVIEW) {
@@ -306,6 +311,7 @@ fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Resul
             "expected webhook response of {expected}, Kind={REVIEW}, got {api_version}, Kind={kind}"
         ));
     }
+
     let mut response = reply["response"].take();
     if !response.is_object() {
         return Err("webhook response was absent".to_owned());
@@ -314,6 +320,7 @@ fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Resul
     if strict && actual != uid {
         return Err(format!("expected response.uid={uid:?}, got {actual:?}"));
     }
+
     let encoded = response["patch"].as_str().unwrap_or_default().to_owned();
     let patch_type = response["patchType"].as_str();
     if strict && !mutating {
@@ -324,6 +331,7 @@ fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Resul
             return Err("validating webhook may not return response.patchType".to_owned());
         }
     }
+
     let patch_type = match (encoded.is_empty(), patch_type) {
         (false, None) if strict => {
             let message = "webhook returned response.patch but not response.patchType";
@@ -340,6 +348,7 @@ fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Resul
             "webhook returned invalid response.patchType of {patch_type:?}"
         ));
     }
+
     let operations = match encoded.is_empty() || !mutating {
         true => Value::Null,
         false => {

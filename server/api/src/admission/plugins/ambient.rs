@@ -68,6 +68,7 @@ impl BuiltinPlugin for Ambient {
         let store = &review.context().store;
         let mut is_enrolled = false;
         let mut has_node_proxy = false;
+
         // Errors while computing a warning are ignored, so that they do not fail the write.
         let warnings = if let Some((path, pod)) = pod_or_template(kind, object) {
             let before = old.and_then(|old| pod_or_template(kind, old));
@@ -102,6 +103,7 @@ impl BuiltinPlugin for Ambient {
         if is_enrolled && review.creates() && *review.kind() == *POD {
             meta::set_annotation(review.object_mut(), ENROLLED_AT_CREATION, "true");
         }
+
         if has_node_proxy
             && review.creates()
             && *review.kind() == *POD
@@ -110,6 +112,7 @@ impl BuiltinPlugin for Ambient {
         {
             meta::set_annotation(review.object_mut(), ambient::APPLICATION_METRICS, &original);
         }
+
         for warning in warnings {
             review.warn(warning);
         }
@@ -198,6 +201,7 @@ fn pod_warnings(
     if !candidate.is_requested(in_ambient) {
         return warnings;
     }
+
     if let Some(obstacle) = candidate.exclusion_reason() {
         // The ambient node proxy cannot serve this pod. A gateway or a pod with a sidecar is already in the mesh
         // through its own proxy, so warn about such a pod only if its own label requests ambient mode.
@@ -208,6 +212,7 @@ fn pod_warnings(
         }
         return warnings;
     }
+
     for name in meta::annotations(pod).into_keys() {
         if name != INJECT && SIDECAR_ANNOTATIONS.iter().any(|it| name.starts_with(it)) {
             warnings.push(format!(
@@ -216,6 +221,7 @@ fn pod_warnings(
             ));
         }
     }
+
     let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
     let socket = sidecar_injection::template::WORKLOAD_SOCKET;
     if volumes.any(|it| it["name"] == socket) {
@@ -223,6 +229,7 @@ fn pod_warnings(
             "{path}spec.volumes[{socket}]: the Workload API socket requires a sidecar"
         ));
     }
+
     for container in containers(pod) {
         let name = container["name"].as_str().unwrap_or_default();
         let ports = container["ports"].as_array().into_iter().flatten();

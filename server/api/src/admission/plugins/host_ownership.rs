@@ -52,6 +52,7 @@ impl BuiltinPlugin for HostClaims {
         if old.is_some_and(|old| equal_ignoring_version(&review.object, old)) {
             return Ok(());
         }
+
         let mut known: BTreeMap<Claim, Option<u64>> = old
             .map(|old| recorded_claims(stored, meta::resource_version(old)))
             .into_iter()
@@ -78,6 +79,7 @@ impl BuiltinPlugin for HostClaims {
                 }
             }
         }
+
         let records = known.into_iter();
         let records: Vec<Record> = records
             .map(|(claim, revision)| Record { claim, revision })
@@ -121,6 +123,7 @@ fn inherited_revisions(
     }
     let store = &review.context().store;
     let classes = read_classes(store)?;
+
     // The earliest revision at which an object in this namespace claimed a hostname. The key is the hostname with the
     // claim's `target` and `listener`. `None` in the key means that the entry applies to any target or listener.
     let mut earliest: BTreeMap<(String, Option<String>, Option<String>), u64> = BTreeMap::new();
@@ -144,6 +147,7 @@ fn inherited_revisions(
             }
         }
     }
+
     for claim in added {
         let keys = [(claim.host.clone(), None, None), effect_key(claim)];
         let revision = keys.iter().filter_map(|key| earliest.get(key)).min();

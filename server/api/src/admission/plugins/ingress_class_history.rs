@@ -68,6 +68,7 @@ impl BuiltinPlugin for FormerIngressClasses {
             }
             _ => {}
         }
+
         if former == before {
             return Ok(());
         }
@@ -79,11 +80,13 @@ impl BuiltinPlugin for FormerIngressClasses {
             );
             return Err(Status::forbidden(INGRESS_CLASS, review.name(), &message));
         }
+
         let encoded = serde_json::to_string(&former).map_err(|error| {
             Status::internal(format!("failed to encode former IngressClasses: {error}"))
         })?;
         meta::set_annotation(&mut settings, FORMER_CLASSES_ANNOTATION, &encoded);
         meta::clear_resource_version(&mut settings);
+
         let value = store.encode(&settings)?;
         review.require_revision(key.clone(), stored.mod_revision);
         review.txn.success.push(Change::Put {

@@ -51,6 +51,7 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
             return Ok(vec![orphaned_message(class, controller)]);
         }
     }
+
     let annotations = meta::annotations(ingress);
     let access_control: Vec<&str> = annotations
         .iter()
@@ -60,11 +61,13 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
     if !access_control.is_empty() {
         return Ok(vec![access_control_message(&access_control)]);
     }
+
     if let Some(class) = ingress_class(ingress).filter(|it| !classes.present.contains_key(*it)) {
         found.push(format!(
             "IngressClass {class:?} not found: the built-in gateway serves this Ingress until the class is created"
         ));
     }
+
     let unsupported = annotations.keys().map(String::as_str);
     let unsupported: Vec<&str> = unsupported
         .filter(|name| Annotations::is_unsupported(name))
@@ -75,6 +78,7 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
             unsupported.join(", ")
         ));
     }
+
     if !spec["defaultBackend"].is_null() {
         lookup.check_backend("spec.defaultBackend", &spec["defaultBackend"], &mut found)?;
     }
@@ -95,6 +99,7 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
             )?;
         }
     }
+
     for (index, tls) in items(&spec["tls"]).enumerate() {
         if let Some(name) = tls["secretName"].as_str()
             && lookup.read(SECRET, name)?.is_none()
@@ -136,6 +141,7 @@ impl Lookup<'_> {
             ));
             return Ok(());
         }
+
         let name = &backend["service"]["name"];
         let port = &backend["service"]["port"];
         let Some(service) = self.read(SERVICE, name.as_str().unwrap_or_default())? else {
@@ -144,6 +150,7 @@ impl Lookup<'_> {
             ));
             return Ok(());
         };
+
         let (field, expected) = match &port["name"] {
             Value::Null => ("port", &port["number"]),
             name => ("name", name),

@@ -116,6 +116,7 @@ fn check_virtual_service(lookup: &Lookup<'_>, object: &VirtualService, found: &m
             ));
         }
     }
+
     for (index, gateway) in object.spec.gateways.iter().enumerate() {
         let qualified = qualify_gateway(gateway, namespace);
         let (own, name) = qualified.split_once('/').unwrap_or_default();
@@ -125,6 +126,7 @@ fn check_virtual_service(lookup: &Lookup<'_>, object: &VirtualService, found: &m
             ));
         }
     }
+
     for (index, route) in object.spec.http.iter().enumerate() {
         let Some(delegate) = &route.delegate else {
             continue;

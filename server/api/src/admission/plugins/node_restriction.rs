@@ -41,6 +41,7 @@ impl BuiltinPlugin for NodeRestriction {
                 return Err(Status::forbidden(review.kind(), node, &message));
             }
         }
+
         let target = review.write.target;
         if target.subresource_name() == "status" {
             let labels = |pod: &Value| pod["metadata"]["labels"].clone();
@@ -71,11 +72,13 @@ impl BuiltinPlugin for NodeRestriction {
             }
             return Ok(());
         }
+
         if *review.kind() == *RESOURCE_SLICE && review.object["spec"]["nodeName"] != node {
             let message =
                 format!("node {node:?} can only write slices with spec.nodeName set to itself");
             return Err(Status::forbidden(review.kind(), &target.name, &message));
         }
+
         if review.operation() == Operation::Create && *review.kind() == *POD {
             return check_mirror(node, &review.object)
                 .map_err(|message| Status::forbidden(POD, &target.name, &message));
@@ -84,12 +87,14 @@ impl BuiltinPlugin for NodeRestriction {
             return check_create(node, review.kind(), &target.name)
                 .map_err(|message| Status::forbidden(&target.kind, &target.name, &message));
         }
+
         // If a node could remove its own taints, more pods could be scheduled onto it, and the node would gain access
         // to their Secrets.
         if *review.kind() == *NODE && taints(&review.object) != review.old.and_then(taints) {
             let message = format!("node {node:?} is not allowed to modify taints");
             return Err(Status::forbidden(review.kind(), node, &message));
         }
+
         if *review.kind() == *PERSISTENT_VOLUME
             && !review
                 .old

@@ -49,15 +49,18 @@ impl BuiltinPlugin for PodSecurity {
         {
             return Ok(());
         }
+
         let key = NAMESPACE.key("", review.namespace());
         let Some(stored) = review.context().store.read(&key)? else {
             return Ok(());
         };
+
         // Most namespaces have no Pod Security labels. Search the raw text first, to avoid parsing those Namespace
         // objects.
         if !std::str::from_utf8(&stored.raw).is_ok_and(|text| text.contains(PREFIX)) {
             return Ok(());
         }
+
         let (policy, _) = Policy::of(&stored.value()?);
         let object = review.object();
         let subject = match is_pod {
@@ -74,6 +77,7 @@ impl BuiltinPlugin for PodSecurity {
             let message = format!("violates PodSecurity \"{}\": {found}", policy.enforce);
             return Err(Status::forbidden(review.kind(), review.name(), &message));
         }
+
         let would_violate = |standard: Standard| {
             let found = format_violations(standard, subject)?;
             Some(format!("would violate PodSecurity \"{standard}\": {found}"))
@@ -173,6 +177,7 @@ fn existing_pod_warnings(review: &Review<'_>, standard: Standard) -> Result<Vec<
             found.entry(reasons.join(", ")).or_insert_with(first).1 += 1;
         }
     }
+
     let mut warnings = Vec::new();
     if pods.len() > MAX_PODS_CHECKED {
         warnings.push(format!(
@@ -180,11 +185,13 @@ fn existing_pod_warnings(review: &Review<'_>, standard: Standard) -> Result<Vec<
             pods.len()
         ));
     }
+
     if !found.is_empty() {
         warnings.push(format!(
             "existing pods in namespace {name:?} violate the new PodSecurity enforce level \"{standard}\""
         ));
     }
+
     let mut lines: Vec<String> = found
         .into_iter()
         .map(|(reasons, (pod, count))| match count {

@@ -122,6 +122,7 @@ fn prioritize(pod: &mut Value, class: Option<&Value>) -> Result<(), Status> {
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return Ok(());
     };
+
     let specified = spec.get("priority").and_then(Value::as_i64);
     if let Some(specified) = specified.filter(|specified| *specified != value) {
         return reject(format!("integer value of priority ({specified})"), &value);
@@ -133,6 +134,7 @@ fn prioritize(pod: &mut Value, class: Option<&Value>) -> Result<(), Status> {
             &policy,
         );
     }
+
     spec.insert("priority".to_owned(), value.into());
     spec.insert("preemptionPolicy".to_owned(), policy.into());
     if let Some(class) = class {

@@ -126,6 +126,7 @@ fn check(
         };
         rules.ok_or_else(|| Status::not_found(role, text("name")))?
     };
+
     let owned = authorizer.policy().rules_of(identity, namespace);
     let missing: Vec<String> = granted
         .iter()
@@ -135,6 +136,7 @@ fn check(
     if missing.is_empty() {
         return Ok(());
     }
+
     let message = format!(
         "user {:?} (groups={:?}) is attempting to grant RBAC permissions not currently held:\n{}",
         identity.user,

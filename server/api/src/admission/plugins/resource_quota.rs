@@ -85,6 +85,7 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
     if limited.is_empty() {
         return Ok(None);
     }
+
     let name = quota.metadata.name.as_deref().unwrap_or_default();
     let reject = |message: String| Err(Status::forbidden(kind, review.name(), &message));
     let usage_of = |object: &Value| {
@@ -98,6 +99,7 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
         })
         .map_err(usage_error)
     };
+
     let (Some(mut delta), unspecified) = usage_of(review.object())? else {
         return Ok(None);
     };
@@ -110,6 +112,7 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
             }
         }
     }
+
     delta.retain(|name, amount| !amount.is_zero() && hard.contains_key(name));
     if delta.is_empty() && review.operation() == Operation::Update {
         return Ok(None);
@@ -117,6 +120,7 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
     if let Some(unspecified) = unspecified {
         return reject(format!("failed quota: {name}: {unspecified}"));
     }
+
     let mut used = read(status.used.as_ref());
     if limited.iter().any(|name| !used.contains_key(*name)) {
         let names = limited.join(",");
@@ -124,6 +128,7 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
             "status unknown for quota: {name}, resources: {names}"
         ));
     }
+
     if delta.is_empty() {
         return Ok(None);
     }
@@ -137,6 +142,7 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
             }
         }
     }
+
     if exceeded.is_empty() {
         return Ok(Some(used));
     }

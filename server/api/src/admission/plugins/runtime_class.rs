@@ -91,6 +91,7 @@ fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
             return Err(message.to_owned());
         }
     }
+
     let none = Map::new();
     for (key, value) in class["scheduling"]["nodeSelector"]
         .as_object()
@@ -109,6 +110,7 @@ fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
         }
         spec["nodeSelector"][key] = value.into();
     }
+
     for toleration in class["scheduling"]["tolerations"]
         .as_array()
         .into_iter()

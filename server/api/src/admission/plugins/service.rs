@@ -285,6 +285,7 @@ fn drop_fields_unused_by_type(old: &Value, new: &mut Value) {
             }
         }
     }
+
     if has_node_ports(old) && !has_node_ports(new) {
         let before: BTreeSet<i64> = ports(old).iter().map(node_port).collect();
         let list = new
@@ -324,6 +325,7 @@ fn cluster_ips(
         set_cluster_ips(service, vec!["None".to_owned()]);
         return Ok(());
     }
+
     let available = cidr::available_ranges(context)?;
     let mut addresses = spec_strings(service, "clusterIPs");
     for (index, family) in spec_strings(service, "ipFamilies").iter().enumerate() {
@@ -346,6 +348,7 @@ fn cluster_ips(
             addresses.push(address.to_string());
             continue;
         };
+
         // Skip a malformed IP, which the validation plugin reports.
         let Ok(address) = requested.parse::<IpAddr>() else {
             return Ok(());
@@ -353,6 +356,7 @@ fn cluster_ips(
         if old_keys.contains(&address_key(address)) {
             continue;
         }
+
         let problem = if !family_ranges.is_empty()
             && !family_ranges.iter().any(|it| it.is_allocatable(address))
         {
@@ -415,12 +419,14 @@ mod tests {
         ] {
             assert!(!network.primary.is_allocatable(outside.into()));
         }
+
         let both = ServiceNetwork::parse("10.43.0.0/16,fd43::/112").unwrap();
         assert_eq!(both.ranges().count(), 2);
         for six in ["fd43::/112", "fd43::/112,10.43.0.0/16"] {
             let address = ServiceNetwork::parse(six).unwrap().api_address();
             assert_eq!(address.to_string(), "fd43::1");
         }
+
         for wrong in [
             "10.43.0.0",
             "x/16",

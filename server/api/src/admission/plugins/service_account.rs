@@ -51,6 +51,7 @@ fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
         );
         return Err(Status::forbidden(POD, meta::name(pod), &message));
     }
+
     // Assign the service account even if it is `default` and does not exist yet. A controller creates that account
     // shortly after the namespace is created, and pods may be created sooner.
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
@@ -58,6 +59,7 @@ fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
     };
     spec.insert("serviceAccountName".to_owned(), name.clone().into());
     spec.insert("serviceAccount".to_owned(), name.into());
+
     let secrets = account
         .as_ref()
         .and_then(|account| account.get("imagePullSecrets"))

@@ -73,6 +73,7 @@ impl Lookup<'_> {
         let Some(selector) = service_targets::selector(&typed) else {
             return Ok(found);
         };
+
         // Usually a workload matches. To find it, decode only the objects that mention the selector's labels.
         let labels: Vec<String> = selector
             .iter()
@@ -85,6 +86,7 @@ impl Lookup<'_> {
         {
             return Ok(found);
         }
+
         let Some(sources) = self.sources(&[], |_| false)? else {
             return Ok(found);
         };
@@ -141,6 +143,7 @@ impl Lookup<'_> {
             if scanned > MAX_SCANNED_OBJECTS {
                 return Ok(None);
             }
+
             for kv in &all {
                 let json = std::str::from_utf8(&kv.value).unwrap_or_default();
                 if !texts.iter().all(|text| json.contains(text)) {

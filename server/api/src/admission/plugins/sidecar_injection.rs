@@ -118,6 +118,7 @@ pub(super) fn should_inject(
     {
         return true;
     }
+
     if EXCLUDED_NAMESPACES.contains(&namespace) || pod["spec"]["hostNetwork"] == true {
         return false;
     }
@@ -128,6 +129,7 @@ pub(super) fn should_inject(
     if has_proxy {
         return false;
     }
+
     let by_namespace = match labels.get(NAMESPACE_LABEL).map(String::as_str) {
         _ if namespace == MESH_NAMESPACE => false,
         Some("enabled") => true,
@@ -256,6 +258,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             requests.insert(resource, amount.clone());
         }
     }
+
     for (annotation, resource) in [
         ("sidecar.istio.io/proxyCPULimit", "cpu"),
         ("sidecar.istio.io/proxyMemoryLimit", "memory"),
@@ -264,6 +267,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             limits.insert(resource, amount.clone());
         }
     }
+
     let mut container = template::container(&Proxy {
         role,
         image: annotations
@@ -278,6 +282,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
         requests,
         limits,
     });
+
     let variables = metrics_merging::redirect_scrapes(pod);
     if let Some(env) = container["env"].as_array_mut() {
         env.extend(
@@ -286,6 +291,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
                 .map(|(name, value)| json!({"name": name, "value": value})),
         );
     }
+
     let mut container = merge_overrides(container, overrides.as_ref())?;
     let user = user_volumes::read(&annotations)
         .map_err(|errors| Status::invalid(POD, meta::name(pod), errors))?;
@@ -297,6 +303,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             mounts.push(json!({"name": template::WORKLOAD_SOCKET, "mountPath": template::WORKLOAD_SOCKET_PATH}));
         }
     }
+
     // Choose the pod's container list for the proxy. A sidecar goes into `initContainers` as a native sidecar. A
     // gateway is the pod's main container, so it goes into `containers`.
     let (list, other) = match role {
@@ -310,6 +317,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
         "imagePullSecrets": null,
         "revision": "default",
     });
+
     let first = names.first().copied().unwrap_or(CONTAINER).to_owned();
     let pod_annotations = map_mut(
         meta::metadata_mut(pod)
@@ -325,6 +333,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             .entry(name)
             .or_insert_with(|| first.clone().into());
     }
+
     // Set the canonical service name. A service may have one Deployment per version, and Istio's metrics group all of
     // these Deployments under the canonical name.
     let first_of = |names: &[&str]| {
@@ -344,6 +353,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             meta::set_label(pod, label, &value);
         }
     }
+
     let spec = map_mut(map_mut(pod).entry("spec").or_insert_with(|| json!({})));
     for (list, added, at_start) in [
         (list, vec![container], true),
@@ -356,6 +366,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             list.splice(at..at, added);
         }
     }
+
     defaults::apply(POD, pod);
     pod["status"]["qosClass"] = strategy::quality_of_service(pod).into();
     Ok(())
@@ -378,6 +389,7 @@ fn workload(pod: &Value) -> (String, String) {
         };
         format!("kubernetes://{root}/{api_version}/namespaces/{namespace}/{plural}/{name}")
     };
+
     let Some(owner) = owner else {
         let name = meta::name(pod);
         return (name.to_owned(), path("v1", "pods", name));

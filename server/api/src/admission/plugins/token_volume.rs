@@ -27,11 +27,13 @@ pub(super) fn mount(pod: &mut Value, account: Option<&Value>) {
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return;
     };
+
     let volumes = spec
         .get("volumes")
         .and_then(Value::as_array)
         .cloned()
         .unwrap_or_default();
+
     // A pod copied from another pod's spec already has the volume.
     let existing = volumes
         .iter()
@@ -63,6 +65,7 @@ pub(super) fn mount(pod: &mut Value, account: Option<&Value>) {
             }
         }
     }
+
     if mounted && existing.is_none() {
         let list = spec.entry("volumes").or_insert_with(|| json!([]));
         if let Some(list) = list.as_array_mut() {

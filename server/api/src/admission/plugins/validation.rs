@@ -47,6 +47,7 @@ impl BuiltinPlugin for Validation {
             let rules = target.kind.rules();
             rules.validate_in_version(new, review.old, &mut errors);
         }
+
         if !errors.is_empty() {
             return Err(Status::invalid(&target.kind, &target.name, errors));
         }

@@ -188,6 +188,7 @@ impl Policy {
                 }
             }
         }
+
         let Some(namespace) = namespace else {
             return false;
         };
@@ -386,6 +387,7 @@ mod tests {
         assert!(!allowed(&viewer, "get", "", "pods/exec", Some("z"), "x"));
         assert!(!allowed(&viewer, "delete", "", "pods", Some("z"), "x"));
         assert!(!allowed(&viewer, "list", "apps", "pods", None, ""));
+
         let robot = Identity::of_service_account("a", "robot", "");
         assert!(allowed(
             &robot,

@@ -75,6 +75,7 @@ pub(super) async fn get_json(
     let headers = request.headers_mut();
     headers.insert(header::HOST, authority);
     headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
+
     let response = sender
         .send_request(request)
         .await
@@ -83,6 +84,7 @@ pub(super) async fn get_json(
     if !code.is_success() {
         return Err(format!("the server responded with {code}"));
     }
+
     let caching = response
         .headers()
         .get(header::CACHE_CONTROL)

@@ -119,6 +119,7 @@ async fn sync(
         else {
             return Ok(());
         };
+
         // Create the classes first, and only then set the annotation on `kube-system` that records their creation. If
         // the server crashes in between, the annotation is missing, so both steps are retried.
         if is_enabled {
@@ -133,6 +134,7 @@ async fn sync(
         } else {
             return Ok(());
         }
+
         let request = UpdateRequest {
             target: target.clone(),
             object,

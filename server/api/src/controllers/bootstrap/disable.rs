@@ -78,6 +78,7 @@ pub(super) async fn withdraw_addresses(caller: &Caller<'_>) -> Result<(), Status
         if !conditions.is_empty() {
             object["status"]["conditions"] = conditions.into();
         }
+
         let request = UpdateRequest {
             target: Target {
                 subresource: SERVICE.subresource("status"),

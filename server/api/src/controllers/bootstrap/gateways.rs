@@ -85,6 +85,7 @@ impl Gateway {
         if self.service_type == "LoadBalancer" {
             ports.insert(0, port("status-port", STATUS_PORT, STATUS_PORT));
         }
+
         let mut service = json!({ "type": self.service_type, "selector": labels, "ports": ports });
         if network.ranges().count() > 1 {
             service["ipFamilyPolicy"] = "PreferDualStack".into();
@@ -135,6 +136,7 @@ impl Gateway {
             requests: template::default_requests(),
             limits: Default::default(),
         });
+
         let mut labels = labels.clone();
         labels["service.istio.io/canonical-name"] = self.name.into();
         labels["service.istio.io/canonical-revision"] = "latest".into();

@@ -142,6 +142,7 @@ pub(super) fn objects() -> Vec<Value> {
         "/version",
         "/version/",
     ];
+
     let mut dns = cluster_binding("system:kube-dns", "system:kube-dns", &[]);
     dns["subjects"] =
         json!([{ "kind": "ServiceAccount", "name": "kube-dns", "namespace": "kube-system" }]);
@@ -244,6 +245,7 @@ pub(super) fn objects() -> Vec<Value> {
         cluster_binding("system:node", "system:node", &[]),
         dns,
     ];
+
     let components = component_roles::ROLES.iter();
     all.extend(components.map(|(name, rules)| {
         cluster_role(

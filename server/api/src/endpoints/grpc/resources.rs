@@ -156,6 +156,7 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
     if target.subresource_name().is_empty() && !target.kind.is_virtual() {
         collection.name.clear();
     }
+
     let decoded = call
         .decode("create", &collection, json_of(&request.object)?)
         .await?;
@@ -166,6 +167,7 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
             &auth_review::evaluate(&caller, &target, decoded.object).await?,
         ));
     }
+
     let options = call.options(request.dry_run, request.field_manager, request.validation);
     let outcome = match target.subresource_name() {
         "" if binds => {

@@ -87,6 +87,7 @@ impl Entry {
                 name: info.name,
             },
         };
+
         let config = audit.policy().config_for(&Request {
             user: &origin.user.user,
             groups: &origin.user.groups,
@@ -112,6 +113,7 @@ impl Entry {
         if !origin.agent.is_empty() {
             set("userAgent", origin.agent.into());
         }
+
         if !info.resource.is_empty() {
             let object = omit_empty(&[
                 ("resource", info.resource),
@@ -123,6 +125,7 @@ impl Entry {
             ]);
             set("objectRef", object);
         }
+
         set("requestReceivedTimestamp", received.clone().into());
         let mut entry = Entry {
             audit: audit.clone(),

@@ -209,16 +209,19 @@ impl Entry {
         if is_list {
             self.omit_streamed_list();
         }
+
         let (head, body) = response.into_parts();
         if is_streaming {
             let guard = CompletionGuard::new(self, code);
             let body = body.map_frame(move |frame| guard.pass(frame));
             return Response::from_parts(head, body.boxed_unsync());
         }
+
         if code < 400 && !self.records_response() {
             self.complete(code, None);
             return Response::from_parts(head, body);
         }
+
         // Collecting an in-memory body cannot fail.
         let bytes = body.collect().await.map(|body| body.to_bytes());
         let bytes = bytes.unwrap_or_default();

@@ -89,12 +89,14 @@ fn write(encoder: &mut Encoder<'_>, dispatcher: &Dispatcher) {
             family.sample(&labels, value(&level));
         }
     }
+
     for (name, kind, help, value) in FLOW_METRICS {
         let mut family = encoder.family(name, kind, help);
         for flow in dispatcher.flows() {
             family.sample(&labels(flow), value(flow));
         }
     }
+
     let mut family = encoder.family(
         "apiserver_flowcontrol_rejected_requests_total",
         MetricType::Counter,
@@ -107,6 +109,7 @@ fn write(encoder: &mut Encoder<'_>, dispatcher: &Dispatcher) {
             }
         }
     }
+
     let mut family = encoder.family(
         "apiserver_flowcontrol_request_wait_duration_seconds",
         MetricType::Histogram,
@@ -118,6 +121,7 @@ fn write(encoder: &mut Encoder<'_>, dispatcher: &Dispatcher) {
             histogram(&mut family, &labels, waited, &DURATION_BOUNDS, MICROSECONDS);
         }
     }
+
     let mut family = encoder.family(
         "apiserver_flowcontrol_request_execution_seconds",
         MetricType::Histogram,
@@ -135,6 +139,7 @@ fn write(encoder: &mut Encoder<'_>, dispatcher: &Dispatcher) {
             );
         }
     }
+
     let mut family = encoder.family(
         "apiserver_flowcontrol_work_estimated_seats",
         MetricType::Histogram,

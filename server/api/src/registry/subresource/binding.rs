@@ -60,6 +60,7 @@ async fn apply_binding(
         schema::FieldValidation::Ignore,
     )?;
     set_request_namespace(target, &mut binding)?;
+
     let name = meta::name(&binding);
     if !name.is_empty() && name != target.name {
         return Err(Status::bad_request(format!(
@@ -67,6 +68,7 @@ async fn apply_binding(
             target.name
         )));
     }
+
     let (binding, feedback) = super::admit(caller, target, options, binding).await?;
     let to = |field: &str| {
         binding
@@ -85,12 +87,14 @@ async fn apply_binding(
             &["Node"],
         ));
     }
+
     if node.is_empty() {
         errors.push(FieldError::required("target.name", ""));
     }
     if !errors.is_empty() {
         return Err(Status::invalid_kind("", "Binding", &target.name, errors));
     }
+
     let write = caller.write(target, Operation::Create, Options::Write(options));
     guaranteed_update(caller.registry, &write, |_, pod| {
         check_preconditions(
@@ -119,6 +123,7 @@ fn assign(
             target.name
         ));
     }
+
     let bound = pod
         .get("spec")
         .and_then(|spec| spec.get("nodeName"))
@@ -130,6 +135,7 @@ fn assign(
             target.name
         ));
     }
+
     let gates = pod
         .get("spec")
         .and_then(|spec| spec.get("schedulingGates"))
@@ -140,12 +146,14 @@ fn assign(
             target.name
         ));
     }
+
     let mut new = pod.clone();
     new["spec"]["nodeName"] = node.into();
     // Release the capacity that preemption reserved on the nominated node.
     if let Some(status) = new["status"].as_object_mut() {
         status.remove("nominatedNodeName");
     }
+
     set_scheduled_condition(&mut new, now);
     Ok(Proposal::Put {
         object: new,

@@ -39,6 +39,7 @@ pub(crate) async fn evict(
     }
     check_type_of("policy/v1", "Eviction", &eviction)?;
     set_request_namespace(target, &mut eviction)?;
+
     let name = meta::name(&eviction);
     if !name.is_empty() && name != target.name {
         return Err(Status::bad_request(format!(
@@ -46,6 +47,7 @@ pub(crate) async fn evict(
             target.name
         )));
     }
+
     let (eviction, feedback) = super::admit(caller, target, options, eviction).await?;
     let body = eviction.get("deleteOptions").cloned().unwrap_or_default();
     let mut deletion = DeleteOptions::parse(&body, &Params::default())?;
@@ -85,6 +87,7 @@ fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, S
     {
         return Ok(budget_update);
     }
+
     let prefix = POD_DISRUPTION_BUDGET.prefix(Some(meta::namespace(pod)));
     let mut covering = Vec::new();
     for kv in store.read_prefix(&prefix)?.0 {
@@ -93,6 +96,7 @@ fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, S
             covering.push((kv, budget));
         }
     }
+
     let Some((kv, mut budget)) = covering.pop() else {
         return Ok(budget_update);
     };
@@ -104,6 +108,7 @@ fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, S
             None,
         ));
     }
+
     budget_update.compare.push(Compare::ModRevision {
         key: kv.key.clone(),
         equals: kv.mod_revision,
@@ -111,6 +116,7 @@ fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, S
     if !is_ready(pod) && allows_unready_eviction(&budget) {
         return Ok(budget_update);
     }
+
     consume_disruption(&mut budget, meta::name(pod), now)?;
     budget_update.success.push(Change::Put {
         key: kv.key,
@@ -165,6 +171,7 @@ fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Re
             format!("The disruption budget {name} is still being processed by the server.");
         return Err(budget_error(&message, STALE_BUDGET_RETRY_SECONDS));
     }
+
     let pending = status["disruptedPods"]
         .as_object()
         .map_or(0, serde_json::Map::len);
@@ -173,6 +180,7 @@ fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Re
             "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
         return Err(Status::forbidden(POD_DISRUPTION_BUDGET, &name, message));
     }
+
     let allowed = number(status, "disruptionsAllowed");
     if allowed <= 0 {
         let healthy = number(status, "currentHealthy");
@@ -190,6 +198,7 @@ fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Re
         };
         return Err(budget_error(&message, 0));
     }
+
     let at = meta::timestamp(now);
     status["disruptionsAllowed"] = (allowed - 1).into();
     status["disruptedPods"][pod] = at.as_str().into();

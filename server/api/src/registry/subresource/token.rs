@@ -38,6 +38,7 @@ pub(crate) async fn request(
         Vec::new(),
         schema::FieldValidation::Ignore,
     )?;
+
     let (token_request, feedback) = super::admit(caller, target, options, token_request).await?;
     let registry = caller.registry;
     registry.store.ensure_fresh(Freshness::Linearizable).await?;
@@ -66,6 +67,7 @@ pub(crate) async fn request(
             "may not specify a duration less than 10 minutes",
         );
     }
+
     if seconds > MAX_SECONDS {
         return invalid(
             "spec.expirationSeconds",
@@ -73,6 +75,7 @@ pub(crate) async fn request(
             "may not specify a duration larger than 2^32 seconds",
         );
     }
+
     let mut audiences: Vec<String> = spec
         .get("audiences")
         .and_then(Value::as_array)
@@ -83,6 +86,7 @@ pub(crate) async fn request(
     if audiences.is_empty() {
         audiences.push(registry.authenticator.token_key.issuer().to_owned());
     }
+
     let bound = bound_object(caller, target, &spec)?;
     let now = clock::now();
     let after = |seconds: i64| {
@@ -90,6 +94,7 @@ pub(crate) async fn request(
             .map_err(|error| Status::bad_request(error.to_string()))
     };
     let expires = after(seconds)?;
+
     // Make a pod's automounted token valid beyond the expiry that the response reports, because some clients read the
     // token file only once. This matches kube-apiserver's `--service-account-extend-token-expiration`.
     let is_automounted = bound.as_ref().is_some_and(|bound| *bound.kind == *POD)
@@ -100,6 +105,7 @@ pub(crate) async fn request(
     } else {
         expires
     };
+
     let grant = Grant {
         namespace: target.namespace(),
         name: &target.name,
@@ -151,6 +157,7 @@ fn bound_object(
             None => Ok(None),
         };
     };
+
     let text = |field: &str| reference.get(field).and_then(Value::as_str).unwrap_or("");
     let kind = match text("kind") {
         "Pod" => POD,
@@ -175,6 +182,7 @@ fn bound_object(
         );
         return Err(Status::conflict(kind, name, &message));
     }
+
     let mut bound = BoundObject {
         kind,
         name: name.to_owned(),
@@ -184,6 +192,7 @@ fn bound_object(
     if *kind != *POD {
         return Ok(Some(bound));
     }
+
     let spec_field = |field: &str| {
         object
             .get("spec")
@@ -197,6 +206,7 @@ fn bound_object(
             target.name
         )));
     }
+
     if let Some(node) = caller.identity.node()
         && spec_field("nodeName") != node
     {

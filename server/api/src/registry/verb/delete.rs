@@ -61,12 +61,14 @@ pub(crate) fn propose(
         &options.uid,
         &options.resource_version,
     )?;
+
     let mut review = Review::new(write, Some(current), Value::Null);
     // Skip admission for an eviction, which has already passed admission as an Eviction object.
     if target.subresource.is_none() {
         review.mutate(decisions)?;
         review.validate(decisions)?;
     }
+
     let (_, mut txn, feedback) = review.into_parts();
     let mut new = current.clone();
     set_propagation(
@@ -75,6 +77,7 @@ pub(crate) fn propose(
             .propagation
             .or_else(|| default_propagation(kind, current)),
     );
+
     let now = clock::now();
     if meta::deletion_timestamp(current).is_none() {
         kind.rules().prepare_delete(&mut new, now);
@@ -86,6 +89,7 @@ pub(crate) fn propose(
         service::release_allocations(kind, current, &mut txn);
         return Ok((Proposal::Delete { last: new, txn }, feedback));
     }
+
     mark_for_deletion(kind, &mut new, grace, now);
     let proposal = match new == *current {
         true => Proposal::Unchanged,

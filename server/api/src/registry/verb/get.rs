@@ -22,6 +22,7 @@ pub(crate) async fn get(
     if target.kind.is_computed() {
         return component_status::get(&caller.registry.store, target).await;
     }
+
     let freshness = match parse_version(resource_version)? {
         None => Freshness::Linearizable,
         Some(0) => Freshness::Any,
@@ -29,6 +30,7 @@ pub(crate) async fn get(
     };
     let store = &caller.registry.store;
     store.ensure_fresh(freshness).await?;
+
     let stored = store
         .read(&target.key())?
         .ok_or_else(|| Status::not_found(&target.kind, &target.name))?;

@@ -53,6 +53,7 @@ pub(crate) async fn guaranteed_update(
     let content_only = write.target.subresource_name() == "binding";
     let key = write.target.key();
     let mut attempts = Attempts::begin(write.context).await?;
+
     // Cache the last converted object, so that retries call the conversion webhook only once per revision of the
     // object.
     let mut last_converted: Option<(Revision, Value)> = None;
@@ -90,6 +91,7 @@ pub(crate) async fn guaranteed_update(
                 decided.map(|(proposal, feedback)| (stored, proposal, feedback))
             }
         };
+
         let (stored, proposal, feedback) = match decided {
             // The write appears to change nothing, but this server may have compared it with a stale object. Catch up
             // with the leader and try again.
@@ -103,6 +105,7 @@ pub(crate) async fn guaranteed_update(
                 continue;
             }
         };
+
         let proposal = match (proposal, &last_converted) {
             // Any write migrates an object to the current storage version, even if nothing else changes.
             (Proposal::Unchanged, Some((_, current))) if conversion::is_outdated(kind, &stored) => {
@@ -150,6 +153,7 @@ pub(crate) async fn guaranteed_update(
                 txn: extra_txn,
             } => (None, Some(last), extra_txn),
         };
+
         let txn = transaction(&key, stored.mod_revision, new.clone(), extra_txn);
         let reply = store.commit(txn).await?;
         if reply.succeeded {
@@ -172,6 +176,7 @@ pub(crate) async fn guaranteed_update(
             };
             return Ok((changed, feedback));
         }
+
         // The transaction failed because of a conflicting write. This server has already applied the Raft log up to the
         // failed transaction, so the next attempt reads the result of that write.
         if !attempts.on_conflict().await {

@@ -260,6 +260,7 @@ fn plan(request: &ListRequest, prefix: &str) -> Result<Plan, Status> {
             left: token.left,
         });
     }
+
     let start = prefix.to_owned();
     let plan = |freshness, exact| {
         Ok(Plan {

@@ -55,12 +55,14 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
     if patch_type == PatchType::Strategic && target.kind.is_from_crd() {
         return Err(Status::unsupported_media_type(CUSTOM_RESOURCE_PATCH_TYPES));
     }
+
     // A few JSON Patch `copy` operations can make a small object large, so run a patch that contains one off the async
     // runtime.
     let operations = patch.as_array().map(Vec::as_slice).unwrap_or_default();
     if operations.iter().any(|operation| operation["op"] == "copy") {
         offload::leave_runtime().await;
     }
+
     let edit = Edit::new(caller, &target, &options, true);
     let kind = &target.kind;
     if target.subresource_name() == "scale" {
@@ -86,6 +88,7 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
             .await?;
         return scale_outcome(&target, changed, feedback);
     }
+
     let (changed, feedback) =
         guaranteed_update(caller.registry, &edit.write, |decisions, current| {
             let mut served = Cow::Borrowed(current);
@@ -148,6 +151,7 @@ pub(crate) async fn server_side(
     if target.subresource_name() == "scale" {
         return Box::pin(apply_scale(caller, &target, object, duplicates, &options)).await;
     }
+
     check_type(&target.kind, &object)?;
     let warnings = apply::check(&target.kind, &mut object, duplicates, options.validation)?;
     target.kind.to_stored(&mut object);
@@ -161,6 +165,7 @@ pub(crate) async fn server_side(
             target.name
         )));
     }
+
     set_request_namespace(&target, &mut object)?;
     let edit = Edit::new(caller, &target, &options, false);
     for attempt in 0..MAX_APPLY_ATTEMPTS {
@@ -190,6 +195,7 @@ pub(crate) async fn server_side(
                 return outcome(&target, changed, feedback);
             }
         }
+
         caller.authorize("create", &target, None).await?;
         let uid = meta::uid(&object);
         if !uid.is_empty() {
@@ -198,6 +204,7 @@ pub(crate) async fn server_side(
             );
             return Err(Status::conflict(&target.kind, &target.name, &message));
         }
+
         let now = clock::now();
         let mut new = apply::apply(
             kind,
@@ -208,6 +215,7 @@ pub(crate) async fn server_side(
             now,
         )?;
         meta::clear_resource_version(&mut new);
+
         let created = create_checked(
             caller,
             target.clone(),
@@ -226,6 +234,7 @@ pub(crate) async fn server_side(
             }
         }
     }
+
     caller
         .registry
         .store
@@ -249,6 +258,7 @@ async fn apply_scale(
     if !scale["spec"]["replicas"].is_null() {
         strategy::merge_scale(kind, &mut applied, &scale);
     }
+
     let edit = Edit::new(caller, target, options, false);
     let (changed, feedback) =
         guaranteed_update(caller.registry, &edit.write, |decisions, current| {

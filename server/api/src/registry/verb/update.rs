@@ -41,6 +41,7 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
     if !object.is_object() {
         return Err(not_an_object(&object));
     }
+
     if target.subresource_name() == "finalize"
         && caller.identity.is_system_component()
         && !options.dry_run
@@ -51,12 +52,14 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
         ))
         .await?;
     }
+
     if target.subresource_name() == "scale" {
         return update_scale(caller, target, object, duplicates, options).await;
     }
     check_type(&target.kind, &object)?;
     let warnings = schema::check_parsed(&target.kind, &mut object, duplicates, options.validation)?;
     target.kind.to_stored(&mut object);
+
     let edit = Edit::new(caller, &target, &options, true);
     let creates =
         target.subresource_name().is_empty() && strategy::creates_on_update(&target.kind.stored());
@@ -72,12 +75,14 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
             let (changed, feedback) = result?;
             return outcome(&target, changed, feedback);
         }
+
         caller.authorize("create", &target, None).await?;
         edit.check_identity(&mut object)?;
         // As in Kubernetes, an update cannot create a missing object if the request specifies a UID. A resourceVersion
         // in the request is ignored.
         let placeholder = serde_json::json!({ "metadata": { "name": target.name } });
         check_preconditions(&target.kind, &placeholder, meta::uid(&object), "")?;
+
         let mut new = object.clone();
         meta::clear_resource_version(&mut new);
         match create_checked(caller, target.clone(), new, &options, FieldTracking::Update).await {

@@ -97,6 +97,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
     check_options(&request)?;
     let store = &caller.registry.store;
     store.check_quorum_contact().await?;
+
     let version = parse_version(&request.resource_version)?;
     let kind = request.target.kind.clone();
     let sends_initial = request
@@ -130,6 +131,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
             _ => store.revision(),
         }
     };
+
     let source = match Source::open(caller.registry, &request, after) {
         Ok(source) => Some(source),
         // As in kube-apiserver, an error that occurs after the request has been validated is sent as an `ERROR` watch
@@ -200,6 +202,7 @@ impl Watcher {
         {
             return Some(items);
         }
+
         if self.mark_initial_end {
             self.mark_initial_end = false;
             self.sent_revision = self.revision;
@@ -208,6 +211,7 @@ impl Watcher {
                 initial_events_end: true,
             }]);
         }
+
         if let Some(status) = self.failure.take() {
             self.source = None;
             return Some(vec![Item::Error(status)]);
@@ -231,6 +235,7 @@ impl Watcher {
                 let now = kinds.find(old.group(), old.version(), old.plural())?;
                 self.kind = now.clone();
             }
+
             let batch = match received {
                 Ok(Some(Ok(batch))) => batch,
                 Ok(Some(Err(error))) => {
@@ -257,6 +262,7 @@ impl Watcher {
             };
             self.revision = self.revision.max(batch.revision);
             self.registry.metrics.count_watch_events(batch.events.len());
+
             let bytes = event_bytes(&batch.events);
             offload::if_large_read(bytes).await;
             let mut items = Vec::new();
@@ -267,6 +273,7 @@ impl Watcher {
                 self.source = None;
                 return Some(vec![Item::Error(status)]);
             }
+
             for shared in shared {
                 match self.classify(&shared) {
                     Ok(Some(event_type)) => items.push(Item::Event { event_type, shared }),
@@ -278,10 +285,12 @@ impl Watcher {
                     }
                 }
             }
+
             if !items.is_empty() {
                 self.sent_revision = self.revision;
                 return Some(items);
             }
+
             // A watch that catches up on events that its selectors filter out never waits, so it must yield explicitly.
             self.filtered_bytes += bytes;
             if self.filtered_bytes >= offload::MIN_READ_BYTES {
@@ -324,6 +333,7 @@ impl Watcher {
                 (false, false) => EventType::Added,
             }));
         }
+
         let selection = &self.selection;
         let event = shared.event();
         let has_one_requirement =

@@ -60,6 +60,7 @@ impl<'a> RequestInfo<'a> {
             ["namespaces", namespace, rest @ ..] => (*namespace, rest),
             all => ("", all),
         };
+
         let at = |index: usize| rest.get(index).copied().unwrap_or("");
         let resource = at(0);
         let name = at(1);

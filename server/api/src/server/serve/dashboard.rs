@@ -132,6 +132,7 @@ async fn handle_query(
         Ok(identity) if identity.is_anonymous() => Err(Status::unauthorized()),
         other => other,
     };
+
     let entry = match &identity {
         Ok(identity) => audit::begin(&handler.auditor, impersonator.as_ref(), identity, &request),
         Err(_) => audit::begin_unauthenticated(&handler.auditor, impersonator.as_ref(), &request),
@@ -147,6 +148,7 @@ async fn handle_query(
         let _permit = arrival.permit().await?;
         (pages.query_handler)(identity.clone(), request.uri().clone()).await
     };
+
     let mut response = match handled.await {
         Ok(json) => respond::bytes(StatusCode::OK, "application/json", json),
         Err(status) => respond::failure(&status),

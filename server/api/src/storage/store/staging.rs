@@ -106,6 +106,7 @@ pub(super) fn record(store: &Store, txn: Txn) -> Result<TxnReply, Status> {
         }
         compared.push((key, revision));
     }
+
     compared
         .into_iter()
         .for_each(|(key, revision)| expect(key, revision));
@@ -170,6 +171,7 @@ impl Stage {
             },
             None => Operation::Delete { key },
         });
+
         let compare = self
             .expected
             .iter()

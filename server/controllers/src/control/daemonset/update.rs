@@ -47,6 +47,7 @@ pub(super) fn steps<'v>(
             candidates.push(placement);
         }
     }
+
     let on_delete = spec
         .update_strategy
         .as_ref()
@@ -85,6 +86,7 @@ fn cleanup_node<'v>(
                 .push((pod, "the daemon pod terminated and must be replaced"));
         }
     }
+
     // During a surge update, a node may have one old and one new pod.
     let is_old = |pod: &&Arc<Pod>| placement.outdated.iter().any(|old| Arc::ptr_eq(old, pod));
     let surplus: Vec<&Arc<Pod>> = if may_surge {
@@ -96,6 +98,7 @@ fn cleanup_node<'v>(
     } else {
         alive.iter().copied().skip(1).collect()
     };
+
     let reason = "the node has more than one daemon pod";
     steps
         .deleted
@@ -160,6 +163,7 @@ impl Bounds {
                 }
             }
         }
+
         if self.surge > 0 {
             let free = self.surge.saturating_sub(in_progress);
             steps

@@ -62,6 +62,7 @@ impl Bounds {
                 max_unavailable: 0,
             };
         }
+
         let rolling: Option<&RollingUpdateDeployment> =
             strategy(deployment).and_then(|strategy| strategy.rolling_update.as_ref());
         let max_surge =
@@ -71,11 +72,13 @@ impl Bounds {
             replicas,
             false,
         );
+
         // If `maxSurge` and `maxUnavailable` were both 0 (for example after rounding down), the rollout could never
         // progress.
         if max_surge == 0 && max_unavailable == 0 {
             max_unavailable = 1;
         }
+
         Bounds {
             replicas,
             max_surge,

@@ -121,6 +121,7 @@ impl Rollout {
         if limit <= 0 {
             return false;
         }
+
         let bounds = self.bounds;
         let mut taken = 0;
         for member in &mut self.old {
@@ -131,6 +132,7 @@ impl Rollout {
                 taken += reduction;
             }
         }
+
         let available: i32 = self.members().map(|it| it.available).sum();
         // `spare` is the number of available pods that may be removed without violating `maxUnavailable`. It needs no
         // separate check against the overall scale-down `limit`, because a ReplicaSet's available count never exceeds
@@ -179,6 +181,7 @@ impl Rollout {
             }
             return;
         }
+
         let saturated = self.newest.as_ref().is_some_and(|it| {
             it.size() == bounds.replicas
                 && integer_annotation(&it.set.metadata, DESIRED_REPLICAS)
@@ -189,6 +192,7 @@ impl Rollout {
             self.scale_old_to_zero();
             return;
         }
+
         if self.recreate {
             return;
         }
@@ -197,6 +201,7 @@ impl Rollout {
         } else {
             0
         };
+
         let to_add = allowed - self.total_size();
         let mut members: Vec<&mut Member> = self
             .newest
@@ -204,11 +209,13 @@ impl Rollout {
             .chain(self.old.iter_mut().rev())
             .filter(|member| member.size() > 0)
             .collect();
+
         // Sort the ReplicaSets by size, largest first. Among ReplicaSets of equal size, the newer one comes first when
         // scaling up, and the older one when scaling down.
         if to_add < 0 {
             members.reverse();
         }
+
         members.sort_by_key(|member| std::cmp::Reverse(member.size()));
         let mut added = 0;
         let mut sizes = Vec::with_capacity(members.len());
@@ -220,6 +227,7 @@ impl Rollout {
             added += size - member.size();
             sizes.push(size);
         }
+
         // The largest ReplicaSet gets the rounding remainder.
         if let Some(first) = sizes.first_mut() {
             *first = (*first + to_add - added).max(0);

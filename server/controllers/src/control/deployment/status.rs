@@ -241,6 +241,7 @@ fn sync_progress_condition(
         // The rollout is complete. Later pod failures do not restart the progress deadline.
         return None;
     }
+
     let complete = updated == bounds.replicas
         && replicas == bounds.replicas
         && count(new.available_replicas) == bounds.replicas
@@ -250,6 +251,7 @@ fn sync_progress_condition(
         set_condition(conditions, PROGRESSING, "True", COMPLETE, message, now);
         return None;
     }
+
     let old_outdated = count(old.replicas) - count(old.updated_replicas);
     let progressed = updated > count(old.updated_replicas)
         || replicas - updated < old_outdated
@@ -272,6 +274,7 @@ fn sync_progress_condition(
         });
         return Some(deadline + SignedDuration::from_secs(1));
     }
+
     let existing = existing.as_ref()?;
     if existing_reason == Some(TIMED_OUT) || existing_reason == Some(COMPLETE) {
         return None;
@@ -283,6 +286,7 @@ fn sync_progress_condition(
         set_condition(conditions, PROGRESSING, "False", TIMED_OUT, message, now);
         return None;
     }
+
     // Requeue the Deployment one second after its progress deadline, so that the deadline has certainly expired at that
     // reconciliation.
     Some(expires.duration_since(now) + SignedDuration::from_secs(1))

@@ -198,6 +198,7 @@ fn zone_allocations(
             _ => return Err("a node has no zone label or no allocatable CPU".to_owned()),
         }
     }
+
     let zones = cpus.len();
     if zones < 2 {
         return Err("the nodes are in fewer than two zones".to_owned());
@@ -205,6 +206,7 @@ fn zone_allocations(
     if zones > count {
         return Err(format!("{count} endpoints are too few for {zones} zones"));
     }
+
     let total: i128 = cpus.values().sum();
     let desired = |cpu: i128| cpu as f64 / total as f64 * count as f64;
     let least = |cpu: i128| (desired(cpu) / (1.0 + OVERLOAD_THRESHOLD)).ceil() as usize;
@@ -214,6 +216,7 @@ fn zone_allocations(
             "{count} endpoints cannot be distributed across {zones} zones without overloading an endpoint"
         ));
     };
+
     let share = |(zone, cpu): (String, i128)| {
         let least = least(cpu);
         let share = ZoneAllocation {
@@ -248,6 +251,7 @@ fn assign_zones(
     if known && shares.iter().all(fits) {
         return retained;
     }
+
     let mut zones = home_zones.clone();
     // For each zone, the number of endpoints located in it minus the number that it should be assigned. A negative
     // value means that the zone needs endpoints from other zones.
@@ -255,6 +259,7 @@ fn assign_zones(
     for (zone, share) in shares {
         surplus.insert(zone, in_zone(home_zones, zone) as f64 - share.desired);
     }
+
     loop {
         let by_surplus = |one: &(&&str, &f64), other: &(&&str, &f64)| one.1.total_cmp(other.1);
         let (Some((donor, most)), Some((recipient, least))) = (

@@ -137,6 +137,7 @@ impl ScaleLimiter<'_> {
                 return size(lower_bound, reason, message);
             }
         }
+
         size(
             desired,
             "DesiredWithinRange",

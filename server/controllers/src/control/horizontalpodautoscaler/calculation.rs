@@ -76,6 +76,7 @@ pub(super) fn propose(
             ..empty_status(metric)
         }));
     }
+
     if let Some(source) = &metric.container_resource {
         let container = Some(source.container.as_str());
         let found = calculate_for_resource(context, &source.name, container, &source.target)
@@ -228,6 +229,7 @@ fn group_pods(
         if is_terminating(pod) || phase_of(pod) == "Failed" {
             continue;
         }
+
         if phase_of(pod) == "Pending" {
             groups.unready.insert(name);
             continue;
@@ -243,6 +245,7 @@ fn group_pods(
                 "container {container} not present in metrics for pod {key}"
             ));
         }
+
         let of = usage.containers.iter();
         let own = of.filter(|(name, _)| container.is_none_or(|desired| desired == name.as_str()));
         let amounts: Option<Vec<i64>> = own.map(|(_, it)| it.get(resource).copied()).collect();
@@ -257,6 +260,7 @@ fn group_pods(
         groups.ready += 1;
         used.insert(name, amounts.iter().sum());
     }
+
     if context.pods.is_empty() {
         return Err("no pods returned by selector while calculating replica count".to_owned());
     }
@@ -265,6 +269,7 @@ fn group_pods(
             "unable to get metrics for resource {resource}: no metrics returned from resource metrics API"
         ));
     }
+
     if used.is_empty() {
         let error = "did not receive metrics for targeted pods (pods might be unready)";
         return Err(error.to_owned());
@@ -374,6 +379,7 @@ pub(super) fn calculate_replicas(
             false => replicas_for_ratio(ratio, groups.ready),
         }));
     }
+
     for pod in &groups.missing {
         let assumed = if ratio < 1.0 {
             desired.fallback_usage(pod)
@@ -384,6 +390,7 @@ pub(super) fn calculate_replicas(
             used.insert(pod.clone(), assumed);
         }
     }
+
     used.extend(unready.map(|pod| (pod.clone(), 0)));
     let (adjusted_ratio, ..) = desired.ratio(&used)?;
     let changes_direction =
@@ -391,6 +398,7 @@ pub(super) fn calculate_replicas(
     if changes_direction || within_tolerance(adjusted_ratio, context.behavior) {
         return Ok(found(context.replicas));
     }
+
     let replicas = replicas_for_ratio(adjusted_ratio, used.len());
     let changes_direction = adjusted_ratio < 1.0 && replicas > context.replicas
         || adjusted_ratio > 1.0 && replicas < context.replicas;

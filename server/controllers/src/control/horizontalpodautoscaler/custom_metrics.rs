@@ -77,6 +77,7 @@ fn build_query(
         request.query.push(("labelSelector", format_selector(pods)));
         return Some(request);
     }
+
     if let Some(source) = &metric.object {
         let object = &source.described_object;
         let version = object.api_version.as_deref().unwrap_or_default();
@@ -99,6 +100,7 @@ fn build_query(
             &source.metric,
         ));
     }
+
     let source = metric.external.as_ref()?;
     let path = format!("namespaces/{namespace}/{}", source.metric.name);
     Some(make_query(EXTERNAL, path, "labelSelector", &source.metric))
@@ -163,6 +165,7 @@ pub(super) fn propose(
             },
         });
     }
+
     if let Some(source) = &metric.object {
         let (replicas, current) = calculate_for_value(context, metric, &source.target)
             .map_err(failed("FailedGetObjectMetric", "object"))?;
@@ -180,6 +183,7 @@ pub(super) fn propose(
             },
         });
     }
+
     if let Some(source) = &metric.external {
         let (replicas, current) = calculate_for_value(context, metric, &source.target)
             .map_err(failed("FailedGetExternalMetric", "external"))?;
@@ -195,6 +199,7 @@ pub(super) fn propose(
             },
         });
     }
+
     Err(Failure {
         reason: "InvalidMetricSourceType",
         message: format!("unknown metric source type {:?}", metric.type_),
@@ -238,6 +243,7 @@ fn calculate_for_pods(
             groups.missing.insert(name);
         }
     }
+
     if used.is_empty() {
         let error = "did not receive metrics for targeted pods (pods might be unready)";
         return Err(error.to_owned());
@@ -275,6 +281,7 @@ fn calculate_for_value(
         };
         return Ok((within(ratio, replicas_for_ratio(ratio, ready)), current));
     }
+
     let target_value =
         positive_target(target.average_value.as_ref()).ok_or("the metric has no target value")?;
     let pods = total as f64 / target_value as f64;
@@ -357,6 +364,7 @@ mod tests {
                 query.join("&")
             ))
         };
+
         let target = json!({"type": "Value", "value": "1"});
         let hits = json!({"name": "hits", "selector": {"matchLabels": {"verb": "GET"}}});
         assert_eq!(
@@ -364,6 +372,7 @@ mod tests {
                 .unwrap(),
             "custom.metrics.k8s.io namespaces/shop/pods/*/hits metricLabelSelector=verb=GET&labelSelector=app=web"
         );
+
         let of = |version: &str, kind: &str| {
             let object = json!({"apiVersion": version, "kind": kind, "name": "main"});
             format_query(
@@ -380,6 +389,7 @@ mod tests {
             "custom.metrics.k8s.io namespaces/main/metrics/rate "
         );
         assert_eq!(of("example.com/v1", "Unheard"), None);
+
         let external = json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": target}});
         assert_eq!(
             format_query(external).unwrap(),

@@ -59,6 +59,7 @@ pub(super) fn outcome(
             });
         }
     }
+
     let failed = |reason, message: String| {
         Some(Outcome {
             succeeded: false,
@@ -69,6 +70,7 @@ pub(super) fn outcome(
     if let Some(message) = &tally.fatal {
         return failed("PodFailurePolicy", message.clone());
     }
+
     if past_backoff_limit(spec, tally) {
         let message = "Job has reached the specified backoff limit";
         return failed("BackoffLimitExceeded", message.to_owned());
@@ -85,6 +87,7 @@ pub(super) fn outcome(
         }
         plan.requeue(remaining);
     }
+
     let done = tally.succeeded();
     if let Some(failed_count) = tally.failed_indexes.as_ref().map(Indexes::count) {
         if spec
@@ -98,6 +101,7 @@ pub(super) fn outcome(
             return failed("FailedIndexes", "Job has failed indexes".to_owned());
         }
     }
+
     let succeeded = |reason, message: String| {
         Some(Outcome {
             succeeded: true,
@@ -110,6 +114,7 @@ pub(super) fn outcome(
     {
         return succeeded("SuccessPolicy", format!("Matched rules at index {rule}"));
     }
+
     let enough = match spec.completions {
         Some(completions) => done >= completions.into(),
         None => done > 0,

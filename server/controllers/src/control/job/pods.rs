@@ -46,6 +46,7 @@ pub(super) fn manage(
         }
         return;
     }
+
     let terminating = match replaces_failed_only(spec) {
         true => tally.terminating.len(),
         false => 0,
@@ -56,12 +57,14 @@ pub(super) fn manage(
     if missing == 0 {
         return;
     }
+
     if spec.backoff_limit_per_index.is_none()
         && let Some(wait) = backoff::remaining_for_job(&tally.pods, view.now())
     {
         plan.requeue(wait);
         return;
     }
+
     let indexes: Vec<Option<i64>> = match is_indexed(spec) {
         true => pending_indexes(view, spec, tally, missing, plan)
             .into_iter()
@@ -150,6 +153,7 @@ fn pending_indexes(
     for index in busy.into_iter().filter_map(|pod| index_of(pod, spec)) {
         used_indexes.insert(index);
     }
+
     let first = used_indexes.missing(spec.completions.unwrap_or(0).into());
     let mut due = Vec::new();
     for index in first.take(count) {
@@ -197,6 +201,7 @@ fn set_completion_index(
             );
         }
     }
+
     let Some(pod_spec) = pod.spec.as_mut() else {
         return;
     };

@@ -35,6 +35,7 @@ pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<Str
                 .next()
                 .map(|condition| format!("Pod {key} has condition {}", condition.type_))
         };
+
         let Some(cause) = matched else { continue };
         return match rule.action.as_str() {
             "Ignore" => (Some(Action::Ignore), None),

@@ -94,6 +94,7 @@ impl<'v> Tally<'v> {
             uncounted_failed: uncounted.failed.into_iter().flatten().collect(),
             is_indexed: is_indexed(spec),
         };
+
         let tracked: Vec<&Arc<Pod>> = pods
             .iter()
             .copied()
@@ -110,6 +111,7 @@ impl<'v> Tally<'v> {
                 &failed,
             );
         }
+
         for pod in tracked {
             let has_succeeded = phase_of(pod) == "Succeeded";
             if !has_succeeded && !has_failed(pod) {
@@ -187,6 +189,7 @@ impl<'v> Tally<'v> {
                 failed_indexes.insert(index);
             }
         }
+
         let succeeded = tracked.iter().filter(|pod| phase_of(pod) == "Succeeded");
         let done: BTreeSet<i64> = succeeded
             .chain(&self.active)

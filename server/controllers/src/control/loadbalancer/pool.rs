@@ -105,6 +105,7 @@ fn choose<'a>(
         }
         None => {}
     }
+
     let in_use = addresses_in_use(view, key);
     let pool_of = |address: IpAddr| pools.iter().copied().find(|pool| pool.contains(address));
     match requested[..] {
@@ -122,6 +123,7 @@ fn choose<'a>(
         }
         _ => return Err("only a single IPv4 address can be requested".to_owned()),
     }
+
     for address in metallb::allocated_ips_typed(service) {
         if let IpAddr::V4(allocated) = address
             && let Some(pool) = pool_of(address)
@@ -130,6 +132,7 @@ fn choose<'a>(
             return Ok((allocated, pool));
         }
     }
+
     let before = waiting_before(view, key, service);
     let chosen = free_addresses(&pools, &in_use).nth(before);
     let chosen = chosen.or_else(|| free_addresses(&pools, &in_use).next());

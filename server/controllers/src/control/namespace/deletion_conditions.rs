@@ -66,6 +66,7 @@ impl RemainingContent {
         if !changed {
             return None;
         }
+
         let written = old
             .iter()
             .filter_map(|it| it.last_transition_time.as_ref().map(|at| at.0))

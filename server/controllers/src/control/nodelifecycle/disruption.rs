@@ -62,12 +62,14 @@ impl Disruption {
         if view.heartbeats.are_all_silent(view.now()) {
             return Disruption::FULL;
         }
+
         let zone = zone_of(node);
         let mut has_heartbeat = false;
         let mut healthy_in_zone = 0usize;
         let mut in_zone = 0usize;
         let mut last_eviction = None;
         let mut ahead = 0;
+
         // Nodes can have different grace periods. Only a heartbeat from well after this node's last one shows that the
         // control plane was not cut off at that time.
         let own_age = heartbeat_age(view, node);
@@ -93,6 +95,7 @@ impl Disruption {
                 }
             }
         }
+
         let unhealthy = in_zone - healthy_in_zone;
         let disrupted = healthy_in_zone > 0
             && unhealthy > MAX_UNHEALTHY_NODES
@@ -102,6 +105,7 @@ impl Disruption {
         } else {
             EVICTION_INTERVAL
         };
+
         let passed =
             last_eviction.map_or(interval, |at| view.now().duration_since(at).min(interval));
         Disruption {

@@ -103,6 +103,7 @@ pub(super) fn create_missing_claims(
         if view.objects.persistent_volume_claims.contains_key(&key) {
             continue;
         }
+
         let mut labels = template_metadata.labels.clone().unwrap_or_default();
         labels.extend(spec.selector.match_labels.clone().unwrap_or_default());
         let claim = PersistentVolumeClaim {
@@ -117,6 +118,7 @@ pub(super) fn create_missing_claims(
             spec: template.spec.clone(),
             status: None,
         };
+
         let set = parent.name();
         let message = format!("create Claim {name} Pod {set}-{index} in StatefulSet {set} success");
         let action = Action::Create {
@@ -176,6 +178,7 @@ pub(super) fn update_claim_owners(
     } else {
         None
     };
+
     let managed_uids = [parent.metadata.uid.as_ref(), pod.metadata.uid.as_ref()];
     let mut writes = Vec::new();
     for template in templates(spec) {

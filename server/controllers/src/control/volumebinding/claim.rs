@@ -90,6 +90,7 @@ fn bind_matching_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &
     if let Some(volume) = found {
         return bind(volume, claim, plan);
     }
+
     let Some(name) = class_name(claim) else {
         return match default_class(view) {
             Some(default) => plan.push(Intent::new(
@@ -177,6 +178,7 @@ fn sync_bound_claim(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut 
             "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
         return mark_lost(claim, "ClaimLost", message, None, plan);
     }
+
     let Some(volume) = view.volume(name) else {
         let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
         let absent = Absent {

@@ -63,6 +63,7 @@ pub(super) fn provision(
     if let Some(cause) = local_path_error(class, claim) {
         return report_failure(claim, name, cause, plan);
     }
+
     let Some(selected) = selected_node(claim) else {
         let cause = "local-path volumes need a selected node: set volumeBindingMode to WaitForFirstConsumer in the StorageClass";
         return report_failure(claim, name, cause, plan);
@@ -76,6 +77,7 @@ pub(super) fn provision(
         let cause = format!("node {selected} does not exist or has no local-path directory");
         return plan.push(Intent::new(NAME, cause, patch(claim, without)));
     };
+
     let parameters = class.parameters.as_ref();
     let base = parameters.and_then(|parameters| parameters.get("path"));
     let base = base.map_or(directory, String::as_str);

@@ -52,6 +52,7 @@ pub(in crate::scheduler) fn allocate(
     let Ok((pod_requests, picks)) = claims.allocate_on(state) else {
         return Some(Vec::new());
     };
+
     let mut intents = Vec::new();
     let mut allocated = Vec::new();
     let mut waits = false;
@@ -88,12 +89,14 @@ pub(in crate::scheduler) fn allocate(
                 node_selector: node_selector_for(&resolved, state.name),
             });
         }
+
         dra::reserve(&mut planned, pod);
         intents.extend(next_write(view, claim, &planned, pod, state.name));
         waits = true;
         Rc::make_mut(&mut cluster.devices.planned)
             .insert(ObjectKey::of(&claim.metadata), Arc::new(planned));
     }
+
     let own = extended::claim(
         pod,
         &claims.classes,
@@ -118,6 +121,7 @@ pub(in crate::scheduler) fn allocate(
         ));
         waits = true;
     }
+
     // Drop this `Rc` to the device availability first. Otherwise, `Rc::make_mut` below would see a second reference and
     // clone the whole state.
     drop(claims.availability);
@@ -161,6 +165,7 @@ fn next_write(
             dra::write_status(planned)
         }
     };
+
     let failure = EventRecord::warning(
         kinds::POD,
         &pod.metadata,
@@ -285,6 +290,7 @@ fn config(
                 }),
         );
     }
+
     let own = claim
         .spec
         .devices
@@ -334,6 +340,7 @@ fn node_selector_for(resolved: &[ResolvedPick<'_>], node: &str) -> Option<NodeSe
             }
         }
     }
+
     let term = NodeSelectorTerm {
         match_expressions: non_empty(labels),
         match_fields: non_empty(fields),

@@ -99,6 +99,7 @@ pub(super) fn claim(
                     format!("a claim can have at most {MAX_ALLOCATION_RESULTS} devices"),
                 ));
             }
+
             requests.extend((requests.len()..end).map(|number| DeviceRequest {
                 name: format!("device-{number}"),
                 exactly: Some(ExactDeviceRequest {
@@ -114,6 +115,7 @@ pub(super) fn claim(
                     resource_name: resource.clone(),
                 }
             }));
+
             // A container that keeps running needs its devices exclusively, so later containers must use other
             // requests. The devices of a regular init container, which exits, can be reused.
             if keeps_running {
@@ -121,6 +123,7 @@ pub(super) fn claim(
             }
         }
     }
+
     let variant: Vec<&str> = resources
         .iter()
         .flat_map(|it| [it.as_str(), &classes[it]])
@@ -131,6 +134,7 @@ pub(super) fn claim(
     };
     claim.metadata.annotations = Some([(EXTENDED_ANNOTATION.to_owned(), "true".to_owned())].into());
     claim.spec.devices.get_or_insert_default().requests = Some(requests);
+
     let resource_claim_name = claim.metadata.name.clone().unwrap_or_default();
     Ok(Some((
         claim,

@@ -246,6 +246,7 @@ fn pool_devices(
             }
         }
     }
+
     let mut entries = Vec::new();
     let mut names = BTreeSet::new();
     for slice in slices {
@@ -268,6 +269,7 @@ fn pool_devices(
                     entry.counters.push((*account, amount(&counter.value)));
                 }
             }
+
             accounts.extend(
                 entry
                     .capacities()

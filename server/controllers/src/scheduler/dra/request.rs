@@ -99,6 +99,7 @@ pub(super) fn requests(
             .or_insert_with(compile)
             .clone()
     };
+
     let resolve = |(name, spec): (String, ExactDeviceRequest)| {
         let title = format!("claim {pod_claim_name}, request {name}");
         let key = ObjectKey::cluster(&*spec.device_class_name);
@@ -121,6 +122,7 @@ pub(super) fn requests(
             spec,
         })
     };
+
     let requests = devices.requests.iter().flatten().map(|request| {
         let exactly = request
             .exactly
@@ -194,6 +196,7 @@ impl Alternative {
                 return Ok(false);
             }
         }
+
         Ok(self.amounts().all(|(requested, minimum)| {
             entry.capacities().any(|(_, (name, capacity))| {
                 same_capacity_name(entry, name, requested) && amount(&capacity.value) >= minimum
@@ -253,6 +256,7 @@ fn round_up_to_policy(capacity: &DeviceCapacity, requested: Option<Quantity>) ->
     if let Some(values @ [_, ..]) = policy.and_then(|it| it.valid_values.as_deref()) {
         return values.iter().map(amount).find(|it| *it >= requested);
     }
+
     let Some(range) = policy.and_then(|it| it.valid_range.as_ref()) else {
         return Some(requested);
     };
@@ -268,6 +272,7 @@ fn round_up_to_policy(capacity: &DeviceCapacity, requested: Option<Quantity>) ->
             .add(integer_part)
             .add(Quantity::from_nanos((remainder % BILLION).try_into().ok()?));
     }
+
     range
         .max
         .as_ref()

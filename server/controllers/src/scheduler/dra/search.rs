@@ -114,6 +114,7 @@ pub(super) fn find(
         picks: Vec::new(),
         consumed: BTreeMap::new(),
     };
+
     let devices = inventory.accessible_from(node);
     let pool_error = inventory.pool_error_on(node);
     let choices = (0..requests.len()).map(|request| search.choices(request, &devices, pool_error));
@@ -164,6 +165,7 @@ impl<'a> Search<'a> {
                 });
                 candidates.extend(pick.filter(|pick| self.consumption_of(pick).is_some()));
             }
+
             // `allocationMode: All` cannot be satisfied while a pool is incomplete, because the full set of devices is
             // unknown.
             let count =
@@ -174,6 +176,7 @@ impl<'a> Search<'a> {
                 choices.push(Choice { count, candidates });
                 continue;
             }
+
             let requested = sub_request
                 .count()
                 .map_or("all".to_owned(), |it| it.to_string());
@@ -188,6 +191,7 @@ impl<'a> Search<'a> {
                     .then(|| format!("a claim can have at most {MAX_ALLOCATION_RESULTS} devices")),
             );
         }
+
         if choices.is_empty() {
             problems.extend(pool_error.map(str::to_owned));
             return Err(AllocationFailure::on_node(

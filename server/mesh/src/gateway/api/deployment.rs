@@ -186,6 +186,7 @@ pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
     if !should_deploy || ports.is_empty() || conflicting_kind(view, gateway).is_some() {
         return Vec::new();
     }
+
     let each = MANAGED_KINDS.into_iter().filter_map(|kind| {
         let object = desired_object(gateway, kind, &ports);
         let digest_annotation =

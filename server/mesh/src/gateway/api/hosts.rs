@@ -92,6 +92,7 @@ pub fn hosts(
         if permits(gateway.namespace(), hostname(listener)) {
             hosts.entry(hostname(listener).to_owned()).or_default();
         }
+
         for other in
             hostnames_on_port(gateway, listener).filter(|it| tls && *it != hostname(listener))
         {
@@ -104,6 +105,7 @@ pub fn hosts(
             };
             hosts.insert(other.to_owned(), (vec![misdirected], BTreeSet::new()));
         }
+
         for (route, mut names) in attached(view, gateway, listener) {
             names.retain(|it| permits(route.object.namespace(), it));
             for name in names.iter().filter(|it| owns(gateway, listener, it)) {
@@ -118,6 +120,7 @@ pub fn hosts(
             ));
         }
     }
+
     for (name, (routes, namespaces)) in &mut hosts {
         let mut found = Vec::new();
         for (gateway, listener, route, names, generated) in &candidates {

@@ -111,11 +111,13 @@ fn translate_match(rule_match: &Match) -> (Rank, pb::RouteMatch) {
             .entry(header.name.to_ascii_lowercase())
             .or_insert_with(|| text(header));
     }
+
     request.query_params = rule_match
         .query_params
         .iter()
         .map(|it| (it.name.clone(), text(it)))
         .collect();
+
     let prefix = prefix(rule_match);
     let mut rank = [
         0,
@@ -132,6 +134,7 @@ fn translate_match(rule_match: &Match) -> (Rank, pb::RouteMatch) {
         request.uri = Some(text(path));
         rank[0] = if path.r#type == EXPRESSION { 1 } else { 2 };
     }
+
     match &rule_match.method {
         Some(Method::Http(method)) => {
             (request.method, rank[2]) = (Some(StringMatch::Exact(method.clone())), 1)
@@ -142,6 +145,7 @@ fn translate_match(rule_match: &Match) -> (Rank, pb::RouteMatch) {
         }
         None => {}
     }
+
     let mut matched = route_match(&request);
     if !prefix.is_empty() {
         matched.path_specifier = Some(pb::route_match::PathSpecifier::PathSeparatedPrefix(
@@ -185,6 +189,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             weight: it.weight as i32,
             headers: Some(headers(&it.filters)),
         });
+
     let filters = || rule.filters.iter();
     let mirrors = filters().filter_map(|it| {
         let mirror = it.request_mirror.as_ref()?;
@@ -199,6 +204,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
                 .map(|value| istio::Percent { value }),
         })
     });
+
     let rewrite = filters().find_map(|it| it.url_rewrite.as_ref());
     let mut http = HttpRoute {
         name: rule.name.clone(),
@@ -222,6 +228,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             .or(rule.timeouts.request),
         ..HttpRoute::default()
     };
+
     let has_no_valid_backend = http.redirect.is_none()
         && http
             .route

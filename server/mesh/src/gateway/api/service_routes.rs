@@ -52,6 +52,7 @@ pub(super) fn resolve_parent<'a>(
             "A TLSRoute cannot have a Service parent".to_owned(),
         ));
     }
+
     let key = ObjectKey::new(parent.namespace_or(route.namespace()), &parent.name);
     let service = view
         .registry
@@ -63,6 +64,7 @@ pub(super) fn resolve_parent<'a>(
     } else {
         Treatment::Http
     };
+
     let ports = service.iter().flat_map(|it| &it.ports).filter(|port| {
         parent.port.is_none_or(|it| it == port.number)
             && (parent.section_name.is_empty() || parent.section_name == port.name)

@@ -67,6 +67,7 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
                 }),
         );
     }
+
     intents.extend(deployment::unused_object_deletions(view).map(|it| {
         intent(
             "the owning Gateway no longer uses these dedicated proxies".to_owned(),
@@ -232,6 +233,7 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
             "attachedRoutes": attached(view, object, listener).len(), "conditions": writer.conditions(before, conditions),
         }));
     }
+
     let mut accepted = true_unless("Accepted", gateway.error.clone());
     if gateway.error.is_none() && !invalid.is_empty() {
         let message = format!(
@@ -244,6 +246,7 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
             ("ListenersNotValid", message),
         );
     }
+
     let cluster_ips = gateway.backing_service(view).map(|it| &it.addresses);
     let addresses = view
         .api
@@ -261,6 +264,7 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
             .map_or("Hostname", |_| "IPAddress");
         json!({"type": address_type, "value": value})
     });
+
     let conditions = writer.conditions(
         Some(writer.before()),
         vec![accepted, true_unless("Programmed", error)],
@@ -335,6 +339,7 @@ fn listener_conditions(
             ),
         )
     });
+
     let inactive = (is_served != Some(true)).then(|| {
         (
             "Invalid",
@@ -425,6 +430,7 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
         let existing = before.iter().find(|it| is_managed(it) && it["parentRef"] == parent);
         Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": writer.conditions(existing, conditions)}))
     });
+
     // Preserve the position of other controllers' entries in `status.parents`. If two controllers each moved their own
     // entries to the front, they would rewrite the status forever.
     let merged = before.iter().filter_map(|it| {

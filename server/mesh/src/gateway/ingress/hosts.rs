@@ -123,6 +123,7 @@ impl<'a> PathRule<'a> {
                 other => pattern.push(other),
             }
         }
+
         // Emit the plain path as well as the regex, so that the path stays blocked if a proxy rejects the regex as too
         // large.
         let variants = (!rest.is_empty()).then(|| Path::Expression(pattern + rest));
@@ -184,6 +185,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             }
         }
     }
+
     // Add default backends after all rules, so that an older Ingress's default does not shadow a newer Ingress's path.
     for ingress in served.iter().filter(|it| !it.is_orphaned()) {
         let Some(backend) = ingress.default_backend() else {
@@ -203,6 +205,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             });
         }
     }
+
     let routed = path_rules.into_iter().map(|(host, mut path_rules)| {
         // The sort is stable, so for equal paths the older Ingress wins.
         path_rules.sort_by_key(|it| (Reverse(it.length), matches!(it.path, Path::Prefix(_))));
@@ -229,6 +232,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
         };
         (host.to_owned(), built)
     });
+
     let mut routed: BTreeMap<String, Host> = routed.collect();
     let others = routed
         .get(ANY)

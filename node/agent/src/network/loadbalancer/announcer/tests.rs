@@ -154,11 +154,13 @@ fn fails_over_within_a_second_and_fails_back() {
         predecessors,
         links: vec![link],
     };
+
     // Start node `two` as the only candidate for the load balancer IP. It becomes the standby when node `one`, which
     // has priority, is added later.
     let sole_assignment = assignment(0, Vec::new(), link_two);
     let mut standby = Node::start(&runtime, &lab.path("two"), two, sole_assignment);
     wait_for_owner(&client, mac_two);
+
     let standby_assignment = assignment(1, vec![(one, 10250).into()], link_two);
     let standby_assignment = Arc::new(BTreeMap::from([(BALANCER, standby_assignment)]));
     standby.assignments.send_replace(standby_assignment);
@@ -174,6 +176,7 @@ fn fails_over_within_a_second_and_fails_back() {
         node.stop();
         durations.push(wait_for_owner(&client, mac_two));
     }
+
     assert!(
         durations.iter().min() < Some(&Duration::from_secs(1)),
         "{durations:?}"

@@ -123,6 +123,7 @@ pub(super) fn announcement(
             &attributes.local_pref.unwrap_or(100).to_be_bytes(),
         );
     }
+
     for (kind, length) in [(COMMUNITIES, 4), (LARGE_COMMUNITIES, 12)] {
         let value: Vec<u8> = attributes
             .communities
@@ -136,6 +137,7 @@ pub(super) fn announcement(
             add(kind, &value);
         }
     }
+
     message(
         UPDATE,
         &[with_length(&[]), with_length(&encoded), prefix(cidr)].concat(),
@@ -161,6 +163,7 @@ pub(super) async fn read(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Opt
     if marker != MARKER || !(HEADER_BYTES..=MAX_MESSAGE_BYTES).contains(&length) {
         return Err(io::Error::other("the peer sent an invalid BGP header"));
     }
+
     let mut body = vec![0; length - HEADER_BYTES];
     input.read_exact(&mut body).await?;
     match (kind, &body[..]) {

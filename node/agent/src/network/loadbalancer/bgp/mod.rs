@@ -66,6 +66,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>) {
     };
     let [mut peers, mut pools, mut advertisements] = <[Objects; 3]>::default();
     let (_peers, mut peer_changes) = watch(kinds::BGP_PEER);
+
     // A cluster without BGP needs no further watches.
     while peers.is_empty() {
         let Some(change) = peer_changes.recv().await else {
@@ -73,6 +74,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>) {
         };
         apply(&mut peers, change);
     }
+
     let (_pools, mut pool_changes) = watch(kinds::IP_ADDRESS_POOL);
     let (_advertisements, mut advertisement_changes) = watch(kinds::BGP_ADVERTISEMENT);
     let context = network.context.clone();
@@ -116,6 +118,7 @@ async fn desired_routes(
     if peers.is_empty() {
         return BTreeMap::new();
     }
+
     let api = virtual_ip::routes_of_local_server().await;
     let mut desired: BTreeMap<Peer, Routes> =
         peers.into_iter().map(|peer| (peer, api.clone())).collect();
@@ -124,6 +127,7 @@ async fn desired_routes(
     {
         return desired;
     }
+
     let services = network.services.borrow().clone();
     let mut served = owners(&services);
     served.retain(|_, owner| !owner.local || endpoint_nodes(&services, &owner.key).contains(name));

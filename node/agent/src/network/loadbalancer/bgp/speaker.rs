@@ -164,6 +164,7 @@ async fn exchange(
                 .map_err(expired)??;
         }
     };
+
     let send = async {
         let mut sent = Routes::new();
         loop {

@@ -310,6 +310,7 @@ fn pods_are_set_elements_except_terminated_and_host_network() {
         "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "a"}}}]}]},
     });
     kinds::NETWORK_POLICY.rules().default(&mut policy);
+
     let mut cluster = Cluster {
         pods: vec![pod(2, "n1"), pod(3, "n2")],
         policies: vec![policy],
@@ -319,11 +320,13 @@ fn pods_are_set_elements_except_terminated_and_host_network() {
     let few = rules(&cluster);
     let mut ended = pod(4, "n2");
     ended["status"]["phase"] = "Succeeded".into();
+
     let mut of_node = pod(5, "n2");
     of_node["spec"]["hostNetwork"] = true.into();
     cluster.pods.extend([ended, of_node]);
     assert_eq!(rules(&cluster), few);
     cluster.pods.extend([pod(6, "n1"), pod(7, "n2")]);
+
     let more = rules(&cluster);
     assert_eq!((few.groups[0].len(), more.groups[0].len()), (2, 4));
     assert_eq!(more.chains[0].policies[0].pods.len(), 2);
@@ -331,6 +334,7 @@ fn pods_are_set_elements_except_terminated_and_host_network() {
         more.chains[0].policies[0].allowed,
         few.chains[0].policies[0].allowed
     );
+
     // A policy produces no rules on a node that runs no pod from the policy's namespace.
     cluster.pods.retain(|pod| pod["spec"]["nodeName"] == "n2");
     assert_eq!(rules(&cluster), Policies::default());

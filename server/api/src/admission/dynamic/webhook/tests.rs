@@ -31,6 +31,7 @@ fn response_must_match_request() {
         error_for(admission_review("v1", Value::Null), true),
         "webhook response was absent"
     );
+
     let patch = STANDARD.encode("[]");
     assert_eq!(
         error_for(
@@ -39,11 +40,13 @@ fn response_must_match_request() {
         ),
         "webhook returned response.patch but not response.patchType"
     );
+
     let typed = json!({"uid": "u", "patch": patch, "patchType": "JSONPatch"});
     assert_eq!(
         error_for(admission_review("v1", typed), false),
         "validating webhook may not return response.patch"
     );
+
     // v1beta1 responses may omit the type, `uid` and `patchType`.
     let old =
         json!({"response": {"allowed": true, "patch": STANDARD.encode("[{\"op\": \"test\"}]")}});

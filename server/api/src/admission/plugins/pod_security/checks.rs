@@ -218,6 +218,7 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
         offenders.push(plural("annotation", "annotations", forbidden.len()).to_owned());
         values.extend(forbidden);
     }
+
     if offenders.is_empty() {
         return None;
     }
@@ -336,6 +337,7 @@ fn volume_types(subject: Subject<'_>, _: u32) -> Option<Violation> {
         "projected",
         "secret",
     ];
+
     let mut types = BTreeSet::new();
     let mut names = Vec::new();
     for volume in items(&subject.spec["volumes"]) {
@@ -347,6 +349,7 @@ fn volume_types(subject: Subject<'_>, _: u32) -> Option<Violation> {
             names.push(text(&volume["name"]));
         }
     }
+
     if names.is_empty() {
         return None;
     }
@@ -412,6 +415,7 @@ fn probe_hosts(subject: Subject<'_>, _: u32) -> Option<Violation> {
     if names.is_empty() {
         return None;
     }
+
     names.sort_unstable();
     let detail = format!(
         "{} {} {} {}",
@@ -480,6 +484,7 @@ fn selinux(subject: Subject<'_>, minor: u32) -> Option<Violation> {
         role |= sets("role");
         !allowed(kind) || sets("user") || sets("role")
     };
+
     let pod = bad(subject.context());
     let names = subject.containers_where(|container| bad(&container["securityContext"]));
     let offenders = setters(pod, &names)?;
@@ -488,12 +493,14 @@ fn selinux(subject: Subject<'_>, minor: u32) -> Option<Violation> {
         let noun = plural("type", "types", types.len());
         details.push(format!("{noun} {}", quoted(types)));
     }
+
     if user {
         details.push("user may not be set".to_owned());
     }
     if role {
         details.push("role may not be set".to_owned());
     }
+
     let details = details.join("; ");
     violation(
         "seLinuxOptions",
@@ -746,6 +753,7 @@ mod tests {
             messages(Level::Baseline, None, privileged_pod.clone()),
             baseline
         );
+
         let restricted = messages(Level::Restricted, None, privileged_pod);
         let volumes = "restricted volume types (volumes \"v\", \"n\" use restricted volume types \"hostPath\", \"nfs\")";
         assert!(

@@ -105,6 +105,7 @@ impl Policy {
             let is_valid = level.is_some_and(|text| Level::parse(text).is_some());
             (standard, level.is_some(), version_label.is_some(), is_valid)
         };
+
         let (enforce, _, _, is_valid) = read("enforce", Level::Restricted);
         let (audit, ..) = read("audit", Level::Privileged);
         let (mut warn, has_level, has_version, _) = read("warn", Level::Privileged);
@@ -115,6 +116,7 @@ impl Policy {
                 warn.minor = enforce.minor;
             }
         }
+
         let policy = Policy {
             enforce,
             audit,
@@ -153,12 +155,14 @@ mod tests {
             read(enforced).0,
             "baseline:v1.30 privileged:latest baseline:v1.30"
         );
+
         let quiet = json!({"pod-security.kubernetes.io/enforce": "restricted",
             "pod-security.kubernetes.io/warn": "privileged", "pod-security.kubernetes.io/audit": "baseline"});
         assert_eq!(
             read(quiet).0,
             "restricted:latest baseline:latest privileged:latest"
         );
+
         let (policy, errors) = read(json!({"pod-security.kubernetes.io/enforce": "strict",
             "pod-security.kubernetes.io/warn-version": "v1.07"}));
         assert_eq!(

@@ -33,6 +33,7 @@ pub(super) fn node_ports(
         .map(node_port)
         .filter(|port| *port > 0)
         .collect();
+
     // Pairs of a Service port number and the node port chosen for it. TCP and UDP entries with the same Service port
     // share one node port.
     let mut chosen: Vec<(i64, i64)> = Vec::new();
@@ -134,6 +135,7 @@ pub(super) fn health_check_node_port(
     {
         return Ok(());
     }
+
     let used: BTreeSet<i64> = ports(service).iter().map(node_port).collect();
     let requested = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
     let range = &context.node_port_range;

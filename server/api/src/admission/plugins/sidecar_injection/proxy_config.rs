@@ -26,6 +26,7 @@ pub(super) fn resolve(store: &Store, pod: &Value) -> Result<ProxySettings, Statu
             .map(|it| Ok(Stored::new(it).value()?["spec"].take()))
             .collect()
     };
+
     // `None` if the ProxyConfig has no selector.
     let selects = |spec: &Value| {
         let labels = spec["selector"]["matchLabels"]
@@ -46,6 +47,7 @@ pub(super) fn resolve(store: &Store, pod: &Value) -> Result<ProxySettings, Statu
     {
         settings.apply_resource(spec);
     }
+
     settings.apply_annotation(&pod["metadata"]);
     if let Some(spec) = own.iter().find(|it| selects(it) == Some(true)) {
         settings.apply_resource(spec);

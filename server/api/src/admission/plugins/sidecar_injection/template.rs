@@ -92,6 +92,7 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
             format!("--agent=[::]:{AGENT_PORT}"),
         ]);
     }
+
     let mut container = json!({
         "name": CONTAINER,
         "image": proxy.image,
@@ -130,12 +131,14 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
             { "name": "istiod-ca-cert", "mountPath": CA_PATH, "readOnly": true },
         ],
     });
+
     let mut resources = json!({});
     for (side, amounts) in [("requests", &proxy.requests), ("limits", &proxy.limits)] {
         if !amounts.is_empty() {
             resources[side] = json!(amounts);
         }
     }
+
     container["resources"] = resources;
     if proxy.role == Role::Sidecar {
         // A native sidecar starts before the application, stops after it, and does not block Job completion.

@@ -91,6 +91,7 @@ fn the_proxy_is_a_native_sidecar_and_starts_first() {
     );
     assert_eq!(proxy["startupProbe"]["httpGet"]["port"], 15021);
     assert_eq!(pod["spec"]["initContainers"][1]["name"], "prepare");
+
     let value = |name: &str| {
         let all = proxy["env"].as_array().unwrap();
         let found = all.iter().find(|each| each["name"] == name).unwrap();
@@ -103,6 +104,7 @@ fn the_proxy_is_a_native_sidecar_and_starts_first() {
     );
     assert_eq!(value("DISCOVERY_ADDRESS"), "10.43.0.1:443");
     assert!(value("ISTIO_META_POD_PORTS").contains("8080"));
+
     let annotations = meta::annotations(&pod);
     let status: Value = serde_json::from_str(&annotations[STATUS]).unwrap();
     assert_eq!(status["initContainers"], json!(["istio-proxy"]));
@@ -111,6 +113,7 @@ fn the_proxy_is_a_native_sidecar_and_starts_first() {
         "web"
     );
     assert_eq!(annotations["prometheus.io/port"], "15020");
+
     let own = meta::labels(&pod);
     assert_eq!(own["service.istio.io/canonical-name"], "web");
     assert_eq!(own["service.istio.io/canonical-revision"], "v2");
@@ -141,6 +144,7 @@ fn user_container_overrides_template() {
     ));
     add_proxy(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
     assert_eq!(pod["spec"]["containers"].as_array().unwrap().len(), 1);
+
     let proxy = &pod["spec"]["initContainers"][0];
     assert_eq!(proxy["image"], IMAGE);
     assert_eq!(proxy["imagePullPolicy"], "IfNotPresent");
@@ -149,6 +153,7 @@ fn user_container_overrides_template() {
         proxy["resources"]["requests"],
         json!({"cpu": "77m", "memory": "40Mi"})
     );
+
     let all = proxy["env"].as_array().unwrap();
     let values = |name: &str| -> Vec<&Value> {
         let named = all.iter().filter(|each| each["name"] == name);

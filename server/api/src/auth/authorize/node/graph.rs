@@ -147,6 +147,7 @@ impl Index {
             return;
         }
         self.remove(key);
+
         // An unparsable object has no references.
         let object = meta::read_unmanaged(value).unwrap_or_default();
         if !is_pod {
@@ -154,6 +155,7 @@ impl Index {
                 .extend(volume(&object).map(|it| (key.clone(), it)));
             return;
         }
+
         let node = object["spec"]["nodeName"].as_str().unwrap_or_default();
         if node.is_empty() {
             return;
@@ -162,6 +164,7 @@ impl Index {
         let mut pod_references = references(&object);
         pod_references.sort();
         pod_references.dedup();
+
         let pod_references = pod_references.into_iter().map(|reference| {
             let existing = self.uses.get_key_value(&reference);
             let reference =
@@ -284,6 +287,7 @@ fn references(pod: &Value) -> Vec<Reference> {
             });
         }
     };
+
     let account = spec["serviceAccountName"].as_str().unwrap_or_default();
     let account = if account.is_empty() {
         "default"
@@ -294,6 +298,7 @@ fn references(pod: &Value) -> Vec<Reference> {
     for secret in items(spec, "imagePullSecrets") {
         add(ReferenceKind::Secret, &secret["name"]);
     }
+
     for claim in items(spec, "resourceClaims").chain(items(&pod["status"], "resourceClaimStatuses"))
     {
         add(ReferenceKind::ResourceClaim, &claim["resourceClaimName"]);
@@ -325,6 +330,7 @@ fn references(pod: &Value) -> Vec<Reference> {
             add(ReferenceKind::ConfigMap, &source["configMap"]["name"]);
         }
     }
+
     let containers = ["containers", "initContainers", "ephemeralContainers"];
     for container in containers.iter().flat_map(|list| items(spec, list)) {
         for variable in items(container, "env") {
@@ -394,11 +400,13 @@ mod tests {
         for (key, value) in &pods {
             index.put(key, value);
         }
+
         let secrets = json!({"name": "key", "namespace": "drivers"});
         let volume = json!({"metadata": {"name": "v"}, "spec": {
             "claimRef": {"namespace": "n", "name": "data"}, "csi": {"nodeStageSecretRef": secrets}}});
         let key = Bytes::from(kinds::PERSISTENT_VOLUME.key("", "v"));
         index.put(&key, volume.to_string().as_bytes());
+
         let sees = |index: &Index, node: &str| {
             [
                 index.is_referenced(node, ReferenceKind::Secret, "n", "s1"),
@@ -413,6 +421,7 @@ mod tests {
         index.remove(&pods[1].0);
         assert_eq!(sees(&index, "a"), [false; 3]);
         assert_eq!(sees(&index, "b"), [true; 3]);
+
         // Store pod `r` again with node `c`. Its previous node, `b`, must lose access to the objects that the pod
         // references.
         let (key, value) = pod("r", "c");

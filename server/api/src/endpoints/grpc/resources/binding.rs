@@ -56,6 +56,7 @@ async fn assign(
     if name.is_empty() || namespace.is_empty() {
         return Err(Status::bad_request("namespace and name: Required value"));
     }
+
     let mut metadata = json!({"name": name, "namespace": namespace});
     if !uid.is_empty() {
         metadata["uid"] = uid.as_str().into();
@@ -67,6 +68,7 @@ async fn assign(
     if let Some(entry) = &mut entry {
         entry.record_request(&object);
     }
+
     let bound = subresource::binding::bind(&call.caller(), &target, object, options).await;
     if let Some(entry) = entry {
         entry.finish_call(&bound, |_| None);

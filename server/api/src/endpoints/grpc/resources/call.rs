@@ -145,6 +145,7 @@ impl Call {
                 .wait_for_crd(group, resource)
                 .await?;
         }
+
         let kinds = self.handler.registry.crds.kinds();
         let target = Target::build(
             &kinds,
@@ -161,6 +162,7 @@ impl Call {
         if !verbs.contains(&self.kubernetes_verb()) {
             return Err(Status::method_not_allowed_here());
         }
+
         self.resource = target.metric_labels();
         self.audit_entry = self.begin_audit(self.kubernetes_verb(), &target);
         Ok(target)

@@ -85,6 +85,7 @@ impl LocalClient {
             path: super::PATH.into(),
             warnings: Vec::new(),
         };
+
         let resource = Some(v1::Resource {
             group: write.kind.group().to_owned(),
             version: write.kind.version().to_owned(),
@@ -119,6 +120,7 @@ async fn perform(
         call.caller().begin_write(call.verb, &target, &[]).await?;
         complexity::check(object)?;
     }
+
     let options = call.options(
         false,
         write.field_manager.to_owned(),

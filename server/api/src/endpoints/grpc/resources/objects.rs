@@ -54,6 +54,7 @@ async fn resolve(call: &Call, reference: Option<v2::Reference>) -> Result<Resolv
     if api_version.is_empty() || kind.is_empty() {
         return Err(Status::bad_request("apiVersion and kind are required"));
     }
+
     let registry = &call.handler.registry;
     let find = || {
         registry
@@ -70,6 +71,7 @@ async fn resolve(call: &Call, reference: Option<v2::Reference>) -> Result<Resolv
             .wait_for_revision(registry.store.revision())
             .await;
     }
+
     let unknown = || {
         Status::new(
             404,
@@ -212,6 +214,7 @@ impl Objects for Service {
                 },
             )
             .map_err(failure)?;
+
         let served = registry.crds.kinds();
         let kinds = served.all().iter().map(|kind| v2::Kind {
             api_version: kind.api_version(),
@@ -264,6 +267,7 @@ impl Objects for Service {
         } else {
             request.page_size
         };
+
         let arrival = call.enqueue_list(&resource, &namespace, limit.into());
         // A page token already has its version.
         let resource_version = if request.page_token.is_empty() {
@@ -281,6 +285,7 @@ impl Objects for Service {
             resource_version,
             ..Default::default()
         };
+
         let mut items = Vec::new();
         let listed = async {
             let collections::Reply::Message(page) = collections::list(&mut call, page).await?
@@ -296,6 +301,7 @@ impl Objects for Service {
             }
             Ok(page)
         };
+
         let result = self.run_with_limits(arrival, listed).await;
         let (page, response) = finish(call, result)?;
         Ok(response.map(|()| v2::ListReply {
@@ -324,6 +330,7 @@ impl Objects for Service {
             name,
             ..
         } = resolve(&call, target).await.map_err(failure)?;
+
         let request = v1::WatchRequest {
             resource,
             namespace,

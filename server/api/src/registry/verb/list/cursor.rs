@@ -173,6 +173,7 @@ impl Cursor {
             let values = conversion::values(&self.registry.egress, &kind, &stored).await?;
             converted = values.into_iter();
         }
+
         let mut read = 0;
         while read < reply.kvs.len() && !self.is_page_full() {
             let kv = &reply.kvs[read];
@@ -183,6 +184,7 @@ impl Cursor {
             self.select(kv, document)?;
             read += 1;
         }
+
         if let Some(last) = reply.kvs[..read].last() {
             self.next_key = next_key(&last.key);
         }
@@ -213,6 +215,7 @@ impl Cursor {
             // Yield between chunks, so that other requests get their turn and the request timeout can fire.
             tokio::task::yield_now().await;
         }
+
         if self.candidates.is_some() {
             return self.read_candidates();
         }
@@ -221,6 +224,7 @@ impl Cursor {
         if self.revision.is_some() {
             offload::leave_runtime().await;
         }
+
         let limit = match self.request.limit > 0 && self.request.selection.is_everything() {
             true => self.request.limit - self.matched.objects,
             false => 0,
@@ -237,6 +241,7 @@ impl Cursor {
             skip_count: true,
             keys_only: false,
         };
+
         let reply = if self.reports_remaining() && self.total.is_none() {
             // Counting reads the whole collection. Read without the page limit first, to find out whether the
             // collection is small enough to be counted on the async runtime.

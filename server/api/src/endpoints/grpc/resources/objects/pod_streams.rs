@@ -99,6 +99,7 @@ pub async fn logs(call: &mut Call, request: v2::LogsRequest) -> Opened<v2::LogCh
         .iter()
         .filter_map(|it| Some((it.0, it.1?.to_string()))),
     );
+
     let (response, node) = open(
         call,
         [&request.namespace, &request.pod, "log"],
@@ -187,6 +188,7 @@ pub async fn exec(
         ]
         .map(|it| (it.0, it.1.to_string())),
     );
+
     let upgrade = http::Request::builder()
         .header("connection", "Upgrade")
         .header("upgrade", "websocket")
@@ -199,6 +201,7 @@ pub async fn exec(
     let (mut sink, source) = WebSocketStream::from_raw_socket(socket, Role::Client, None)
         .await
         .split();
+
     // A task of its own keeps the input flowing while the client does not read.
     let sending = AbortOnDropHandle::new(tokio::spawn(async move {
         // Sending fails once the command has exited, which the output reports.
@@ -214,6 +217,7 @@ pub async fn exec(
         sink.send(frame(CLOSE, &[STDIN])).await.ok();
         Ok(())
     }));
+
     let rejected = sending
         .into_stream()
         .filter_map(|it| async { it.ok()?.err().map(Err) });

@@ -63,6 +63,7 @@ pub async fn run(
             "the transaction has {count} operations and preconditions; expected 1 to {MAX_ITEMS}"
         )));
     }
+
     let registry = &service.handler.registry;
     let mut parts = Vec::new();
     let arrival = call.enqueue_with_seats(&None, "", count.div_ceil(ITEMS_PER_SEAT) as u64);
@@ -99,6 +100,7 @@ pub async fn run(
             }
         }
     };
+
     let result = service.run_with_limits(arrival, committing).await;
     call.warnings = parts
         .iter()
@@ -107,6 +109,7 @@ pub async fn run(
         .into_iter()
         .collect();
     finish(&mut parts, result.as_ref().map(|it| &it.0[..]));
+
     let (results, as_json) = result?;
     let results = results.iter().map(|(effect, object)| {
         Ok(v2::OperationResult {
@@ -169,6 +172,7 @@ impl Transaction {
                 .and_then(|it| check_stored(&it).map(|()| it));
             preconditions.push((target.map_err(at("precondition", index))?, precondition));
         }
+
         for (index, operation) in request.operations.into_iter().enumerate() {
             let parsing = async {
                 let mut operation = operation
@@ -201,6 +205,7 @@ impl Transaction {
             };
             writes.push(parsing.await.map_err(at("operation", index))?);
         }
+
         Ok(Transaction {
             preconditions,
             writes,
@@ -245,6 +250,7 @@ impl Transaction {
         } else {
             stage.commit(&registry.store).await?
         };
+
         let Some(revisions) = committed else {
             return Ok(None);
         };
