@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::{Encoder, Labels, MetricType};
+use crate::{Buckets, Encoder, Labels, MetricType};
 
 /// Maximum number of label sets in one family. Further values are recorded in the series without labels, so sums stay
 /// correct. The largest family, API requests by verb, resource and code, normally has fewer than 1,000.
@@ -86,24 +86,22 @@ impl Metric {
     }
 }
 
-#[derive(Clone, Default)]
-struct Buckets {
-    /// Observations per bucket, not cumulative. The last entry counts the values above all bounds.
-    counts: Vec<u64>,
-    sum: f64,
-}
+/// Maximum number of bucket bounds in a [`Histogram`]. Every series has space for this many, so it is no larger than
+/// the longest list in use.
+const MAX_BOUNDS: usize = 16;
 
 /// A family of histograms.
 pub struct Histogram {
     name: &'static str,
     help: &'static str,
     bounds: &'static [f64],
-    series: Series<Buckets>,
+    series: Series<Buckets<MAX_BOUNDS>>,
 }
 
 impl Histogram {
     /// `bounds` are the buckets' inclusive upper bounds, in ascending order.
     pub const fn new(name: &'static str, help: &'static str, bounds: &'static [f64]) -> Histogram {
+        assert!(bounds.len() <= MAX_BOUNDS, "too many bucket bounds");
         Histogram {
             name,
             help,
@@ -118,20 +116,21 @@ impl Histogram {
     }
 
     pub fn observe(&self, labels: &Labels, value: f64) {
-        self.series.update(labels, |buckets| {
-            buckets.counts.resize(self.bounds.len() + 1, 0);
-            buckets.counts[self.bounds.partition_point(|bound| *bound < value)] += 1;
-            buckets.sum += value;
-        });
+        self.series
+            .update(labels, |buckets| buckets.observe(self.bounds, value));
     }
 
     pub fn encode(&self, encoder: &mut Encoder<'_>) {
         // Formatting is much slower than copying, and must not block the threads that record values.
         let series = self.series.lock().clone();
         let mut family = encoder.family(self.name, MetricType::Histogram, self.help);
-        for (labels, Buckets { counts, sum }) in series {
-            let count = counts.iter().sum();
-            family.histogram(&labels, self.bounds.iter().copied().zip(counts), sum, count);
+        for (labels, buckets) in series {
+            family.histogram(
+                &labels,
+                buckets.by_bound(self.bounds),
+                buckets.sum(),
+                buckets.count(),
+            );
         }
     }
 }

@@ -16,11 +16,13 @@
 #![forbid(unsafe_code)]
 
 // Writing to a `String` cannot fail, so this file ignores the results of `write!`.
+mod buckets;
 mod instrument;
 pub mod process;
 
 use std::fmt::{Display, Write as _};
 
+pub use buckets::Buckets;
 pub use instrument::{Histogram, LATENCY_BOUNDS, MAX_SERIES, Metric};
 
 /// The type of a metric family.

@@ -272,7 +272,7 @@ impl Dispatcher {
             LimitResponse::Exempt | LimitResponse::Reject => 0,
         };
         let width = width.clamp(1, level.max_width());
-        flow.report.widths.observe(&WIDTH_BOUNDS, width);
+        flow.report.widths.observe(&WIDTH_BOUNDS, width as f64);
 
         let queue = level.choose_queue(number, now_us);
         let can_start = level.has_free_seat(unclaimed);
@@ -360,7 +360,7 @@ impl Dispatcher {
                 flow.report.rejected[RejectReason::TimeOut as usize] += 1;
                 flow.report
                     .waited_rejected
-                    .observe(&DURATION_BOUNDS, elapsed);
+                    .observe(&DURATION_BOUNDS, elapsed as f64);
             }
             State::Running => {
                 level.finish_request(slot.queue, slot.width, slot.since_us, now_us);
@@ -370,7 +370,7 @@ impl Dispatcher {
                     true => &mut flow.report.watch_setup,
                     false => &mut flow.report.executed,
                 };
-                executed.observe(&DURATION_BOUNDS, elapsed);
+                executed.observe(&DURATION_BOUNDS, elapsed as f64);
             }
         }
 
@@ -387,7 +387,7 @@ impl Dispatcher {
         flow.report.dispatched += 1;
         flow.report.executing += 1;
         flow.report.executing_seats += slot.width;
-        flow.report.waited.observe(&DURATION_BOUNDS, waited);
+        flow.report.waited.observe(&DURATION_BOUNDS, waited as f64);
         self.levels[flow.level].start_request(slot.queue, slot.width, self.now_us);
     }
 

@@ -1,31 +1,16 @@
 //! API Priority and Fairness metrics for levels and flows, with the names that Kubernetes uses.
 
+use trireme_metrics::Buckets;
+
 /// Bucket upper bounds for the duration histograms, in microseconds.
-pub const DURATION_BOUNDS: [u64; 13] = [
-    0, 5_000, 20_000, 50_000, 100_000, 200_000, 500_000, 1_000_000, 2_000_000, 5_000_000,
-    10_000_000, 15_000_000, 30_000_000,
+pub const DURATION_BOUNDS: [f64; 13] = [
+    0.0, 5e3, 20e3, 50e3, 100e3, 200e3, 500e3, 1e6, 2e6, 5e6, 10e6, 15e6, 30e6,
 ];
 /// Bucket upper bounds for the histogram of seats per request.
-pub const WIDTH_BOUNDS: [u64; 8] = [1, 2, 4, 8, 16, 32, 64, 100];
+pub const WIDTH_BOUNDS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 100.0];
 
-/// A histogram with non-cumulative bucket counts.
-#[derive(Clone, Debug, Default)]
-pub struct Histogram {
-    pub counts: [u64; DURATION_BOUNDS.len()],
-    pub sum: u64,
-    pub total: u64,
-}
-
-impl Histogram {
-    pub(crate) fn observe(&mut self, bounds: &[u64], value: u64) {
-        let bucket = bounds.partition_point(|bound| *bound < value);
-        if bucket < bounds.len() {
-            self.counts[bucket] += 1;
-        }
-        self.sum += value;
-        self.total += 1;
-    }
-}
+/// A histogram with the bounds [`DURATION_BOUNDS`] or [`WIDTH_BOUNDS`].
+pub type Histogram = Buckets<{ DURATION_BOUNDS.len() }>;
 
 /// The reason that a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -155,15 +155,14 @@ fn histogram(
     family: &mut Family<'_>,
     labels: &Labels,
     observed: &Histogram,
-    bounds: &[u64],
+    bounds: &[f64],
     unit: f64,
 ) {
-    if observed.total == 0 {
+    if observed.count() == 0 {
         return;
     }
-    let buckets = bounds
-        .iter()
-        .map(|bound| *bound as f64 / unit)
-        .zip(observed.counts);
-    family.histogram(labels, buckets, observed.sum as f64 / unit, observed.total);
+    let buckets = observed
+        .by_bound(bounds)
+        .map(|(bound, count)| (bound / unit, count));
+    family.histogram(labels, buckets, observed.sum() / unit, observed.count());
 }
