@@ -8,14 +8,18 @@
 //! - A crate or test binary is compiled twice or needlessly.
 //! - The API accepts a field that no code reads.
 //! - A module refers to a higher layer of its crate.
+//! - More than four sibling modules depend on each other in a cycle.
+//! - A crate has unit tests that never run.
 
 #![forbid(unsafe_code)]
 
+mod cycles;
 mod features;
 mod fields;
 mod layers;
 mod licences;
 mod manifests;
+mod modules;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -182,12 +186,13 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     layers::check(root, findings)?;
     for manifest in manifests(root)? {
         manifests::check(root, &manifest, findings)?;
+        cycles::check(root, &manifest, findings)?;
     }
     features::check(findings)?;
     fields::check_unread_fields(root, findings)?;
     if findings.is_empty() {
         println!(
-            "tidy: all checks passed (purity, dependency direction, file sizes, duplicate builds, unread fields)"
+            "tidy: all checks passed (purity, dependency direction, module cycles, file sizes, duplicate builds, unread fields)"
         );
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Checks manifests for wasted build time: unused dependencies, and test binaries for crates without tests.
+//! Checks manifests for unused dependencies, test binaries for crates without tests, and unit tests that never run.
 
 use std::path::Path;
 
@@ -47,13 +47,35 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
     let has_tests = crate_sources.contains("#[test]")
         || crate_sources.contains("::test]")
         || crate_sources.contains("::test(");
+    let builds_tests = !disables_unit_tests(&text, directory.join("src/lib.rs").exists());
     if !has_tests && !text.contains("\ntest = false\n") {
         findings.push(format!(
             "{}: src has no tests but is compiled again for them; set `test = false` under [lib] or [[bin]]",
             relative(root, manifest)
         ));
     }
+    if has_tests && !builds_tests {
+        findings.push(format!(
+            "{}: the unit tests in src never run; remove `test = false`",
+            relative(root, manifest)
+        ));
+    }
     Ok(())
+}
+
+/// Returns true if the manifest sets `test = false` for the target that contains the crate's modules: the library, or
+/// `src/main.rs` in a crate without one.
+fn disables_unit_tests(manifest: &str, has_library: bool) -> bool {
+    manifest.split("\n[").any(|section| {
+        let has_line = |expected: &str| section.lines().any(|line| line == expected);
+        let is_main_target = if has_library {
+            has_line("lib]")
+        } else {
+            has_line("[bin]]")
+                && (has_line("path = \"src/main.rs\"") || !section.contains("\npath = "))
+        };
+        is_main_target && has_line("test = false")
+    })
 }
 
 /// Returns true if `text` uses the crate, as opposed to another item with the same name.
@@ -82,4 +104,37 @@ fn read(directory: &Path) -> Result<String> {
         }
     }
     Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_setting_on_the_main_target() {
+        assert!(disables_unit_tests(
+            "[package]\n[lib]\ntest = false\n",
+            true
+        ));
+        assert!(disables_unit_tests(
+            "[package]\n[[bin]]\npath = \"src/main.rs\"\ntest = false\n",
+            false
+        ));
+    }
+
+    #[test]
+    fn ignores_doctests_and_other_targets() {
+        assert!(!disables_unit_tests(
+            "[package]\n[lib]\ndoctest = false\n",
+            true
+        ));
+        assert!(!disables_unit_tests(
+            "[package]\n[[bin]]\npath = \"src/main.rs\"\ntest = false\n",
+            true
+        ));
+        assert!(!disables_unit_tests(
+            "[package]\n[[bin]]\npath = \"src/bin/shim.rs\"\ntest = false\n",
+            false
+        ));
+    }
 }
