@@ -6,7 +6,12 @@ export PATH := $(HOME)/.cargo/bin:$(PATH)
 DATA ?= /var/lib/trireme/up
 SERVERS ?= 3
 NODES ?= 2
-TRIREME = $(CARGO_TARGET_DIR)/release/trireme
+# `make up` uses the dev profile, which builds quickly, and `make build` uses the release profile. PROFILE overrides both.
+UP_PROFILE = $(or $(PROFILE),dev)
+BUILD_PROFILE = $(or $(PROFILE),release)
+TRIREME = $(CARGO_TARGET_DIR)/$(patsubst dev,debug,$(UP_PROFILE))/trireme
+# `make down` and `make status` work with the binary of either profile.
+BUILT_TRIREME = $(firstword $(wildcard $(TRIREME) $(CARGO_TARGET_DIR)/release/trireme) $(TRIREME))
 SUDO = $(if $(filter 0,$(shell id -u)),,sudo)
 
 .PHONY: help setup build simulator package up down status test test-long bench fmt
@@ -15,6 +20,7 @@ help:
 	@echo 'make up         build and start a local cluster with $(SERVERS) servers, $(NODES) nodes and a sample app'
 	@echo 'make down       stop the local cluster and delete all of its data'
 	@echo 'make status     show the status of the local cluster'
+	@echo 'make build      build the optimized binaries; make up PROFILE=release starts the cluster with them'
 	@echo 'make simulator  also build the binary behind trireme simulate and trireme chaos run'
 	@echo 'make package    build a Debian package with the binaries, systemd units, completions and man pages'
 	@echo 'make test       run all CI checks'
@@ -27,24 +33,26 @@ setup:
 	@scripts/setup.sh build run
 
 build: setup
-	@scripts/build.sh
+	@scripts/build.sh product $(BUILD_PROFILE)
 
 simulator: setup
-	@scripts/build.sh simulator
+	@scripts/build.sh simulator $(BUILD_PROFILE)
 
-package: simulator
+package: setup
 	@scripts/setup.sh package
+	@scripts/build.sh simulator release
 	@scripts/package.sh
 
-up: build
+up: setup
+	@scripts/build.sh product $(UP_PROFILE)
 	@$(SUDO) $(TRIREME) up --servers $(SERVERS) --nodes $(NODES) --data $(DATA)
 
 down:
-	@if [ -x $(TRIREME) ]; then $(SUDO) $(TRIREME) down --data $(DATA); \
+	@if [ -x $(BUILT_TRIREME) ]; then $(SUDO) $(BUILT_TRIREME) down --data $(DATA); \
 	else echo 'make down: nothing to stop: no trireme binary in $(CARGO_TARGET_DIR)'; fi
 
 status:
-	@$(SUDO) $(TRIREME) status --data $(DATA)
+	@$(SUDO) $(BUILT_TRIREME) status --data $(DATA)
 
 test:
 	@scripts/test.sh

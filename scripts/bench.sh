@@ -37,7 +37,7 @@ case "${1:-all}" in
   release)
     # The released binary is not stored in the repository. RELEASE selects its commit.
     shift; scripts/setup.sh bench
-    release=${RELEASE:-5c8f601f}
+    release=${RELEASE:-ff9cbddf}
     archive="${TRIREME_RELEASES:-../shared/releases}/$release/trireme.zst"
     if [ ! -e "$archive" ]; then
       echo "bench: $archive not found, skipping the comparison (set TRIREME_RELEASES to the directory that contains $release/)"

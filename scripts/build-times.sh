@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Measures a clean build: builds into an empty directory and prints CPU seconds per crate, highest first. CPU time
 # is largely independent of other load on the machine; the wall-clock totals are not.
-# Usage: scripts/build-times.sh [product|tests|lints|-p CRATE...]...
+# Usage: scripts/build-times.sh [product|release|tests|lints|-p CRATE...]...
+# `product` is the build of `make up`, and `release` is the optimized build.
 # Each step reuses the artifacts of the previous steps. Set TRIREME_TIMES_DIR to choose the target directory and
 # keep it, including cargo's timing reports (cargo-timings/).
 set -euo pipefail
@@ -57,11 +58,12 @@ step() {
 [ $# -gt 0 ] || set -- product
 while [ $# -gt 0 ]; do
   case "$1" in
-    product) step product scripts/build.sh ;;
-    tests) step tests scripts/build.sh tests ;;
-    lints) step lints cargo clippy --release --locked --workspace --all-targets ;;
-    -p) shift; step "$1" cargo build --release --locked -p "$1" ;;
-    *) echo "build-times: unknown step $1; expected one of: product tests lints -p CRATE" >&2; exit 1 ;;
+    product) step product scripts/build.sh product dev ;;
+    release) step release scripts/build.sh product release ;;
+    tests) step tests scripts/build.sh tests dev ;;
+    lints) step lints cargo clippy --locked --workspace --all-targets ;;
+    -p) shift; step "$1" cargo build --locked -p "$1" ;;
+    *) echo "build-times: unknown step $1; expected one of: product release tests lints -p CRATE" >&2; exit 1 ;;
   esac
   shift
 done

@@ -1,10 +1,16 @@
 #!/usr/bin/env bash
-# Builds the release binaries: the product only, or also the simulator or the binaries for `make test` or `make bench`.
-# Usage: scripts/build.sh [product|simulator|tests|bench]
+# Builds the product, alone or with the simulator, the test binaries, the programs that the tests run, or the benchmarks.
+# Usage: scripts/build.sh [product|simulator|tests|programs|bench] [release|dev]
+# The default profile is release, which is optimized. The dev profile builds faster.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}"
+profile=${2:-release}
+case "$profile" in
+  dev | release) ;;
+  *) echo "build: unknown profile $profile; expected dev or release" >&2; exit 1 ;;
+esac
 scripts/checkout.sh
 libraries="/usr/lib/$(gcc -dumpmachine)"
 manifest="$PWD/Cargo.toml" workdir=.
@@ -20,10 +26,18 @@ fi
 case "${1:-product}" in
   product) selection=(-p trireme -p trireme-proxy) ;;
   simulator) selection=(-p trireme -p trireme-proxy -p simulation) ;;
-  tests) selection=(--workspace --bin trireme --bin trireme-shim --bin trireme-proxy --bin configmaps --tests) ;;
+  tests) selection=(--workspace --exclude simulation --bin trireme --bin trireme-shim --bin trireme-proxy --tests) ;;
+  programs) selection=(-p trireme -p trireme-proxy -p simulation -p configmaps) ;;
   bench) selection=(-p trireme -p trireme-proxy -p bench) ;;
-  *) echo "build: unknown selection $1; expected one of: product simulator tests bench" >&2; exit 1 ;;
+  *) echo "build: unknown selection $1; expected one of: product simulator tests programs bench" >&2; exit 1 ;;
 esac
-echo "build: cargo build --release ${selection[*]} (target directory $CARGO_TARGET_DIR)"
-(cd "$workdir" && cargo build --release --locked --manifest-path "$manifest" "${selection[@]}")
+echo "build: cargo build --profile $profile ${selection[*]} (target directory $CARGO_TARGET_DIR)"
+(cd "$workdir" && cargo build --profile "$profile" --locked --manifest-path "$manifest" "${selection[@]}")
 scripts/checkout.sh built
+if [ "$profile" = dev ]; then
+  echo "build: built the dev profile in $CARGO_TARGET_DIR/debug. It is mostly unoptimized: do not benchmark or deploy it."
+  echo 'build: for the optimized release profile, run: make build, or make up PROFILE=release'
+else
+  echo "build: built the optimized release profile in $CARGO_TARGET_DIR/release."
+  echo 'build: for the dev profile, which builds faster, run: make up'
+fi

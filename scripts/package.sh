@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Builds a Debian package from the release binaries, systemd units, shell completions and man pages.
-# Usage: scripts/package.sh [DIRECTORY]
+# Usage: scripts/package.sh [DIRECTORY [BINARIES]]
+# BINARIES is the directory of the binaries to package. The default is that of the release profile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-built="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}/release"
+built=${2:-${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}/release}
 target=$(realpath -m "${1:-$built/..}")
 [ -x "$built/trireme" ] && [ -x "$built/simulation" ] || { echo "package: $built lacks the binaries: run make simulator" >&2; exit 1; }
 

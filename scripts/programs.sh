@@ -14,7 +14,7 @@ while [ "$1" != -- ]; do selection+=("$1"); shift; done
 shift
 # Name, package directory and path of each test binary. Always select from the whole workspace, so that cargo
 # unifies the same features and does not rebuild.
-programs=$(cargo test --locked --release --workspace "${selection[@]}" --no-run --message-format=json-render-diagnostics \
+programs=$(cargo test --locked --workspace "${selection[@]}" --no-run --message-format=json-render-diagnostics \
   | jq -r 'select(.reason == "compiler-artifact" and .executable and .profile.test)
       | "\(.target.name) \(.manifest_path | rtrimstr("/Cargo.toml")) \(.executable)"')
 log_dir=$(mktemp -d)

@@ -30,6 +30,7 @@ zstd|unpacks released binaries and conda packages
 python3-venv|installs the Kubernetes Python client
 openssl|creates keys and CSRs in tests
 apache2-utils|htpasswd for the test registry
+binutils|measures object code for the build budget
 curl|a plain HTTP client
 jq|reads JSON in tests
 bird2|a BGP router for the data center test

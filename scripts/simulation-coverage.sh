@@ -7,15 +7,15 @@ export PATH="$HOME/.cargo/bin:$PATH"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}/coverage"
 llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 command -v "llvm-cov-$llvm" > /dev/null || { echo "coverage: install the package llvm-$llvm" >&2; exit 1; }
-profiles="$CARGO_TARGET_DIR/profiles" simulation="$CARGO_TARGET_DIR/release/simulation"
+profiles="$CARGO_TARGET_DIR/profiles" simulation="$CARGO_TARGET_DIR/debug/simulation"
 rm -rf "$profiles" && mkdir -p "$profiles"
 
 # Only the workspace's own crates are instrumented.
 export RUSTC_WORKSPACE_WRAPPER="$CARGO_TARGET_DIR/instrument" LLVM_PROFILE_FILE="$profiles/build-%m"
 # shellcheck disable=SC2016
-printf '#!/bin/sh\nexec "$@" -C instrument-coverage -C opt-level=0 -C debug-assertions=off\n' > "$RUSTC_WORKSPACE_WRAPPER"
+printf '#!/bin/sh\nexec "$@" -C instrument-coverage -C opt-level=0\n' > "$RUSTC_WORKSPACE_WRAPPER"
 chmod +x "$RUSTC_WORKSPACE_WRAPPER"
-cargo build --locked --release --workspace --bin simulation
+cargo build --locked --workspace --bin simulation
 
 report() {
   echo "$1"

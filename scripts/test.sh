@@ -53,19 +53,27 @@ step 'setup' scripts/setup.sh build run test "${also[@]}"
 scripts/checkout.sh
 start_background peers scripts/peers.sh "$mode"
 step 'format' cargo fmt --all --check
-step 'clippy' cargo clippy --locked --release --workspace --all-targets -- -D warnings
-step 'tidy' cargo run --locked --release --quiet --package xtask -- tidy
-step 'licences' cargo run --locked --release --quiet --package xtask -- licences
-step 'build' scripts/build.sh tests
+step 'clippy' cargo clippy --locked --workspace --all-targets -- -D warnings
+step 'tidy' cargo run --locked --quiet --package xtask -- tidy
+step 'licences' cargo run --locked --quiet --package xtask -- licences
+step 'build (dev)' scripts/build.sh tests dev
+step 'build budget' scripts/build-budget.sh
 step 'download test clients' wait_for peers
 step 'Python package' scripts/python.sh
-step 'unit and property tests' scripts/programs.sh 3 regression_seeds --exclude e2e --exclude envoy-parity --tests --
+step 'unit and property tests' scripts/programs.sh 3 '' --exclude e2e --exclude envoy-parity --exclude simulation --tests --
+step 'quick start (dev)' scripts/programs.sh 1 '' --test e2e_quick_start -- --test-threads=1 --nocapture
+
+# The remaining steps run the release binaries: the simulator is too slow without optimization, and the end-to-end tests
+# assert the latency and the resource usage of what is shipped.
+step 'build (release)' scripts/build.sh programs release
+export TRIREME_BINARY="$CARGO_TARGET_DIR/release/trireme" TRIREME_PROXY="$CARGO_TARGET_DIR/release/trireme-proxy"
+step 'simulator tests' scripts/programs.sh 3 regression_seeds --release --test regression_seeds --test SIMTEST --
 start_background simulation scripts/simulate.sh "$mode"
-step 'Envoy parity' cargo test --locked --release --workspace --test envoy_parity --no-fail-fast -- --nocapture
+step 'Envoy parity' cargo test --locked --workspace --test envoy_parity --no-fail-fast -- --nocapture
 step 'simulation' wait_for simulation
 step 'end-to-end tests' scripts/programs.sh 3 'e2e_resource_budgets|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
 if [ "$mode" = long ]; then
-  step 'end-to-end tests (long)' cargo test --locked --release --workspace --test 'e2e_*' --no-fail-fast -- --test-threads=1 --nocapture --ignored
+  step 'end-to-end tests (long)' cargo test --locked --workspace --test 'e2e_*' --no-fail-fast -- --test-threads=1 --nocapture --ignored
   step 'store tests (long)' cargo test --locked --release --workspace --test disk_full --test snapshots --no-fail-fast -- --test-threads=1 --nocapture --ignored
   step 'planted bugs' scripts/planted-bugs.sh
   step 'chaos tests' cargo run --locked --release --quiet --package jepsen -- all --output "$CARGO_TARGET_DIR/jepsen-results"

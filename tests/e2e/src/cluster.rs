@@ -36,7 +36,7 @@ pub fn trireme() -> Result<PathBuf> {
         .find_map(|directory| Some(directory.join("trireme")).filter(|path| path.is_file()));
     found.with_context(|| {
         let current_exe = current_exe.display();
-        format!("no trireme binary found next to {current_exe}; build it with scripts/build.sh")
+        format!("no trireme binary found next to {current_exe}; build it with make build PROFILE=dev, or set TRIREME_BINARY")
     })
 }
 
