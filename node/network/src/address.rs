@@ -58,7 +58,7 @@ impl<A: Address> AddressPool<A> {
         // Continue allocating after the highest address in use. The last allocated address is not persisted, so this is
         // the best available approximation of round-robin order.
         let highest = used.keys().rev().find(|address| range.contains(**address));
-        let offset = highest.map(|address| address.number() - range.network().number());
+        let offset = highest.map(|address| address.to_integer() - range.network().to_integer());
         let next = offset.map_or(0, |offset| offset.min(MAX_POOL_SIZE.into()) as u32 + 1);
         Ok(AddressPool { range, used, next })
     }
@@ -69,7 +69,7 @@ impl<A: Address> AddressPool<A> {
 
     /// Returns the number of pod IPs that the pool can allocate.
     pub fn capacity(&self) -> u32 {
-        let last = self.range.last().number() - self.range.network().number();
+        let last = self.range.last().to_integer() - self.range.network().to_integer();
         last.min(u128::from(MAX_POOL_SIZE - 1)) as u32 + 1 - RESERVED_FRONT - RESERVED_BACK
     }
 
@@ -85,7 +85,7 @@ impl<A: Address> AddressPool<A> {
         let capacity = self.capacity();
         for step in 0..capacity {
             let slot = (self.next.saturating_sub(RESERVED_FRONT) + step) % capacity;
-            let Some(address) = self.range.nth(slot + RESERVED_FRONT) else {
+            let Some(address) = self.range.nth((slot + RESERVED_FRONT).into()) else {
                 break;
             };
             if let Entry::Vacant(free) = self.used.entry(address) {
@@ -104,9 +104,9 @@ impl<A: Address> AddressPool<A> {
     /// has in this pool's CIDR. The result is unique because the primary address is unique.
     pub fn paired_ipv6(&self, primary: A, range: Cidr<Ipv6Addr>) -> Option<Ipv6Addr> {
         let offset = primary
-            .number()
-            .checked_sub(self.range.network().number())?;
-        range.nth(u32::try_from(offset).ok()?)
+            .to_integer()
+            .checked_sub(self.range.network().to_integer())?;
+        range.nth(u32::try_from(offset).ok()?.into())
     }
 
     pub fn address_of(&self, pod_uid: &str) -> Option<A> {

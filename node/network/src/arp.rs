@@ -204,7 +204,8 @@ impl ArpSocket {
             Operation::Reply if !packet.is_announcement() => packet.target_hardware,
             _ => BROADCAST,
         };
-        let (bytes, to) = (packet.write(), link_address(self.link, to));
+        let bytes = packet.write();
+        let to = link_address(self.link, to);
         // SAFETY: the buffer and the address have the stated lengths and outlive the call.
         let sent = unsafe {
             libc::sendto(

@@ -1,105 +1,11 @@
-//! A CIDR type that is generic over the IP family.
+//! The CIDR type of this crate, which belongs to one IP family.
 
-use std::fmt;
 use std::net::Ipv4Addr;
-use std::str::FromStr;
 
-use crate::Address;
+pub use trireme_cidr::CidrError;
 
-/// An address with a prefix length, as in `10.42.1.0/24`. The host bits are kept, so `10.42.1.7/24` identifies both an
-/// address and its subnet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Cidr<A = Ipv4Addr> {
-    address: A,
-    prefix: u8,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not an {family} CIDR: expected address/prefix, for example {example}")]
-pub struct CidrError {
-    pub text: String,
-    pub family: &'static str,
-    pub example: &'static str,
-}
-
-impl<A: Address> Cidr<A> {
-    /// Creates a CIDR. Returns `None` if the prefix length exceeds the address size.
-    pub fn new(address: A, prefix: u8) -> Option<Cidr<A>> {
-        (prefix <= A::BITS).then_some(Cidr { address, prefix })
-    }
-
-    /// Returns the CIDR that contains only this address (/32 or /128).
-    pub fn single(address: A) -> Cidr<A> {
-        Cidr {
-            address,
-            prefix: A::BITS,
-        }
-    }
-
-    pub fn address(&self) -> A {
-        self.address
-    }
-
-    pub fn prefix(&self) -> u8 {
-        self.prefix
-    }
-
-    /// Returns the mask of the host bits.
-    fn host_mask(&self) -> u128 {
-        let fixed = u128::BITS - u32::from(A::BITS - self.prefix);
-        u128::MAX.checked_shr(fixed).unwrap_or(0)
-    }
-
-    /// Returns the network address, which is the first address of the CIDR.
-    pub fn network(&self) -> A {
-        A::from_number(self.address.number() & !self.host_mask())
-    }
-
-    /// Returns the last address of the CIDR.
-    pub fn last(&self) -> A {
-        A::from_number(self.address.number() | self.host_mask())
-    }
-
-    pub fn contains(&self, address: A) -> bool {
-        (address.number() ^ self.address.number()) & !self.host_mask() == 0
-    }
-
-    /// Returns the address at `offset` from the network address, or `None` if that is outside the CIDR.
-    pub fn nth(&self, offset: u32) -> Option<A> {
-        let address = self.network().number().checked_add(offset.into())?;
-        (address <= self.last().number()).then(|| A::from_number(address))
-    }
-
-    /// Returns this CIDR with its host bits cleared.
-    pub fn subnet(&self) -> Cidr<A> {
-        Cidr {
-            address: self.network(),
-            prefix: self.prefix,
-        }
-    }
-}
-
-impl<A: Address> fmt::Display for Cidr<A> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.address, self.prefix)
-    }
-}
-
-impl<A: Address> FromStr for Cidr<A> {
-    type Err = CidrError;
-
-    fn from_str(text: &str) -> Result<Cidr<A>, CidrError> {
-        let parse = || {
-            let (address, prefix) = text.split_once('/')?;
-            Cidr::new(address.parse().ok()?, prefix.parse().ok()?)
-        };
-        parse().ok_or_else(|| CidrError {
-            text: text.to_owned(),
-            family: A::NAME,
-            example: A::EXAMPLE,
-        })
-    }
-}
+/// An address with a prefix length, as in `10.42.1.0/24`. The IP family is IPv4 by default.
+pub type Cidr<A = Ipv4Addr> = trireme_cidr::Cidr<A>;
 
 #[cfg(test)]
 mod tests {

@@ -50,7 +50,7 @@ pub fn delete_stale_udp<A: Address>(
     request.message(
         NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET,
         NLM_F_DUMP,
-        A::FAMILY,
+        A::FAMILY_NUMBER,
         0,
         |_| {},
     );
@@ -70,7 +70,7 @@ pub fn delete_stale_udp<A: Address>(
         request.message(
             NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_DELETE,
             NLM_F_ACK,
-            A::FAMILY,
+            A::FAMILY_NUMBER,
             0,
             |bytes| {
                 crate::netfilter::attribute(bytes, CTA_TUPLE_ORIG | NESTED, original);

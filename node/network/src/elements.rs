@@ -89,7 +89,7 @@ pub(crate) fn change<A: Address>(
         messages.message(
             NFNL_SUBSYS_NFTABLES << 8 | kind,
             flags,
-            A::FAMILY,
+            A::FAMILY_NUMBER,
             0,
             |bytes| {
                 string(bytes, NFTA_SET_ELEM_LIST_TABLE, table);

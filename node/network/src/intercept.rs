@@ -65,7 +65,7 @@ pub struct Ranges {
 
 impl Ranges {
     /// Adds a CIDR or a single address. `*` matches all addresses.
-    fn add(&mut self, text: &str) -> Result<(), String> {
+    fn add(&mut self, text: &str) -> Result<(), InvalidItem> {
         match text {
             "*" => self.add("0.0.0.0/0").and(self.add("::/0")),
             _ if text.contains(':') => range(text).map(|range| self.ipv6.push(range)),
@@ -105,7 +105,16 @@ pub struct AnnotationError {
     /// The annotation's value.
     pub value: String,
     /// The reason why the value is invalid.
-    pub cause: String,
+    pub cause: InvalidItem,
+}
+
+/// An invalid item in the comma-separated value of a traffic annotation.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidItem {
+    #[error(transparent)]
+    Cidr(#[from] CidrError),
+    #[error("{0:?} is not a port (1 to 65535)")]
+    Port(String),
 }
 
 impl Interception {
@@ -290,7 +299,7 @@ fn has_ipv6(pod: &mut Netlink) -> Result<bool, NetworkError> {
 fn list<T>(
     name: &str,
     text: &str,
-    mut read: impl FnMut(&str) -> Result<T, String>,
+    mut read: impl FnMut(&str) -> Result<T, InvalidItem>,
 ) -> Result<Vec<T>, AnnotationError> {
     let items = text
         .split(',')
@@ -307,20 +316,18 @@ fn list<T>(
         .collect()
 }
 
-fn range<A: Address>(text: &str) -> Result<Cidr<A>, String> {
+fn range<A: Address>(text: &str) -> Result<Cidr<A>, InvalidItem> {
     let with_prefix = match text.contains('/') {
         true => text.to_owned(),
         false => format!("{text}/{}", A::BITS),
     };
-    with_prefix
-        .parse()
-        .map_err(|error: CidrError| error.to_string())
+    with_prefix.parse().map_err(InvalidItem::Cidr)
 }
 
-fn port(text: &str) -> Result<u16, String> {
+fn port(text: &str) -> Result<u16, InvalidItem> {
     match text.parse() {
         Ok(port) if port > 0 => Ok(port),
-        _ => Err(format!("{text:?} is not a port (1 to 65535)")),
+        _ => Err(InvalidItem::Port(text.to_owned())),
     }
 }
 

@@ -1,27 +1,18 @@
 //! IP family abstraction for IPv4, IPv6 and dual-stack, including the kernel's and nft's names for each family.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Debug;
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::str::FromStr;
+use trireme_cidr::CidrAddress;
 
 /// An IP address of one family. Code that supports both families is generic over this trait, with IPv4 as the default.
-pub trait Address:
-    Copy + Ord + Hash + Debug + Display + FromStr + Into<IpAddr> + Send + Sync + 'static
-{
-    /// The family's name: `IPv4` or `IPv6`.
-    const NAME: &'static str;
-    /// An example CIDR, for error messages.
-    const EXAMPLE: &'static str;
+pub trait Address: CidrAddress + Ord + Hash + Debug + Into<IpAddr> + Send + Sync + 'static {
     /// Address length in bits.
     const BITS: u8;
     /// The kernel's address family number (`AF_INET` or `AF_INET6`), which nftables also uses.
-    const FAMILY: u8;
+    const FAMILY_NUMBER: u8;
     /// The nftables table family: `ip` or `ip6`.
     const NFT_FAMILY: &'static str;
-
-    /// Returns the address as an integer.
-    fn number(self) -> u128;
 
     /// Creates an address from an integer of at most [`Address::BITS`] bits.
     fn from_number(number: u128) -> Self;
@@ -86,15 +77,9 @@ impl<A: Into<IpAddr>> From<A> for Addresses {
 }
 
 impl Address for Ipv4Addr {
-    const NAME: &'static str = "IPv4";
-    const EXAMPLE: &'static str = "10.42.1.0/24";
     const BITS: u8 = 32;
-    const FAMILY: u8 = libc::AF_INET as u8;
+    const FAMILY_NUMBER: u8 = libc::AF_INET as u8;
     const NFT_FAMILY: &'static str = "ip";
-
-    fn number(self) -> u128 {
-        u32::from(self).into()
-    }
 
     fn from_number(number: u128) -> Ipv4Addr {
         Ipv4Addr::from(number as u32)
@@ -142,15 +127,9 @@ const IPV6_SUBSTITUTIONS: [(&str, &str); 11] = [
 ];
 
 impl Address for Ipv6Addr {
-    const NAME: &'static str = "IPv6";
-    const EXAMPLE: &'static str = "fd42:0:0:1::/64";
     const BITS: u8 = 128;
-    const FAMILY: u8 = libc::AF_INET6 as u8;
+    const FAMILY_NUMBER: u8 = libc::AF_INET6 as u8;
     const NFT_FAMILY: &'static str = "ip6";
-
-    fn number(self) -> u128 {
-        self.into()
-    }
 
     fn from_number(number: u128) -> Ipv6Addr {
         Ipv6Addr::from(number)
@@ -185,7 +164,7 @@ mod tests {
         let Ok(address) = text.parse::<A>() else {
             panic!("{text} should be a valid address");
         };
-        assert_eq!(A::from_number(address.number()), address);
+        assert_eq!(A::from_number(address.to_integer()), address);
         let mut bytes = Vec::new();
         address.write(&mut bytes);
         assert_eq!(bytes.len() * 8, usize::from(A::BITS));
@@ -216,7 +195,7 @@ mod tests {
     #[test]
     fn substitutions_match_address_constants() {
         use crate::{dns, intercept, pod};
-        let word = |text: &dyn Display| {
+        let word = |text: &dyn std::fmt::Display| {
             Ipv6Addr::translate_rules(format!(" {text} "))
                 .trim()
                 .to_owned()

@@ -366,7 +366,7 @@ impl Netlink {
     ) -> Result<(), NetworkError> {
         let local: IpAddr = address.address().into();
         let mut message = AddressMessage::default();
-        message.header.family = AddressFamily::from(A::FAMILY);
+        message.header.family = AddressFamily::from(A::FAMILY_NUMBER);
         message.header.prefix_len = address.prefix();
         message.header.scope = scope;
         message.header.index = index;
@@ -409,7 +409,7 @@ impl Netlink {
         address: Cidr<A>,
     ) -> Result<(), NetworkError> {
         let mut message = AddressMessage::default();
-        message.header.family = AddressFamily::from(A::FAMILY);
+        message.header.family = AddressFamily::from(A::FAMILY_NUMBER);
         message.header.prefix_len = address.prefix();
         message.header.index = index;
         message
@@ -440,7 +440,7 @@ impl Netlink {
         message.header.family = if forwarding {
             AddressFamily::Bridge
         } else {
-            AddressFamily::from(A::FAMILY)
+            AddressFamily::from(A::FAMILY_NUMBER)
         };
         message.header.ifindex = index;
         message.header.state = NeighbourState::Permanent;
@@ -525,7 +525,7 @@ impl Netlink {
     /// Returns the routes in `table` that have Trireme's protocol number.
     pub fn own_routes_in<A: Address>(&mut self, table: u8) -> Result<Vec<Route<A>>, NetworkError> {
         let mut message = RouteMessage::default();
-        message.header.address_family = AddressFamily::from(A::FAMILY);
+        message.header.address_family = AddressFamily::from(A::FAMILY_NUMBER);
         let replies = self
             .request(RouteNetlinkMessage::GetRoute(message), NLM_F_DUMP)
             .map_err(NetworkError::netlink("list the routes"))?;
@@ -538,7 +538,7 @@ impl Netlink {
     /// Returns the route that the kernel would use for `address`, or `None` if it is unreachable.
     pub fn route_to<A: Address>(&mut self, address: A) -> Result<Option<Route<A>>, NetworkError> {
         let mut message = RouteMessage::default();
-        message.header.address_family = AddressFamily::from(A::FAMILY);
+        message.header.address_family = AddressFamily::from(A::FAMILY_NUMBER);
         message.header.destination_prefix_length = A::BITS;
         message
             .attributes
@@ -592,7 +592,7 @@ fn route_address<A: Address>(address: A) -> RouteAddress {
 
 fn route_message<A: Address>(table: u8, route: &Route<A>) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = AddressFamily::from(A::FAMILY);
+    message.header.address_family = AddressFamily::from(A::FAMILY_NUMBER);
     message.header.table = table;
     message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
     message.header.scope = if route.gateway.is_some() {
@@ -602,7 +602,8 @@ fn route_message<A: Address>(table: u8, route: &Route<A>) -> RouteMessage {
     };
     message.header.kind = RouteType::Unicast;
     if table == libc::RT_TABLE_LOCAL {
-        (message.header.kind, message.header.scope) = (RouteType::Local, RouteScope::Host);
+        message.header.kind = RouteType::Local;
+        message.header.scope = RouteScope::Host;
     }
     message.header.destination_prefix_length = route.destination.prefix();
     if route.destination.prefix() > 0 {

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use netlink_packet_route::address::AddressScope;
+use trireme_cidr::CidrAddress;
 
 use crate::namespace::{self, run_in, set_sysctl};
 use crate::netlink::{Link, Netlink, Route, RouteDetail, VethEnd};
@@ -201,8 +202,8 @@ impl PodNetwork {
         addresses: &Addresses,
     ) -> Result<(), NetworkError> {
         let name = new_link_name();
-        let number = addresses.ipv4().map(Address::number);
-        let number = number.or(addresses.ipv6().map(Address::number));
+        let number = addresses.ipv4().map(CidrAddress::to_integer);
+        let number = number.or(addresses.ipv6().map(CidrAddress::to_integer));
         let [.., a, b, c, d] = number.unwrap_or_default().to_be_bytes();
 
         // A locally administered MAC address, unique for each pod IP on the node.

@@ -42,7 +42,7 @@ pub(crate) fn sync<A: Address>(
     // The rule matches on the source address as well as the mark. The outer VXLAN packet inherits the mark from the
     // inner packet, and would otherwise be routed into the tunnel again.
     netlink.add_rule(pod_cidr, MARK, TABLE)?;
-    if A::FAMILY == Ipv4Addr::FAMILY {
+    if A::FAMILY_NUMBER == Ipv4Addr::FAMILY_NUMBER {
         // Packets that arrive from the tunnel are marked too. With `src_valid_mark`, the reverse-path filter uses the
         // mark when it looks up the route back to the sender. The lookup then finds the route through the tunnel, so
         // the filter accepts these packets even in strict mode.

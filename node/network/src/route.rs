@@ -236,7 +236,9 @@ impl NodeRoutes {
             match self.route_to_peer(netlink, local, &peer) {
                 Ok((route, detail)) => {
                     tunnel_used |= detail.onlink;
-                    if let (true, Some(address)) = (detail.onlink, peer.neighbour) {
+                    if detail.onlink
+                        && let Some(address) = peer.neighbour
+                    {
                         return_routes.push(Route {
                             destination: Cidr::single(address),
                             ..route

@@ -90,7 +90,7 @@ pub fn add_address<A: Address>(
 ) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     let link = netlink.link(name)?;
-    if A::FAMILY != Ipv4Addr::FAMILY {
+    if A::FAMILY_NUMBER != Ipv4Addr::FAMILY_NUMBER {
         set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
         // Disable IPv6 duplicate address detection. It delays the interface's link-local address, and no packets are
         // forwarded until that address is ready.
@@ -120,7 +120,7 @@ pub fn add_address<A: Address>(
 
 /// Returns the name of the IP forwarding sysctl for an IP family.
 fn forwarding<A: Address>() -> &'static str {
-    match A::FAMILY == Ipv4Addr::FAMILY {
+    match A::FAMILY_NUMBER == Ipv4Addr::FAMILY_NUMBER {
         true => "net/ipv4/ip_forward",
         false => "net/ipv6/conf/all/forwarding",
     }
@@ -145,7 +145,7 @@ pub fn delete_link(name: &str) -> Result<(), NetworkError> {
 pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, NetworkError> {
     let was_on = std::fs::read_to_string(Path::new("/proc/sys").join(forwarding::<A>()))
         .is_ok_and(|value| value.trim() == "1");
-    match A::FAMILY == Ipv4Addr::FAMILY {
+    match A::FAMILY_NUMBER == Ipv4Addr::FAMILY_NUMBER {
         true => set_sysctl(forwarding::<A>(), "1")?,
         false => PodNetwork::forward_ipv6()?,
     }
@@ -154,7 +154,7 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
     // the nodes is bridged, but with `br_netfilter` it still passes through that rule, and traffic to another node's
     // pods must not be masqueraded.
     let mut netlink = Netlink::open()?;
-    let neighbour = A::from_number(subnet.last().number().saturating_sub(1));
+    let neighbour = A::from_number(subnet.last().to_integer().saturating_sub(1));
     let bridge = match netlink.route_to(neighbour)? {
         Some(route) if route.gateway.is_none() => netlink.link_by_index(route.link)?,
         _ => None,

@@ -464,7 +464,8 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
         message.answers = answers[..count].to_vec();
         let bytes = encode(&message);
         if bytes.len() <= limit {
-            (fitting, best) = (count, bytes);
+            fitting = count;
+            best = bytes;
         } else {
             too_many = count;
         }

@@ -56,7 +56,7 @@ impl Netlink {
 
 fn rule_message<A: Address>(table: u8) -> RuleMessage {
     let mut message = RuleMessage::default();
-    message.header.family = AddressFamily::from(A::FAMILY);
+    message.header.family = AddressFamily::from(A::FAMILY_NUMBER);
     message.header.table = table;
     message.header.action = RuleAction::ToTable;
     message.attributes.extend([

@@ -204,7 +204,7 @@ fn peers_text<A: Address>(peers: Option<&Peers<A>>, field: &str) -> Vec<String> 
     let mut found: Vec<String> = groups
         .map(|group| format!("ip {field} @group_{group} "))
         .collect();
-    let range = |of: &Cidr<A>| (of.network().number(), of.last().number());
+    let range = |of: &Cidr<A>| (of.network().to_integer(), of.last().to_integer());
     let blocks = peers.blocks.iter().flat_map(|block| {
         without(
             range(&block.range),

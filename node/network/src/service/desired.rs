@@ -301,7 +301,7 @@ const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 /// Returns the session affinity mark of an endpoint: a 32-bit value that identifies the endpoint in the affinity map.
 /// Unlike an endpoint index, the mark does not change when the Service's other endpoints change.
 fn mark<A: Address>(address: A, port: u16) -> u32 {
-    let mut number = address.number();
+    let mut number = address.to_integer();
     if A::BITS > 32 {
         // Hash the IPv6 address down to 32 bits. If the marks of two endpoints collide, session affinity cannot
         // distinguish the clients of those two endpoints.

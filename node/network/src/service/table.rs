@@ -345,7 +345,7 @@ pub(super) fn script<A: Address>(
         write_chain(&mut script, &chain);
     }
 
-    let is_ipv4 = A::FAMILY == Ipv4Addr::FAMILY;
+    let is_ipv4 = A::FAMILY_NUMBER == Ipv4Addr::FAMILY_NUMBER;
     let unknown = match is_ipv4 {
         true => "forward priority 0",
         // For IPv6, reject packets to unknown Service addresses in the `prerouting` hook. Unroutable packets never
