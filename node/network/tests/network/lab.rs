@@ -1,7 +1,6 @@
 //! Test fixture that simulates hosts, nodes and pods with network namespaces. All of them are attached to one more
 //! namespace, called `machine`, which stands in for the physical host. The real host's network is therefore not
 //! affected.
-#![allow(dead_code)]
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -18,6 +17,14 @@ pub fn cidr(text: &str) -> Cidr {
 }
 
 pub fn ip(text: &str) -> Ipv4Addr {
+    text.parse().unwrap()
+}
+
+pub fn ip6(text: &str) -> Ipv6Addr {
+    text.parse().unwrap()
+}
+
+pub fn cidr6(text: &str) -> Cidr<Ipv6Addr> {
     text.parse().unwrap()
 }
 

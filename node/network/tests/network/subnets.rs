@@ -1,7 +1,5 @@
 //! Tests of Services and pods across subnets, behind a router that forwards only the hosts' own addresses.
 
-mod lab;
-
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -9,12 +7,13 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root};
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
-    Address, Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies,
+    Address, Addresses, Affinity, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies,
     PolicyRules, Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, run_in,
 };
+
+use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, cidr6, ip, ip6, require_root};
 
 /// Timeout for connections that are expected to fail.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
@@ -43,14 +42,6 @@ fn shell(namespace: &Path, script: &str) -> String {
     let output = output.unwrap().unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned()
-}
-
-fn ip6(text: &str) -> Ipv6Addr {
-    text.parse().unwrap()
-}
-
-fn cidr6(text: &str) -> Cidr<Ipv6Addr> {
-    text.parse().unwrap()
 }
 
 /// Starts a TCP server on `port` for both IPv4 and IPv6. For each connection, it sends the text that `reply` returns

@@ -1,7 +1,5 @@
 //! Dual-stack tests with real packets: IPv6 pod addresses, routes, Services and network policies.
 
-mod lab;
-
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -10,25 +8,18 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, refused, require_root};
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
-    Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies, PolicyRules,
+    Addresses, Affinity, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies, PolicyRules,
     Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, run_in, topology,
 };
+
+use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, cidr6, ip, ip6, refused, require_root};
 
 const SERVICES: &str = "fd43::/112";
 /// Timeout for connections that are expected to fail. The timeout is long enough that an allowed local connection would
 /// succeed.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
-
-fn ip6(text: &str) -> Ipv6Addr {
-    text.parse().unwrap()
-}
-
-fn cidr6(text: &str) -> Cidr<Ipv6Addr> {
-    text.parse().unwrap()
-}
 
 /// Serves TCP on an IPv6 port in a namespace, replying with `name` and the client's address.
 fn serve(namespace: &Path, port: u16, name: &'static str) {

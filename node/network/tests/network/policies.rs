@@ -1,14 +1,11 @@
 //! Tests of NetworkPolicy enforcement with real packets.
 
-mod lab;
-
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp, serve_udp};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain, Ports};
@@ -16,6 +13,8 @@ use trireme_network::{
     Affinity, Endpoint, Policies, PolicyRules, Protocol, ServiceRule, ServiceRules,
     ServiceRulesConfig, run_in,
 };
+
+use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp, serve_udp};
 
 /// Timeout for connections that are expected to fail. The timeout is long enough that an allowed local connection would
 /// succeed.
@@ -140,7 +139,8 @@ fn kernel_matches_reference_model() {
                 assert!(!report.rebuilt, "seed {seed}: {report:?}");
             }
             for (socket, to) in served.iter().zip(0..) {
-                let (to, port) = (address(to / 3), PORTS[to % 3]);
+                let port = PORTS[to % 3];
+                let to = address(to / 3);
                 for (from, sender) in senders.iter().enumerate() {
                     // Ignore the result, because sending a denied packet either fails or drops the packet silently.
                     let _ = sender.send_to(&[from as u8], (to, port));

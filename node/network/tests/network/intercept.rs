@@ -1,18 +1,17 @@
 //! Tests of traffic interception with real packets, using a fake proxy in the pod.
 
-mod lab;
-
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 use std::thread;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp};
 use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use trireme_network::{
     Interception, PROBE_MARK, ServiceRule, ServiceRules, ServiceRulesConfig, namespace, run_in,
 };
+
+use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root, serve_tcp};
 
 /// The proxy's UID, which owns its sockets.
 const PROXY_USER: u32 = 1337;

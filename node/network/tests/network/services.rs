@@ -1,16 +1,17 @@
 //! Tests of Service load balancing with real packets.
 
-mod lab;
-
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, refused, require_root, serve_tcp, serve_udp};
 use trireme_network::{
     Affinity, Endpoint, NodeRoutes, PeerRoute, Protocol, ServiceRule, ServiceRules,
     ServiceRulesConfig, run_in, topology,
+};
+
+use crate::lab::{
+    IO_TIMEOUT, Lab, Node, call, cidr, ip, refused, require_root, serve_tcp, serve_udp,
 };
 
 fn rules(node: &Node, pod_cidr: &str) -> ServiceRules {
@@ -253,7 +254,8 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     thief.external_ips = vec![ip("10.43.0.10"), balancer_ip];
 
     let mut web = service("web", "10.43.0.10", &all[..1]);
-    (web.external_ips, web.restricted_ips) = (vec![balancer_ip], vec![balancer_ip]);
+    web.external_ips = vec![balancer_ip];
+    web.restricted_ips = vec![balancer_ip];
     assert_eq!(sync(&[thief, web]).conflicts.len(), 2);
     for address in ["10.43.0.10", "10.43.0.77"] {
         let reached: Vec<_> = count(&two.a, address, 80, 20).into_keys().collect();

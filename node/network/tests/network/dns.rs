@@ -1,7 +1,5 @@
 //! Tests of cluster DNS, queried from a pod in real network namespaces.
 
-mod lab;
-
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
@@ -11,12 +9,13 @@ use std::thread;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use lab::{IO_TIMEOUT, Lab, ip, require_root};
 use trireme_network::dns::{
     EndpointRecord, SERVER_ADDRESS, Server, ServerConfig, ServiceAddress, ServiceRecord, Snapshot,
     claim_address, release_address,
 };
 use trireme_network::{run_in, spawn_in_netns};
+
+use crate::lab::{IO_TIMEOUT, Lab, ip, require_root};
 
 /// Number of times a query is sent before the server is considered unresponsive.
 const ATTEMPTS: u32 = 5;

@@ -1,25 +1,16 @@
 //! Tests of IPv6-only nodes in different subnets, using VXLAN over IPv6 with real packets.
 
-mod lab;
-
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, require_root};
 use trireme_network::{
     Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Protocol, ServiceRule,
     ServiceRules, ServiceRulesConfig, run_in,
 };
 
-fn ip6(text: &str) -> Ipv6Addr {
-    text.parse().unwrap()
-}
-
-fn cidr6(text: &str) -> Cidr<Ipv6Addr> {
-    text.parse().unwrap()
-}
+use crate::lab::{IO_TIMEOUT, Lab, Node, call, cidr, cidr6, ip, ip6, require_root};
 
 fn pod_cidr_of(number: usize) -> Cidr<Ipv6Addr> {
     cidr6(&format!("fd42:0:0:{number}::/64"))

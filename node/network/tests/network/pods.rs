@@ -1,9 +1,8 @@
 //! Tests of pod networks and of routes between nodes, in real network namespaces.
 
-mod lab;
-
-use lab::{Lab, call, cidr, ip, require_root, serve_tcp};
 use trireme_network::{NodeRoutes, PeerRoute, namespace, run_in, topology};
+
+use crate::lab::{Lab, call, cidr, ip, require_root, serve_tcp};
 
 #[test]
 fn pod_network_setup_list_and_teardown() {
