@@ -10,14 +10,13 @@ spec:
   containers: [{name: c, image: 'nginx:1'}]
 ";
 
-fn read(bytes: &[u8]) -> Result<Manifest, String> {
+fn read(bytes: &[u8]) -> Result<Manifest, manifest::ManifestError> {
     manifest::read(
         bytes,
         "/manifests/web.yaml",
         "node-1",
         Timestamp::UNIX_EPOCH,
     )
-    .map_err(|error| error.to_string())
 }
 
 #[test]
@@ -91,7 +90,7 @@ fn invalid_manifests_are_reported() {
         (&YAML[..YAML.len() - 5], "yaml parse error"),
     ];
     for (text, expected) in cases {
-        let error = read(text.as_bytes()).expect_err(text);
+        let error = read(text.as_bytes()).expect_err(text).to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }
 
