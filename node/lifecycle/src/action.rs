@@ -1,6 +1,6 @@
 //! The actions that the agent executes for a pod, and the pod events that it records.
 
-use crate::runtime::Outcome;
+use crate::runtime::{Outcome, StopReason};
 use k8s_openapi::api::core::v1::LifecycleHandler;
 use serde::{Deserialize, Serialize};
 
@@ -33,27 +33,6 @@ pub enum HookKind {
     PostStart,
     /// Runs before the container receives its stop signal.
     PreStop,
-}
-
-/// The reason for stopping a container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StopReason {
-    /// The pod is terminating.
-    PodEnds,
-    /// The liveness probe reached its failure threshold.
-    Liveness,
-    /// The startup probe reached its failure threshold.
-    Startup,
-    /// The postStart hook failed.
-    PostStart,
-    /// The pod sandbox was lost.
-    SandboxLost,
-    /// The image in the pod spec differs from the image that the container is running.
-    ImageChanged,
-    /// A resize requires a container restart.
-    Resized,
-    /// Another container of the pod exited and matched a restart rule with the `RestartAllContainers` action.
-    AllRestart,
 }
 
 /// The type of a Kubernetes event.

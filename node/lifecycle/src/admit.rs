@@ -81,11 +81,17 @@ pub fn requests(pod: &Pod) -> Requests {
     add(total, pod_overhead)
 }
 
-fn reject(reason: &str, message: String) -> Result<(), Outcome> {
-    Err(Outcome {
-        phase: "Failed".to_owned(),
+/// The reason that a pod does not fit on the node.
+pub(crate) struct Misfit {
+    /// The reason in the pod status, for example `OutOfcpu`.
+    pub reason: String,
+    pub message: String,
+}
+
+fn reject(reason: &str, message: String) -> Result<(), Misfit> {
+    Err(Misfit {
         reason: reason.to_owned(),
-        message: format!("Pod was rejected: {message}"),
+        message,
     })
 }
 
@@ -93,6 +99,15 @@ fn reject(reason: &str, message: String) -> Result<(), Outcome> {
 ///
 /// `others` are the pods that the node has admitted and that have not terminated.
 pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
+    check_fit(node, others, pod).map_err(|misfit| Outcome {
+        phase: "Failed".to_owned(),
+        reason: misfit.reason,
+        message: format!("Pod was rejected: {}", misfit.message),
+    })
+}
+
+/// Checks the pod's node affinity, OS, host ports and resource requests against the node and the pods in `others`.
+pub(crate) fn check_fit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Misfit> {
     let labels = node.metadata.labels.clone().unwrap_or_default();
     let name = node.metadata.name.clone().unwrap_or_default();
     if !matches_node(pod, &labels, &name) {

@@ -1,8 +1,8 @@
 //! Recovers a pod's runtime state after an agent restart, by resetting the actions that were in progress.
 
-use crate::devices::DeviceState;
 use crate::runtime::{
-    DeletionState, Failure, ImageState, Instance, PodRuntime, SandboxState, StopStage, VolumeState,
+    DeletionState, DeviceState, Failure, ImageState, Instance, PodRuntime, SandboxState, StopStage,
+    VolumeState,
 };
 use jiff::Timestamp;
 

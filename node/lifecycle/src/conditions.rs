@@ -1,8 +1,9 @@
 //! Computes a pod's conditions. A transition time changes only when the condition's status does.
 
+use crate::probes::has_started;
 use crate::runtime::{PodRuntime, SandboxState};
 use crate::spec::{ContainerClass, SpecContainer};
-use crate::status::{api_time, has_started};
+use crate::time::api_time;
 use crate::{eviction, phase, resize, restart};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};

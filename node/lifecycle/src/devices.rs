@@ -8,56 +8,18 @@ use crate::runtime::{Outcome, PodRuntime};
 use crate::spec::SpecContainer;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, ResourceHealth, ResourceStatus};
-use serde::{Deserialize, Serialize};
+
 use std::collections::{BTreeMap, BTreeSet};
 use trireme_model::quantity::Quantity;
 use trireme_model::validate::name::qualified;
+
+pub use crate::runtime::{DeviceHealth, DeviceState, Health};
 
 /// How long a plugin may stay disconnected before its resource is removed from the node, as in the kubelet.
 const DISCONNECT_GRACE_PERIOD_S: i64 = 300;
 
 /// A set of device IDs of one resource.
 pub type DeviceIds = BTreeSet<String>;
-
-/// Device health by container name, resource name and device ID.
-pub type DeviceHealth = BTreeMap<String, BTreeMap<String, BTreeMap<String, Health>>>;
-
-/// The health of a device.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Health {
-    /// The plugin reports the device as healthy.
-    Healthy,
-    /// The plugin reports a state other than healthy, or has stopped listing the device.
-    Unhealthy,
-    /// The plugin is disconnected.
-    Unknown,
-}
-
-impl Health {
-    /// Returns the name used in the pod status.
-    fn name(self) -> &'static str {
-        match self {
-            Health::Healthy => "Healthy",
-            Health::Unhealthy => "Unhealthy",
-            Health::Unknown => "Unknown",
-        }
-    }
-}
-
-/// The state of a pod's device allocation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DeviceState {
-    /// Allocation has not started.
-    #[default]
-    Absent,
-    /// The agent has started to allocate the pod's devices and has not reported the result yet.
-    Asked,
-    /// The devices are allocated.
-    Given,
-    /// It is unknown whether the devices are allocated. They may have been allocated before a reboot or an agent
-    /// restart.
-    Doubtful,
-}
 
 /// Returns true for an extended resource name such as `example.com/dongle`. Device plugins can provide only extended
 /// resources.

@@ -36,6 +36,7 @@ pub mod manifest;
 mod observe;
 mod phase;
 mod plan;
+mod plan_builder;
 mod probes;
 pub mod qos;
 mod report;
@@ -44,16 +45,18 @@ mod restart;
 mod runtime;
 mod spec;
 mod status;
+mod stop;
 pub mod sysctl;
 mod termination;
+mod time;
 pub mod userns;
 
-pub use action::{Action, EventRecord, EventType, HookKind, ProbeKind, StopReason};
+pub use action::{Action, EventRecord, EventType, HookKind, ProbeKind};
 pub use plan::{PodPlan, decide};
 pub use report::{ImageOutcome, ProbeOutcome, Report, StartFailure};
 pub use runtime::{
     ContainerRuntime, DeletionState, Exit, Failure, ImageState, Instance, Outcome, PodRuntime,
-    ProbeTrack, Probes, SandboxState, StopStage, Stopping, Termination, VolumeState,
+    ProbeTrack, Probes, SandboxState, StopReason, StopStage, Stopping, Termination, VolumeState,
 };
 pub use spec::{ContainerClass, SpecContainer, containers, field_path};
 

@@ -96,10 +96,10 @@ mod tests {
 
     use super::*;
 
-    fn admission(context: Value, host: Modules) -> Result<(), String> {
+    fn admission(context: Value, host: Modules) -> Result<(), Outcome> {
         let pod = json!({"spec": {"containers": [{"name": "a", "securityContext": context}]}});
         let pod: Pod = serde_json::from_value(pod).unwrap();
-        admit(&pod, host).map_err(|outcome| outcome.reason)
+        admit(&pod, host)
     }
 
     #[test]
@@ -119,7 +119,7 @@ mod tests {
         }
         assert_eq!(admission(profile("Localhost"), both), Ok(()));
         assert_eq!(
-            admission(profile("Localhost"), none).unwrap_err(),
+            admission(profile("Localhost"), none).unwrap_err().reason,
             "AppArmor"
         );
         // As in Kubernetes, `seLinuxOptions` is ignored on a host without SELinux.

@@ -1,14 +1,16 @@
 //! State transitions of `PodRuntime`: records started actions and applies reports.
 
-use crate::action::{Action, EventRecord, HookKind, StopReason};
+use crate::action::{Action, EventRecord, HookKind, ProbeKind};
 use crate::backoff::{self, BackOff};
-use crate::devices::{self, DeviceState};
+
 use crate::report::{ImageOutcome, ProbeOutcome, Report, StartFailure};
 use crate::runtime::{
-    ContainerRuntime, DeletionState, Exit, Failure, ImageState, Instance, PodRuntime, Probes,
-    SandboxState, StopStage, Stopping, Termination, VolumeState,
+    CONFIG_ERROR, ContainerRuntime, DeletionState, DeviceState, Exit, Failure, ImageState,
+    Instance, PodRuntime, Probes, RUN_ERROR, SandboxState, StopReason, StopStage, Stopping,
+    Termination, VolumeState,
 };
-use crate::{adopt, plan, probes, spec};
+use crate::time::seconds_between;
+use crate::{adopt, devices, probes, spec, stop};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -131,7 +133,7 @@ impl PodRuntime {
                     ..
                 } = &mut self.record(container).instance
                 {
-                    stopping.stage = if signal == plan::KILL {
+                    stopping.stage = if signal == stop::KILL {
                         StopStage::Killed { at: now }
                     } else {
                         StopStage::Signalled {
@@ -338,11 +340,11 @@ impl PodRuntime {
                 let passed_before = probes::track(probes, kind).passing;
                 let track = probes::track_mut(probes, kind);
                 probes::observe(track, &probe, &outcome, now);
-                if kind == crate::ProbeKind::Startup && track.passing && !passed_before {
+                if kind == ProbeKind::Startup && track.passing && !passed_before {
                     // Run the readiness probe as soon as the startup probe passes.
                     probes.readiness.next_at = None;
                 }
-                if stopping.is_none() || kind == crate::ProbeKind::Readiness {
+                if stopping.is_none() || kind == ProbeKind::Readiness {
                     let event = match outcome {
                         ProbeOutcome::Success => None,
                         ProbeOutcome::Warning(output) => {
@@ -380,7 +382,7 @@ impl PodRuntime {
                 }
                 for record in self.containers.values_mut() {
                     if let Some(failure) = &mut record.start_failure
-                        && failure.reason == plan::CONFIG_ERROR
+                        && failure.reason == CONFIG_ERROR
                     {
                         failure.at = Timestamp::MIN;
                     }
@@ -541,7 +543,7 @@ impl PodRuntime {
         let before = record.start_failure.as_ref().map_or(0, |f| f.failures);
         record.instance = Instance::None;
         let (reason, message) = match cause {
-            StartFailure::Config(message) => (plan::CONFIG_ERROR, message),
+            StartFailure::Config(message) => (CONFIG_ERROR, message),
             StartFailure::Create(message) => ("CreateContainerError", message),
             StartFailure::Run { id, message } => {
                 record.attempts = record.attempts.max(attempt.saturating_add(1));
@@ -556,7 +558,7 @@ impl PodRuntime {
                     finished_at: now,
                     sandbox,
                 });
-                (plan::RUN_ERROR, message)
+                (RUN_ERROR, message)
             }
         };
         events.push(EventRecord::warning(
@@ -652,9 +654,4 @@ fn shorten_grace_period(stopping: &mut Stopping, grace_s: u64, now: Timestamp) {
         let new_deadline = backoff::after_s(now, i64::try_from(grace_s).unwrap_or(i64::MAX / 1000));
         *kill_at = (*kill_at).min(new_deadline);
     }
-}
-
-/// Returns the whole seconds from one time to a later one.
-pub(crate) fn seconds_between(from: Timestamp, to: Timestamp) -> u64 {
-    u64::try_from(to.duration_since(from).as_secs()).unwrap_or(0)
 }

@@ -1,8 +1,8 @@
 //! Computes the pod phase by the kubelet's rules.
 
+use crate::probes;
 use crate::runtime::{ContainerRuntime, Instance, PodRuntime};
 use crate::spec::{self, ContainerClass, SpecContainer};
-use crate::status;
 use k8s_openapi::api::core::v1::Pod;
 
 /// Returns true if an init container has completed in the current sandbox.
@@ -83,7 +83,7 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
                 initializing |= record.alive() || !done;
             }
             ContainerClass::Sidecar => {
-                initializing |= !status::has_started(found, &record) && !record.was_started;
+                initializing |= !probes::has_started(found, &record) && !record.was_started;
             }
             ContainerClass::Ephemeral => {}
             ContainerClass::App => match (&record.instance, &record.last_exit) {

@@ -1,29 +1,16 @@
 //! Computes a pod's next actions, like the kubelet's `computePodActions`.
 
-use crate::action::{Action, EventRecord, HookKind, ProbeKind, StopReason};
+use crate::action::{Action, EventRecord, HookKind, ProbeKind};
 use crate::backoff::{self, BackOff};
-use crate::devices::{self, DeviceState};
-use crate::probes;
+use crate::plan_builder::PlanBuilder;
 use crate::runtime::{
-    ContainerRuntime, ImageState, Instance, PodRuntime, SandboxState, StopStage, Stopping,
-    VolumeState,
+    ContainerRuntime, DeviceState, ImageState, Instance, PodRuntime, RUN_ERROR, SandboxState,
+    StopReason, VolumeState,
 };
 use crate::spec::{self, ContainerClass, SpecContainer};
-use crate::{phase, resize, restart, status, termination};
+use crate::{devices, phase, probes, resize, restart, status, stop, termination};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
-
-/// The waiting reason for a container whose configuration cannot be resolved.
-pub(crate) const CONFIG_ERROR: &str = "CreateContainerConfigError";
-/// The waiting reason for a container whose process could not be started.
-pub(crate) const RUN_ERROR: &str = "RunContainerError";
-/// The signal that ends a grace period.
-pub(crate) const KILL: &str = "SIGKILL";
-/// Minimum grace period after a preStop hook, even if the hook used the pod's whole grace period, as in the kubelet.
-const MIN_GRACE_AFTER_HOOK_S: u64 = 2;
-/// Interval for resending `SIGKILL` to a container that still exists. Only a process that is blocked in the kernel
-/// survives `SIGKILL` for this long.
-const KILL_RETRY_INTERVAL_S: i64 = 10;
 
 /// The result of evaluating a pod's lifecycle: the actions that the node agent must start, and the pod status that it
 /// must report.
@@ -36,33 +23,6 @@ pub struct PodPlan {
     /// The time at which the agent must compute the pod's next actions again, unless another change triggers that
     /// earlier.
     pub wake_at: Option<Timestamp>,
-}
-
-/// Collects a pod's next actions and its next wake-up time while a `PodPlan` is being computed.
-pub(crate) struct PlanBuilder {
-    pub actions: Vec<Action>,
-    pub wake_at: Option<Timestamp>,
-    pub now: Timestamp,
-}
-
-impl PlanBuilder {
-    pub fn push(&mut self, action: Action) {
-        self.actions.push(action);
-    }
-
-    pub fn event(&mut self, record: EventRecord) {
-        self.actions.push(Action::Event(record));
-    }
-
-    /// Returns true if the time `at` has been reached. Otherwise, returns false and ensures that the pod is evaluated
-    /// again no later than `at`.
-    pub fn due(&mut self, at: Timestamp) -> bool {
-        if at <= self.now {
-            return true;
-        }
-        self.wake_at = Some(self.wake_at.map_or(at, |wake| wake.min(at)));
-        false
-    }
 }
 
 /// Computes a pod's next actions and its status from the Pod object, its runtime state and the current time. The
@@ -156,7 +116,7 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
             }
             ContainerClass::Sidecar => {
                 start_if_due(pod, found, &record, runtime, builder);
-                if !status::has_started(found, &record) && !record.was_started {
+                if !probes::has_started(found, &record) && !record.was_started {
                     return;
                 }
             }
@@ -308,8 +268,8 @@ fn sync_container(
 
     let container = &found.container;
     if let Some(stopping) = stopping {
-        advance_stop(found, *attempt, stopping, builder);
-        probe(found, record, &[ProbeKind::Readiness], builder);
+        stop::advance(found, *attempt, stopping, builder);
+        probes::plan(found, record, &[ProbeKind::Readiness], builder);
         return;
     }
 
@@ -363,7 +323,9 @@ fn sync_container(
         .lifecycle
         .as_ref()
         .and_then(|l| l.post_start.as_ref());
-    if let (Some(hook), None) = (hook, post_start) {
+    if let Some(hook) = hook
+        && post_start.is_none()
+    {
         builder.push(Action::Hook {
             container: container.name.clone(),
             attempt: *attempt,
@@ -376,7 +338,7 @@ fn sync_container(
     if stop_if_failed(pod, found, record, *attempt, builder) {
         return;
     }
-    probe(
+    probes::plan(
         found,
         record,
         &[
@@ -434,118 +396,4 @@ fn stop_if_failed(
         return true;
     }
     false
-}
-
-/// Adds a `Probe` action for each of a running container's probes that is listed in `kinds` and is due to run.
-pub(crate) fn probe(
-    found: &SpecContainer,
-    record: &ContainerRuntime,
-    kinds: &[ProbeKind],
-    builder: &mut PlanBuilder,
-) {
-    let Instance::Running {
-        attempt,
-        started_at,
-        post_start,
-        probes,
-        ..
-    } = &record.instance
-    else {
-        return;
-    };
-
-    let container = &found.container;
-    let started = probes::started(container, *post_start, probes);
-    for kind in kinds {
-        let Some(probe) = probes::spec_of(container, *kind) else {
-            continue;
-        };
-        let enabled = match kind {
-            ProbeKind::Startup => !probes.startup.passing,
-            ProbeKind::Liveness | ProbeKind::Readiness => started,
-        };
-        if !enabled {
-            continue;
-        }
-        let track = probes::track(probes, *kind);
-        if let Some(at) = probes::due(track, probe, *started_at)
-            && builder.due(at)
-        {
-            builder.push(Action::Probe {
-                container: container.name.clone(),
-                attempt: *attempt,
-                kind: *kind,
-            });
-        }
-    }
-}
-
-/// Adds the action for the next step in stopping a container. The steps are the preStop hook, the stop signal and
-/// finally `SIGKILL`.
-pub(crate) fn advance_stop(
-    found: &SpecContainer,
-    attempt: u32,
-    stopping: &Stopping,
-    builder: &mut PlanBuilder,
-) {
-    let container = &found.container;
-    let deadline = backoff::after_s(
-        stopping.since,
-        i64::try_from(stopping.grace_s).unwrap_or(i64::MAX / 1000),
-    );
-
-    // Round the remaining grace period up to whole seconds. Rounding down could end the grace period up to a second
-    // early.
-    let left_ms = deadline.duration_since(builder.now).as_millis();
-    let left_s = u64::try_from((left_ms + 999) / 1000).unwrap_or(0);
-    let lifecycle = container.lifecycle.as_ref();
-    let signal = |builder: &mut PlanBuilder, grace_s: u64| {
-        let name = lifecycle
-            .and_then(|l| l.stop_signal.clone())
-            .unwrap_or_else(|| "SIGTERM".to_owned());
-        builder.push(Action::Signal {
-            container: container.name.clone(),
-            attempt,
-            signal: if grace_s == 0 { KILL.to_owned() } else { name },
-            grace_s,
-        });
-    };
-    match &stopping.stage {
-        StopStage::Begun => {
-            let hook = lifecycle.and_then(|l| l.pre_stop.as_ref());
-            match hook {
-                Some(hook) if left_s > 0 => builder.push(Action::Hook {
-                    container: container.name.clone(),
-                    attempt,
-                    kind: HookKind::PreStop,
-                    handler: Box::new(hook.clone()),
-                    timeout_s: Some(left_s),
-                }),
-                _ => signal(builder, left_s),
-            }
-        }
-        StopStage::Hook => {
-            if builder.due(deadline) {
-                signal(builder, MIN_GRACE_AFTER_HOOK_S);
-            }
-        }
-        StopStage::HookDone => {
-            let grace_s = if stopping.grace_s == 0 {
-                0
-            } else {
-                left_s.max(MIN_GRACE_AFTER_HOOK_S)
-            };
-            signal(builder, grace_s);
-        }
-        StopStage::Signalled { kill_at } => {
-            if builder.due(*kill_at) {
-                signal(builder, 0);
-            }
-        }
-        StopStage::Killed { at } => {
-            if builder.due(backoff::after_s(*at, KILL_RETRY_INTERVAL_S)) {
-                signal(builder, 0);
-            }
-        }
-    }
 }

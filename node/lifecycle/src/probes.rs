@@ -1,9 +1,11 @@
 //! Probe scheduling and thresholds: the logic of the kubelet's prober, without I/O.
 
-use crate::action::ProbeKind;
+use crate::action::{Action, ProbeKind};
 use crate::backoff::after_s;
+use crate::plan_builder::PlanBuilder;
 use crate::report::ProbeOutcome;
-use crate::runtime::{ProbeTrack, Probes};
+use crate::runtime::{ContainerRuntime, Instance, ProbeTrack, Probes};
+use crate::spec::SpecContainer;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Probe};
 
@@ -105,4 +107,58 @@ pub(crate) fn started(container: &Container, post_start: Option<bool>, probes: &
         .is_some_and(|lifecycle| lifecycle.post_start.is_some());
     let hook_done = !has_hook || post_start == Some(true);
     hook_done && (container.startup_probe.is_none() || probes.startup.passing)
+}
+
+/// Returns the value of the `started` field in the container's status. For a sidecar, `true` also means that the next
+/// init container may start.
+pub(crate) fn has_started(found: &SpecContainer, record: &ContainerRuntime) -> bool {
+    match &record.instance {
+        Instance::Running {
+            post_start, probes, ..
+        } => started(&found.container, *post_start, probes),
+        _ => false,
+    }
+}
+
+/// Adds a `Probe` action for each of a running container's probes that is listed in `kinds` and is due to run.
+pub(crate) fn plan(
+    found: &SpecContainer,
+    record: &ContainerRuntime,
+    kinds: &[ProbeKind],
+    builder: &mut PlanBuilder,
+) {
+    let Instance::Running {
+        attempt,
+        started_at,
+        post_start,
+        probes,
+        ..
+    } = &record.instance
+    else {
+        return;
+    };
+
+    let container = &found.container;
+    let is_started = started(container, *post_start, probes);
+    for kind in kinds {
+        let Some(probe) = spec_of(container, *kind) else {
+            continue;
+        };
+        let enabled = match kind {
+            ProbeKind::Startup => !probes.startup.passing,
+            ProbeKind::Liveness | ProbeKind::Readiness => is_started,
+        };
+        if !enabled {
+            continue;
+        }
+        if let Some(at) = due(track(probes, *kind), probe, *started_at)
+            && builder.due(at)
+        {
+            builder.push(Action::Probe {
+                container: container.name.clone(),
+                attempt: *attempt,
+                kind: *kind,
+            });
+        }
+    }
 }

@@ -2,9 +2,8 @@
 //! action, or another event that changes the pod's state.
 
 use crate::action::{HookKind, ProbeKind};
-use crate::devices::DeviceHealth;
-use crate::resize::{Allocation, ResizeRejection, Resized};
-use crate::runtime::Outcome;
+use crate::resize::Resized;
+use crate::runtime::{Allocation, DeviceHealth, Outcome, ResizeRejection};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::LinuxContainerUser;
 
@@ -199,4 +198,16 @@ pub enum Report {
     Deleted,
     /// Deleting the Pod object failed.
     DeleteFailed,
+}
+
+impl StartFailure {
+    /// Returns a [`StartFailure::Config`] with the message of `error`.
+    pub fn config(error: impl std::fmt::Display) -> Self {
+        StartFailure::Config(error.to_string())
+    }
+
+    /// Returns a [`StartFailure::Create`] with the message of `error`.
+    pub fn create(error: impl std::fmt::Display) -> Self {
+        StartFailure::Create(error.to_string())
+    }
 }

@@ -6,82 +6,24 @@
 //! runs with them.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Node, Pod, PodCondition, ResourceRequirements};
-use serde::{Deserialize, Serialize};
+
 use serde_json::{Map, Value, json};
 use trireme_model::quantity::Quantity;
 use trireme_model::resize::{DEFERRED, IN_PROGRESS, INFEASIBLE, PENDING};
 
 use crate::action::{Action, EventRecord};
 use crate::admit::{self, amount};
-use crate::plan::PlanBuilder;
+use crate::plan_builder::PlanBuilder;
 use crate::runtime::{ContainerRuntime, Failure, Instance, PodRuntime, SandboxState};
 use crate::spec::SpecContainer;
 use crate::{backoff, qos};
 
-/// The resources of a pod's containers and, if set, its pod-level resources.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Allocation {
-    /// Pod-level resources, shared by all containers.
-    pub whole: Option<ResourceRequirements>,
-    /// Resources by container name.
-    pub containers: BTreeMap<String, ResourceRequirements>,
-}
-
-impl Allocation {
-    /// Returns the resources that the pod spec requests.
-    pub fn of(pod: &Pod) -> Allocation {
-        let Some(spec) = &pod.spec else {
-            return Allocation::default();
-        };
-        let init = spec.init_containers.iter().flatten();
-        let own = |it: &Container| (it.name.clone(), it.resources.clone().unwrap_or_default());
-        Allocation {
-            whole: spec.resources.clone(),
-            containers: init.chain(&spec.containers).map(own).collect(),
-        }
-    }
-}
-
-/// The reason that a resize is rejected or deferred.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct ResizeRejection {
-    /// The condition reason: `Deferred` or `Infeasible`.
-    pub reason: String,
-    /// The human-readable message.
-    pub message: String,
-}
-
-/// A resize request that has not been admitted.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Pending {
-    /// The reason that the resize was not admitted.
-    pub refusal: ResizeRejection,
-    /// The pod generation that requested the resize.
-    pub generation: Option<i64>,
-    /// The time at which the node first deferred or rejected this resize request.
-    pub since: Timestamp,
-}
-
-/// An admitted resize that is not fully applied yet.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Resizing {
-    /// The pod generation that requested the resize.
-    pub generation: Option<i64>,
-    /// The pod-level resources before the resize.
-    pub whole: Option<ResourceRequirements>,
-    /// True while the node agent is executing a `Resize` action, which writes the new resources to the cgroups.
-    pub begun: bool,
-    /// True once the pod cgroup's limits are large enough for the containers' new resources.
-    pub widened: bool,
-    /// The last failure to apply the resize, which is retried.
-    pub failure: Option<Failure>,
-}
+pub use crate::runtime::{Allocation, Pending, ResizeRejection, Resizing};
 
 /// Returns the pod with the resources in its spec replaced by those that the node has allocated to it. The two differ
 /// while a resize has not been admitted.
@@ -174,15 +116,9 @@ pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Resiz
         }
     }
 
-    match admit::admit(node, others, pod) {
+    match admit::check_fit(node, others, pod) {
         Ok(()) => Ok(()),
-        Err(outcome) => {
-            let full_message = outcome.message;
-            let cause = full_message
-                .strip_prefix("Pod was rejected: ")
-                .unwrap_or(&full_message);
-            reject(DEFERRED, cause.to_owned())
-        }
+        Err(misfit) => reject(DEFERRED, misfit.message),
     }
 }
 
@@ -227,7 +163,10 @@ pub(crate) fn needs_restart(
     record: &ContainerRuntime,
     runtime: &PodRuntime,
 ) -> bool {
-    let (Some(old_resources), Some(allocated)) = (&record.still, &runtime.allocated) else {
+    let Some(old_resources) = &record.still else {
+        return false;
+    };
+    let Some(allocated) = &runtime.allocated else {
         return false;
     };
     let Some(granted) = allocated.containers.get(&container.name) else {

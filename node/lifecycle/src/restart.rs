@@ -1,11 +1,11 @@
 //! The `RestartAllContainers` rule (KEP-5532): one container's exit restarts the whole pod, which keeps its IP, volumes
 //! and devices.
 
-use crate::action::{Action, StopReason};
-use crate::phase;
-use crate::plan::{self, PlanBuilder};
-use crate::runtime::{Instance, PodRuntime};
+use crate::action::Action;
+use crate::plan_builder::PlanBuilder;
+use crate::runtime::{Instance, PodRuntime, StopReason};
 use crate::spec::{self, ContainerClass, SpecContainer};
+use crate::{phase, stop};
 use k8s_openapi::api::core::v1::Pod;
 
 const ACTION: &str = "RestartAllContainers";
@@ -74,7 +74,7 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: 
             continue;
         };
         match stopping {
-            Some(stopping) => plan::advance_stop(found, attempt, &stopping, builder),
+            Some(stopping) => stop::advance(found, attempt, &stopping, builder),
             None => builder.push(Action::Stop {
                 container,
                 attempt,

@@ -1,11 +1,11 @@
 //! The runtime state of a pod on this node. The agent checkpoints it, so that a restarted agent can resume.
 
-use crate::action::StopReason;
 use crate::backoff::BackOff;
-use crate::devices::{DeviceHealth, DeviceState};
-use crate::resize::{Allocation, Pending, Resizing};
+
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{LinuxContainerUser, PodCondition, ResourceRequirements};
+use k8s_openapi::api::core::v1::{
+    Container, LinuxContainerUser, Pod, PodCondition, ResourceRequirements,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -21,6 +21,51 @@ pub struct Failure {
     pub at: Timestamp,
     /// The number of consecutive failures, starting at 1.
     pub failures: u32,
+}
+
+/// The waiting reason for a container whose configuration cannot be resolved.
+pub(crate) const CONFIG_ERROR: &str = "CreateContainerConfigError";
+/// The waiting reason for a container whose process could not be started.
+pub(crate) const RUN_ERROR: &str = "RunContainerError";
+
+/// Device health by container name, resource name and device ID.
+pub type DeviceHealth = BTreeMap<String, BTreeMap<String, BTreeMap<String, Health>>>;
+
+/// The health of a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Health {
+    /// The plugin reports the device as healthy.
+    Healthy,
+    /// The plugin reports a state other than healthy, or has stopped listing the device.
+    Unhealthy,
+    /// The plugin is disconnected.
+    Unknown,
+}
+
+impl Health {
+    /// Returns the name used in the pod status.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Health::Healthy => "Healthy",
+            Health::Unhealthy => "Unhealthy",
+            Health::Unknown => "Unknown",
+        }
+    }
+}
+
+/// The state of a pod's device allocation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeviceState {
+    /// Allocation has not started.
+    #[default]
+    Absent,
+    /// The agent has started to allocate the pod's devices and has not reported the result yet.
+    Asked,
+    /// The devices are allocated.
+    Given,
+    /// It is unknown whether the devices are allocated. They may have been allocated before a reboot or an agent
+    /// restart.
+    Doubtful,
 }
 
 /// The combined state of a pod's volumes.
@@ -129,6 +174,27 @@ pub struct Probes {
     pub liveness: ProbeTrack,
     /// The readiness probe. It determines whether Services send traffic to the pod.
     pub readiness: ProbeTrack,
+}
+
+/// The reason for stopping a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StopReason {
+    /// The pod is terminating.
+    PodEnds,
+    /// The liveness probe reached its failure threshold.
+    Liveness,
+    /// The startup probe reached its failure threshold.
+    Startup,
+    /// The postStart hook failed.
+    PostStart,
+    /// The pod sandbox was lost.
+    SandboxLost,
+    /// The image in the pod spec differs from the image that the container is running.
+    ImageChanged,
+    /// A resize requires a container restart.
+    Resized,
+    /// Another container of the pod exited and matched a restart rule with the `RestartAllContainers` action.
+    AllRestart,
 }
 
 /// The progress of stopping a container.
@@ -263,6 +329,66 @@ pub struct Outcome {
     pub reason: String,
     /// The human-readable message.
     pub message: String,
+}
+
+/// The resources of a pod's containers and, if set, its pod-level resources.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Allocation {
+    /// Pod-level resources, shared by all containers.
+    pub whole: Option<ResourceRequirements>,
+    /// Resources by container name.
+    pub containers: BTreeMap<String, ResourceRequirements>,
+}
+
+impl Allocation {
+    /// Returns the resources that the pod spec requests.
+    pub fn of(pod: &Pod) -> Allocation {
+        let Some(spec) = &pod.spec else {
+            return Allocation::default();
+        };
+        let init = spec.init_containers.iter().flatten();
+        let own = |it: &Container| (it.name.clone(), it.resources.clone().unwrap_or_default());
+        Allocation {
+            whole: spec.resources.clone(),
+            containers: init.chain(&spec.containers).map(own).collect(),
+        }
+    }
+}
+
+/// The reason that a resize is rejected or deferred.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ResizeRejection {
+    /// The condition reason: `Deferred` or `Infeasible`.
+    pub reason: String,
+    /// The human-readable message.
+    pub message: String,
+}
+
+/// A resize request that has not been admitted.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Pending {
+    /// The reason that the resize was not admitted.
+    pub refusal: ResizeRejection,
+    /// The pod generation that requested the resize.
+    pub generation: Option<i64>,
+    /// The time at which the node first deferred or rejected this resize request.
+    pub since: Timestamp,
+}
+
+/// An admitted resize that is not fully applied yet.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Resizing {
+    /// The pod generation that requested the resize.
+    pub generation: Option<i64>,
+    /// The pod-level resources before the resize.
+    pub whole: Option<ResourceRequirements>,
+    /// True while the node agent is executing a `Resize` action, which writes the new resources to the cgroups.
+    pub begun: bool,
+    /// True once the pod cgroup's limits are large enough for the containers' new resources.
+    pub widened: bool,
+    /// The last failure to apply the resize, which is retried.
+    pub failure: Option<Failure>,
 }
 
 /// The state of a terminating pod.

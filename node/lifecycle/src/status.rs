@@ -1,39 +1,19 @@
 //! Computes a pod's API status from its runtime state.
 
 use crate::backoff::{self, BackOff};
+use crate::probes::has_started;
 use crate::runtime::{ContainerRuntime, Exit, ImageState, Instance, PodRuntime, VolumeState};
 use crate::spec::{self, ContainerClass, SpecContainer};
-use crate::{conditions, devices, phase, probes, qos, resize};
-use jiff::{RoundMode, Timestamp, TimestampRound, Unit};
+use crate::time::api_time;
+use crate::{conditions, devices, phase, qos, resize};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
     ContainerStatus, ContainerUser, HostIP, Pod, PodIP, PodStatus, VolumeMount, VolumeMountStatus,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 /// The runtime prefix of container IDs in the status.
 pub(crate) const RUNTIME_SCHEME: &str = "trireme://";
-
-/// Truncates a timestamp to whole seconds, the precision of the API.
-pub(crate) fn api_time(at: Timestamp) -> Time {
-    let truncated = at.round(
-        TimestampRound::new()
-            .smallest(Unit::Second)
-            .mode(RoundMode::Floor),
-    );
-    Time(truncated.unwrap_or(at))
-}
-
-/// Returns the value of the `started` field in the container's status. For a sidecar, `true` also means that the next
-/// init container may start.
-pub(crate) fn has_started(found: &SpecContainer, record: &ContainerRuntime) -> bool {
-    match &record.instance {
-        Instance::Running {
-            post_start, probes, ..
-        } => probes::started(&found.container, *post_start, probes),
-        _ => false,
-    }
-}
 
 fn is_ready(found: &SpecContainer, record: &ContainerRuntime, runtime: &PodRuntime) -> bool {
     if found.class == ContainerClass::Init {

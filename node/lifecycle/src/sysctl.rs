@@ -114,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    fn admission(name: &str, host: bool, allowed: &[&str]) -> Result<(), String> {
+    fn admission(name: &str, host: bool, allowed: &[&str]) -> Result<(), Outcome> {
         let pod = serde_json::from_value(json!({"spec": {
             "hostNetwork": host,
             "hostIPC": host,
@@ -122,7 +122,7 @@ mod tests {
             "securityContext": {"sysctls": [{"name": name, "value": "1"}]},
         }}));
         let allowed: Vec<String> = allowed.iter().map(|text| (*text).to_owned()).collect();
-        admit(&pod.unwrap(), &allowed).map_err(|outcome| outcome.message)
+        admit(&pod.unwrap(), &allowed)
     }
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(admission("kernel.msgmax", false, &["kernel.msg*"]), Ok(()));
         assert_eq!(admission("kernel.sem", false, &["kernel.sem"]), Ok(()));
         assert_eq!(
-            admission("kernel.msgmax", false, &[]).unwrap_err(),
+            admission("kernel.msgmax", false, &[]).unwrap_err().message,
             "Pod was rejected: forbidden sysctl: \"kernel.msgmax\" not allowlisted"
         );
         // Host-wide and malformed sysctl names are rejected regardless of the allowlist. The node must check this

@@ -1,15 +1,14 @@
 //! Pod termination. A pod terminates when it is deleted, exceeds its deadline, is rejected or evicted, or completes.
 
-use crate::action::{Action, EventRecord, ProbeKind, StopReason};
-use crate::backoff;
-use crate::devices::DeviceState;
-use crate::eviction;
-use crate::observe::seconds_between;
-use crate::plan::{self, PlanBuilder};
+use crate::action::{Action, EventRecord, ProbeKind};
+use crate::plan_builder::PlanBuilder;
 use crate::runtime::{
-    DeletionState, Instance, Outcome, PodRuntime, SandboxState, Termination, VolumeState,
+    DeletionState, DeviceState, Instance, Outcome, PodRuntime, SandboxState, StopReason,
+    Termination, VolumeState,
 };
 use crate::spec::{self, ContainerClass, SpecContainer};
+use crate::time::seconds_between;
+use crate::{backoff, eviction, phase, probes, stop};
 use k8s_openapi::api::core::v1::Pod;
 
 /// Grace period for a force-deleted or evicted pod: the kubelet's minimum.
@@ -66,7 +65,7 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
         };
         // The terminal phase may also have been set by the agent itself, because the pod's containers finished. In that
         // case, the pod does not need to be terminated.
-        if !crate::phase::finished(pod, &spec::containers(pod), runtime) {
+        if !phase::finished(pod, &spec::containers(pod), runtime) {
             begin(runtime, spec::grace_s(pod), Some(outcome), builder);
             return true;
         }
@@ -77,8 +76,9 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
         .spec
         .as_ref()
         .and_then(|spec| spec.active_deadline_seconds);
-    if let (Some(seconds), Some(started)) = (deadline, runtime.start_time)
-        && !crate::phase::finished(pod, &spec::containers(pod), runtime)
+    if let Some(seconds) = deadline
+        && let Some(started) = runtime.start_time
+        && !phase::finished(pod, &spec::containers(pod), runtime)
         && builder.due(backoff::after_s(started, seconds))
     {
         let message = "Pod was active on the node longer than the specified deadline".to_owned();
@@ -131,7 +131,9 @@ pub(crate) fn plan(
     builder: &mut PlanBuilder,
 ) {
     let Some(termination) = &runtime.termination else {
-        return; // `runtime.termination` is not set yet, because the `Terminate` action has only just been planned and the agent has not started it. Termination continues the next time that the pod is evaluated.
+        // The `Terminate` action has only just been planned, and the agent has not started it. Termination continues the
+        // next time that the pod is evaluated.
+        return;
     };
     stop_all(
         containers,
@@ -249,11 +251,11 @@ fn stop_all(
                         grace_s: left_s,
                     });
                 } else {
-                    plan::advance_stop(found, *attempt, stopping, builder);
+                    stop::advance(found, *attempt, stopping, builder);
                 }
             }
         }
-        plan::probe(found, &record, &[ProbeKind::Readiness], builder);
+        probes::plan(found, &record, &[ProbeKind::Readiness], builder);
     }
 }
 

@@ -19,8 +19,10 @@ pub struct IdRanges {
 /// The reason that the subordinate ID ranges of the host cannot be used for user namespaces.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RangeError {
-    #[error("{file}: {reason}")]
-    InvalidFile { file: &'static str, reason: String },
+    #[error("{file}: user {OWNER} has more than one subordinate ID range")]
+    MultipleRanges { file: &'static str },
+    #[error("{file}: invalid subordinate ID range for user {OWNER}: {range:?}")]
+    InvalidRange { file: &'static str, range: String },
     #[error("user {OWNER} has different ID ranges in /etc/subuid and /etc/subgid")]
     Mismatch,
     #[error("user {OWNER} has an ID range in only one of /etc/subuid and /etc/subgid")]
@@ -43,11 +45,7 @@ impl IdRanges {
     /// Parses the contents of `/etc/subuid` and `/etc/subgid`. If the files have no entry for the `kubelet` user, the
     /// ranges start after the first 65,536 IDs, which belong to the host.
     pub fn read(users: &str, groups: &str, max_pods: u32) -> Result<IdRanges, RangeError> {
-        let range = |text: &str, file: &'static str| {
-            let found =
-                range_of(text, OWNER).map_err(|reason| RangeError::InvalidFile { file, reason });
-            found.transpose()
-        };
+        let range = |text: &str, file: &'static str| range_of(text, file).transpose();
         let found = [range(users, "/etc/subuid"), range(groups, "/etc/subgid")];
         let (first, length) = match found {
             [None, None] => {
@@ -91,27 +89,26 @@ impl IdRanges {
     }
 }
 
-/// Returns the start and length of the subordinate ID range of the user `name`, who may have only one range. Lines have
-/// the format `name:first:length`.
-fn range_of(text: &str, name: &str) -> Result<Option<(u32, u32)>, String> {
+/// Returns the start and length of the subordinate ID range of [`OWNER`], which may have only one range. `text` is the
+/// content of `file`, whose lines have the format `name:first:length`.
+fn range_of(text: &str, file: &'static str) -> Result<Option<(u32, u32)>, RangeError> {
     let lines = text.lines().filter_map(|line| line.split_once(':'));
-    let mut entries = lines.filter(|(owner, _)| *owner == name);
+    let mut entries = lines.filter(|(owner, _)| *owner == OWNER);
     let Some((_, range)) = entries.next() else {
         return Ok(None);
     };
     if entries.next().is_some() {
-        return Err(format!(
-            "user {name} has more than one subordinate ID range"
-        ));
+        return Err(RangeError::MultipleRanges { file });
     }
     let read = |text: &str| text.trim().parse::<u32>().ok();
     let numbers = range.split_once(':');
     let numbers = numbers.and_then(|(first, length)| Some((read(first)?, read(length)?)));
     match numbers {
         Some((first, length)) if first.checked_add(length).is_some() => Ok(Some((first, length))),
-        _ => Err(format!(
-            "invalid subordinate ID range for user {name}: {range:?}"
-        )),
+        _ => Err(RangeError::InvalidRange {
+            file,
+            range: range.to_owned(),
+        }),
     }
 }
 

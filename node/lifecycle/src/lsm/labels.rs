@@ -198,7 +198,8 @@ pub fn explicit_categories(pod: &Pod) -> BTreeSet<Categories> {
     let pair = |options: &SELinuxOptions| {
         let (_, categories) = options.level.as_deref()?.split_once(":c")?;
         let (one, other) = categories.split_once(",c")?;
-        let (one, other): (u32, u32) = (one.parse().ok()?, other.parse().ok()?);
+        let one: u32 = one.parse().ok()?;
+        let other: u32 = other.parse().ok()?;
         Some([one.min(other), one.max(other)])
     };
     let all = containers(pod);
@@ -234,13 +235,11 @@ mod tests {
     }
 
     /// Formats the process label and the file label of a container.
-    fn labels(contexts: &str, mut spec: Value, own: Value) -> Result<String, String> {
+    fn labels(contexts: &str, mut spec: Value, own: Value) -> Result<String, InvalidSeLinuxOption> {
         spec["containers"] = json!([{"name": "a", "securityContext": own}]);
         let pod = pod(spec);
         let policy = Policy::read(contexts).unwrap();
-        let labels = policy
-            .labels(&pod, &containers(&pod)[0].container, [1, 2])
-            .map_err(|error| error.to_string())?;
+        let labels = policy.labels(&pod, &containers(&pod)[0].container, [1, 2])?;
         let process = labels.process.map_or("-".to_owned(), |it| it.to_string());
         Ok(format!("{process} {}", labels.files))
     }
@@ -282,7 +281,11 @@ mod tests {
         assert_eq!(plain.unwrap(), "u:r:container_t u:o:file_t");
         for (field, text) in [("type", "t:s0"), ("level", "s0\",rw")] {
             let error = labels(CONTEXTS, json!({}), explicit(json!({field: text}))).unwrap_err();
-            assert!(error.starts_with(&format!("seLinuxOptions.{field}: ")));
+            assert!(
+                error
+                    .to_string()
+                    .starts_with(&format!("seLinuxOptions.{field}: "))
+            );
         }
         assert_eq!(Policy::read(CONTEXTS).unwrap().layers.kind, "ro_t");
         assert_eq!(Policy::read("process = \"u:r:t\""), None);
