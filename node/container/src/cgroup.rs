@@ -200,7 +200,9 @@ impl Cgroup {
             .into_iter()
             .map(|it| it.join(format!("hugetlb.{size}.limit_in_bytes")));
         let mut file = v1_files.find(|it| it.exists());
-        if let (None, Some(directory)) = (&file, self.unified()) {
+        if file.is_none()
+            && let Some(directory) = self.unified()
+        {
             let parents: Vec<_> = directory
                 .ancestors()
                 .skip(1)

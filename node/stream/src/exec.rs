@@ -290,7 +290,7 @@ pub(crate) async fn run<E: ExecBackend>(
 }
 
 async fn copy_stdin(from: Option<mpsc::Receiver<Bytes>>, to: Option<Writer>) {
-    let (Some(mut from), Some(mut to)) = (from, to) else {
+    let Some((mut from, mut to)) = from.zip(to) else {
         return;
     };
     while let Some(data) = from.recv().await {
@@ -310,7 +310,7 @@ async fn forward_resizes(
     from: Option<mpsc::Receiver<Bytes>>,
     to: Option<mpsc::Sender<TerminalSize>>,
 ) {
-    let (Some(mut from), Some(to)) = (from, to) else {
+    let Some((mut from, to)) = from.zip(to) else {
         return;
     };
     let mut buffer: Vec<u8> = Vec::new();

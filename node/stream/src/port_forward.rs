@@ -89,8 +89,9 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
     let query = request.uri().query().unwrap_or_default();
     let ports = match has_channels.then(|| ports(query)).transpose() {
         Ok(ports) => ports,
-        Err(reason) => {
-            return upgrade::error_response(StatusCode::BAD_REQUEST, "BadRequest", &reason);
+        Err(error) => {
+            let message = error.to_string();
+            return upgrade::error_response(StatusCode::BAD_REQUEST, "BadRequest", &message);
         }
     };
     let response = match transport {
@@ -122,24 +123,29 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
     response
 }
 
+/// The reason that the ports in a port-forward request are invalid.
+#[derive(Debug, thiserror::Error)]
+enum PortsError {
+    #[error("invalid port {0:?}: must be between 1 and 65535")]
+    InvalidPort(String),
+    #[error("query parameter \"ports\" must name 1 to {MAX_PORTS} ports, not {0}")]
+    InvalidCount(usize),
+}
+
 /// Parses the ports to forward from a request's query string. The API server calls the parameter `ports` and the
 /// kubelet calls it `port`; both names are accepted.
-fn ports(query: &str) -> Result<Vec<u16>, String> {
+fn ports(query: &str) -> Result<Vec<u16>, PortsError> {
     let mut ports = Vec::new();
     let pairs = form_urlencoded::parse(query.as_bytes());
     for (_, list) in pairs.filter(|(name, _)| name == "port" || name == "ports") {
         for text in list.split(',') {
             let port = text.parse::<u16>().ok().filter(|port| *port > 0);
-            ports.push(
-                port.ok_or_else(|| format!("invalid port {text:?}: must be between 1 and 65535"))?,
-            );
+            ports.push(port.ok_or_else(|| PortsError::InvalidPort(text.to_owned()))?);
         }
     }
     match ports.len() {
         1..=MAX_PORTS => Ok(ports),
-        count => Err(format!(
-            "query parameter \"ports\" must name 1 to {MAX_PORTS} ports, not {count}"
-        )),
+        count => Err(PortsError::InvalidCount(count)),
     }
 }
 

@@ -20,6 +20,28 @@ use nix::unistd::AccessFlags;
 use crate::exec::TerminalSize;
 use crate::{selinux, terminal};
 
+/// The reason that a container's process could not be executed.
+#[derive(Debug, thiserror::Error)]
+enum ExecError {
+    #[error("exec: no command specified")]
+    NoCommand,
+    #[error("exec: {0:?}: stat {0}: no such file or directory")]
+    NoSuchFile(String),
+    #[error("exec: {0:?}: executable file not found in $PATH")]
+    NotInPath(String),
+    #[error("exec: {0:?}: permission denied")]
+    PermissionDenied(String),
+    #[error("exec: {0:?}: invalid path")]
+    InvalidPath(String),
+    #[error("exec: {path:?}: {}", cause.desc().to_lowercase())]
+    System { path: String, cause: nix::Error },
+    #[error("failed to set SELinux label {label}: {cause}")]
+    SeLinuxLabel {
+        label: String,
+        cause: std::io::Error,
+    },
+}
+
 /// The shim's end of the pipe that reports exec errors.
 pub(crate) struct ExecReport {
     reader: std::io::PipeReader,
@@ -75,7 +97,8 @@ impl Executor for ProgramExecutor {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         find_executable(spec)
             .and_then(|_| apply_selinux_label(spec))
-            .map_err(|text| {
+            .map_err(|error| {
+                let text = error.to_string();
                 self.report(&text);
                 ExecutorValidationError::ArgValidationError(text)
             })
@@ -95,39 +118,43 @@ impl Executor for ProgramExecutor {
     }
 
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let fail = |text: String| {
+        let fail = |error: ExecError| {
+            let text = error.to_string();
             self.report(&text);
             Err(ExecutorError::Other(text))
         };
         let path = match find_executable(spec) {
             Ok(path) => path,
-            Err(text) => return fail(text),
+            Err(error) => return fail(error),
         };
         let args: Vec<CString> = arguments(spec)
             .iter()
             .filter_map(|a| CString::new(a.as_bytes()).ok())
             .collect();
         let Ok(program) = CString::new(path.clone()) else {
-            return fail(format!("exec: {path:?}: invalid path"));
+            return fail(ExecError::InvalidPath(path));
         };
         if let Some(size) = self.size {
             // Set the terminal size here rather than through the PTY master, because the process may query the size as
             // soon as it starts.
             terminal::set_size(&std::io::stdin(), size);
         }
-        let Err(error) = nix::unistd::execve(&program, &args, &self.environment.borrow());
-        fail(format!("exec: {path:?}: {}", error.desc().to_lowercase()))
+        let Err(cause) = nix::unistd::execve(&program, &args, &self.environment.borrow());
+        fail(ExecError::System { path, cause })
     }
 }
 
 /// Sets the SELinux label that the process gets at its next `execve`. This runs in the executor's `validate` step
 /// rather than just before `execve`, because OCI hooks that run in between also need the container's label.
-fn apply_selinux_label(spec: &Spec) -> Result<(), String> {
+fn apply_selinux_label(spec: &Spec) -> Result<(), ExecError> {
     let process = spec.process().as_ref();
     let Some(label) = process.and_then(|it| it.selinux_label().as_ref()) else {
         return Ok(());
     };
-    selinux::set_exec_label(label).map_err(|e| format!("failed to set SELinux label {label}: {e}"))
+    selinux::set_exec_label(label).map_err(|cause| ExecError::SeLinuxLabel {
+        label: label.clone(),
+        cause,
+    })
 }
 
 fn arguments(spec: &Spec) -> &[String] {
@@ -138,18 +165,16 @@ fn arguments(spec: &Spec) -> &[String] {
 }
 
 /// Resolves the executable like `execvp`, using the container's `PATH`, root and user.
-fn find_executable(spec: &Spec) -> Result<String, String> {
+fn find_executable(spec: &Spec) -> Result<String, ExecError> {
     let name = arguments(spec).first().cloned().unwrap_or_default();
     if name.is_empty() {
-        return Err("exec: no command specified".to_string());
+        return Err(ExecError::NoCommand);
     }
     if name.contains('/') {
         return match check_executable(&name) {
             Ok(()) => Ok(name),
-            Err(nix::Error::ENOENT) => Err(format!(
-                "exec: {name:?}: stat {name}: no such file or directory"
-            )),
-            Err(error) => Err(format!("exec: {name:?}: {}", error.desc().to_lowercase())),
+            Err(nix::Error::ENOENT) => Err(ExecError::NoSuchFile(name)),
+            Err(cause) => Err(ExecError::System { path: name, cause }),
         };
     }
 
@@ -175,11 +200,9 @@ fn find_executable(spec: &Spec) -> Result<String, String> {
     }
 
     if denied {
-        Err(format!("exec: {name:?}: permission denied"))
+        Err(ExecError::PermissionDenied(name))
     } else {
-        Err(format!(
-            "exec: {name:?}: executable file not found in $PATH"
-        ))
+        Err(ExecError::NotInPath(name))
     }
 }
 

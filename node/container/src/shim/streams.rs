@@ -141,13 +141,17 @@ impl Input {
     }
 
     fn resize(&self, size: TerminalSize) {
-        if let (true, Some(master)) = (self.is_terminal, &self.descriptor) {
+        if self.is_terminal
+            && let Some(master) = &self.descriptor
+        {
             terminal::set_size(master, size);
         }
     }
 
     pub fn flush(&mut self) {
-        while let (Some(descriptor), false) = (&self.descriptor, self.queue.is_empty()) {
+        while let Some(descriptor) = &self.descriptor
+            && !self.queue.is_empty()
+        {
             let (front, _) = self.queue.as_slices();
             // SAFETY: `front` is valid for reads of its length.
             let count =

@@ -278,7 +278,8 @@ async fn default_seccomp_profile_denies_unshare() {
 
     let (_, no_more) = fixture.run(&spec).await;
     assert_eq!(no_more, confined);
-    (spec.user.uid, spec.no_new_privileges) = (0, false);
+    spec.user.uid = 0;
+    spec.no_new_privileges = false;
     // With `CAP_SYS_ADMIN`, the seccomp profile allows the container to create namespaces.
     spec.id = "admin".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("admin"));

@@ -18,7 +18,7 @@ use super::frame::{
     FLAG_FIN, Frame, FrameHeader, GOAWAY, HEADER_BYTES, PING, PROTOCOL_ERROR, REFUSED_STREAM,
     RST_STREAM, SETTINGS, SYN_STREAM, WINDOW_UPDATE, is_supported, read_header,
 };
-use super::header::{Decoder, Encoder};
+use super::header::{Decoder, Encoder, HeaderError};
 use super::stream::{INITIAL_WINDOW_BYTES, SendState, Stream, StreamSender, Window};
 
 /// Maximum number of concurrent streams. Port forwarding uses two streams per forwarded connection, and a browser
@@ -39,6 +39,23 @@ const QUEUED_STREAMS: usize = 16;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const SETTINGS_INITIAL_WINDOW: u32 = 7;
+
+/// A violation of the SPDY protocol by the client. It closes the connection.
+#[derive(Debug, thiserror::Error)]
+enum ProtocolError {
+    #[error("control frame is too long or has an unsupported SPDY version")]
+    UnsupportedControlFrame,
+    #[error("truncated control frame of type {0}")]
+    TruncatedControlFrame(u16),
+    #[error("truncated SYN_STREAM frame")]
+    TruncatedSynStream,
+    #[error("truncated HEADERS frame")]
+    TruncatedHeaders,
+    #[error("invalid stream ID {0}: client stream IDs must be odd and increasing")]
+    InvalidStreamId(u32),
+    #[error(transparent)]
+    HeaderBlock(#[from] HeaderError),
+}
 
 struct Entry {
     /// Delivers the client's data to the reader of this SPDY stream. `None` once the client has half-closed the stream.
@@ -230,9 +247,7 @@ impl FrameReader {
                     length,
                 } => {
                     if length > MAX_CONTROL_BYTES || !is_supported(version) {
-                        return self
-                            .fail("control frame is too long or has an unsupported SPDY version")
-                            .await;
+                        return self.fail(ProtocolError::UnsupportedControlFrame).await;
                     }
                     let mut body = vec![0; length];
                     input.read_exact(&mut body).await?;
@@ -241,24 +256,21 @@ impl FrameReader {
                         // the existing ones continue.
                         continue;
                     }
-                    if let Err(reason) = self.control(kind, flags, &body).await {
-                        return self.fail(&reason).await;
+                    if let Err(error) = self.control(kind, flags, &body).await {
+                        return self.fail(error).await;
                     }
                 }
             }
         }
     }
 
-    async fn fail(&self, reason: &str) -> io::Result<()> {
+    async fn fail(&self, error: ProtocolError) -> io::Result<()> {
         self.put(Frame::GoAway {
             last_stream: self.last_stream,
             code: PROTOCOL_ERROR,
         })
         .await;
-        Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            reason.to_owned(),
-        ))
+        Err(io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     async fn put(&self, frame: Frame) {
@@ -305,27 +317,22 @@ impl FrameReader {
         }
     }
 
-    async fn control(&mut self, kind: u16, flags: u8, body: &[u8]) -> Result<(), String> {
-        let number = |at: usize| -> Result<u32, String> {
+    async fn control(&mut self, kind: u16, flags: u8, body: &[u8]) -> Result<(), ProtocolError> {
+        let number = |at: usize| -> Result<u32, ProtocolError> {
             let bytes = body.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
             bytes
                 .map(u32::from_be_bytes)
-                .ok_or_else(|| format!("truncated control frame of type {kind}"))
+                .ok_or(ProtocolError::TruncatedControlFrame(kind))
         };
         match kind {
             SYN_STREAM => {
                 let stream = number(0)? & 0x7fff_ffff;
-                let block = body.get(10..).ok_or("truncated SYN_STREAM frame")?;
+                let block = body.get(10..).ok_or(ProtocolError::TruncatedSynStream)?;
                 // Decode the headers even if the stream will be rejected. All header blocks are part of one zlib
                 // stream, so skipping a block would make the later blocks impossible to decode.
-                let headers = self
-                    .headers
-                    .decode(block)
-                    .map_err(|error| error.to_string())?;
+                let headers = self.headers.decode(block)?;
                 if stream.is_multiple_of(2) || stream <= self.last_stream {
-                    return Err(format!(
-                        "invalid stream ID {stream}: client stream IDs must be odd and increasing"
-                    ));
+                    return Err(ProtocolError::InvalidStreamId(stream));
                 }
                 self.last_stream = stream;
                 if lock(&self.streams).len() >= MAX_STREAMS {
@@ -406,10 +413,8 @@ impl FrameReader {
             // Frame type 8 is HEADERS. Its header block is decoded only to keep the shared zlib stream in sync. The
             // next match arm ignores NOOP and unknown frame types.
             8 => {
-                let block = body.get(4..).ok_or("truncated HEADERS frame")?;
-                self.headers
-                    .decode(block)
-                    .map_err(|error| error.to_string())?;
+                let block = body.get(4..).ok_or(ProtocolError::TruncatedHeaders)?;
+                self.headers.decode(block)?;
                 if flags & FLAG_FIN != 0 {
                     self.half_closed(number(0)? & 0x7fff_ffff);
                 }
