@@ -56,9 +56,9 @@ fn upstreams(config: &AgentConfig) -> Vec<SocketAddr> {
 async fn import_builtin(config: &mut AgentConfig, images: &ImageStore) -> Result<(), AgentError> {
     for image in std::mem::take(&mut config.builtin_images) {
         let parsed =
-            crate::images::builtin::config(&image.config).map_err(|detail| AgentError::Config {
+            crate::images::builtin::config(&image.config).map_err(|error| AgentError::Config {
                 name: config.name.clone(),
-                detail: format!("built-in image {}: {detail}", image.reference),
+                detail: format!("built-in image {}: {error}", image.reference),
             })?;
         images
             .import_builtin(&image.reference, &parsed, &image.layer)
@@ -99,7 +99,8 @@ pub(crate) async fn run(
             detail: "no API server address is configured".to_owned(),
         });
     }
-    if let Err(detail) = config.check_cidrs() {
+    if let Err(error) = config.check_cidrs() {
+        let detail = error.to_string();
         let name = config.name;
         return Err(AgentError::Config { name, detail });
     }

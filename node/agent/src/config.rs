@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,19 +107,24 @@ impl AgentConfig {
 
     /// Checks that the first Service CIDR and the first pod CIDR are valid, and that both are in the same IP family as
     /// the node's internal address.
-    pub(crate) fn check_cidrs(&self) -> Result<(), String> {
+    pub(crate) fn check_cidrs(&self) -> Result<(), CidrConfigError> {
         let address = self.internal_ip;
         for (name, all) in [
             ("service", &self.service_cidr),
             ("cluster", &self.cluster_cidr),
         ] {
-            let first: IpRange = (all.split(',').next().unwrap_or_default().parse())
-                .map_err(|error| format!("invalid {name} CIDR {all:?}: {error}"))?;
-            if first.is_ipv6() != address.is_ipv6() {
-                let family = first.family();
-                return Err(format!(
-                    "the internal address {address} must be an {family} address, to match the {name} CIDR {first}"
-                ));
+            let primary = all.split(',').next().unwrap_or_default();
+            let cidr: IpRange = primary.parse().map_err(|cause| CidrConfigError::Invalid {
+                name,
+                cidrs: all.clone(),
+                cause,
+            })?;
+            if cidr.is_ipv6() != address.is_ipv6() {
+                return Err(CidrConfigError::FamilyMismatch {
+                    address,
+                    name,
+                    cidr,
+                });
             }
         }
         Ok(())
@@ -180,4 +186,24 @@ pub struct Reserved {
     pub cpu_millis: u64,
     pub memory_bytes: u64,
     pub storage_bytes: u64,
+}
+
+/// The reason that the Service or cluster CIDR cannot be used on this node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CidrConfigError {
+    #[error("invalid {name} CIDR {cidrs:?}: {cause}")]
+    Invalid {
+        name: &'static str,
+        cidrs: String,
+        cause: <IpRange as FromStr>::Err,
+    },
+    #[error(
+        "the internal address {address} must be an {} address, to match the {name} CIDR {cidr}",
+        cidr.family()
+    )]
+    FamilyMismatch {
+        address: IpAddr,
+        name: &'static str,
+        cidr: IpRange,
+    },
 }

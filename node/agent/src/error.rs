@@ -1,5 +1,24 @@
 //! Fatal errors of the node agent.
 
+use std::path::{Path, PathBuf};
+
+/// A failed operation on a file or directory.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {cause}", path.display())]
+pub(crate) struct FileError {
+    path: PathBuf,
+    cause: std::io::Error,
+}
+
+impl FileError {
+    pub fn new(path: &Path, cause: std::io::Error) -> Self {
+        FileError {
+            path: path.to_owned(),
+            cause,
+        }
+    }
+}
+
 /// An error that stops the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {

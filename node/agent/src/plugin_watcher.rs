@@ -5,7 +5,7 @@ use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::PodIndex;
 use crate::devices::dra::{self, DraManager};
 use crate::host::kubelet_dir;
-use crate::plugin_client;
+use crate::plugin_client::{self, PluginError};
 use crate::volumes::{VolumeManager, csi};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -29,6 +29,22 @@ const MAX_SOCKETS: usize = 100;
 /// Initial delay before retrying a failed registration. It doubles each time.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
+
+/// The reason that a plugin could not be registered.
+#[derive(Debug, thiserror::Error)]
+enum RegistrationError {
+    #[error(transparent)]
+    Plugin(#[from] PluginError),
+    #[error(transparent)]
+    Csi(#[from] csi::CsiError),
+    #[error(transparent)]
+    Dra(#[from] dra::DriverError),
+    #[error("no handler registered for plugin type: {plugin_type} at socket {}", socket.display())]
+    UnknownType {
+        plugin_type: String,
+        socket: PathBuf,
+    },
+}
 
 /// The subsystems that the plugin watcher registers CSI and DRA drivers with.
 pub(crate) struct PluginWatcher {
@@ -83,7 +99,11 @@ pub(crate) fn prepare(node: &Path) -> std::io::Result<()> {
     all.try_for_each(|name| std::fs::create_dir_all(node.join(name)))
 }
 
-type QueryResult = (PathBuf, SocketId, Result<RegisteredDriver, String>);
+type QueryResult = (
+    PathBuf,
+    SocketId,
+    Result<RegisteredDriver, RegistrationError>,
+);
 
 /// Returns all sockets in a directory tree. An entry whose name starts with a dot is skipped, because it is considered
 /// not ready for use.
@@ -114,20 +134,23 @@ fn sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
 }
 
 /// Registers the driver that listens on `socket`, and notifies the driver of the result.
-async fn register(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDriver, String> {
+async fn register(
+    watcher: &PluginWatcher,
+    socket: &Path,
+) -> Result<RegisteredDriver, RegistrationError> {
     let registered = query_driver(watcher, socket).await;
-    let outcome = match &registered {
-        Ok(_) => Ok(()),
-        Err(error) => Err(error.as_str()),
-    };
+    let failure = registered.as_ref().err().map(ToString::to_string);
     // The driver stays registered even if the notification fails.
-    if let Err(error) = plugin_client::notify_registration_status(socket, outcome).await {
-        tracing::debug!(socket = %socket.display(), error, "failed to notify a driver of its registration status");
+    if let Err(error) = plugin_client::notify_registration_status(socket, failure).await {
+        tracing::debug!(socket = %socket.display(), error = error.to_string(), "failed to notify a driver of its registration status");
     }
     registered
 }
 
-async fn query_driver(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDriver, String> {
+async fn query_driver(
+    watcher: &PluginWatcher,
+    socket: &Path,
+) -> Result<RegisteredDriver, RegistrationError> {
     let plugin = plugin_client::get_info(socket).await?;
     let name = plugin.name;
     let versions = plugin.supported_versions;
@@ -145,10 +168,10 @@ async fn query_driver(watcher: &PluginWatcher, socket: &Path) -> Result<Register
             let driver = dra::Driver::at(&endpoint, &versions)?;
             Ok(RegisteredDriver::Dra(name, driver))
         }
-        other => Err(format!(
-            "no handler registered for plugin type: {other} at socket {}",
-            socket.display()
-        )),
+        other => Err(RegistrationError::UnknownType {
+            plugin_type: other.to_owned(),
+            socket: socket.to_owned(),
+        }),
     }
 }
 
@@ -226,7 +249,7 @@ impl Plugins {
         let registered = match result {
             Ok(registered) => registered,
             Err(error) => {
-                tracing::warn!(socket = %path.display(), error, "failed to register a driver");
+                tracing::warn!(socket = %path.display(), error = error.to_string(), "failed to register a driver");
                 if plugin
                     .name
                     .take_if(|it| matches!(it, DriverName::Dra(_)))

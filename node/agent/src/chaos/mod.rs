@@ -3,6 +3,7 @@
 //! A fault ends at its end time without the API server. It cannot outlive the agent for long either: packet rules have a
 //! short lease, and stress processes exit with their parent. A restarted agent resumes from its pod checkpoints.
 
+mod error;
 mod http_proxy;
 mod network;
 pub(crate) mod stress;
@@ -23,6 +24,7 @@ use trireme_node_lifecycle::{EventRecord, Report};
 use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::PodHandle;
 use crate::pod::{PodManager, running_containers};
+use error::{Conflict, InjectionError};
 
 /// How often faults are checked while the node has any.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,7 +41,7 @@ struct Injection {
     id: String,
     fault: Fault,
     /// Why the fault cannot be injected together with the pod's other faults.
-    conflict: Option<String>,
+    conflict: Option<Conflict>,
     stop: CancellationToken,
     /// [`INJECTED`] or the last error. Empty before the first attempt.
     result: watch::Sender<String>,
@@ -103,9 +105,12 @@ fn desired(
                         _ => false,
                     });
             let conflict = match rival {
-                Some((_, other)) => Some(format!("{other} already affects the same traffic")),
-                None => (index >= MAX_FAULTS_PER_POD)
-                    .then(|| format!("a pod can have at most {MAX_FAULTS_PER_POD} faults")),
+                Some((_, other)) => Some(Conflict::SameTraffic {
+                    other_fault: other.to_string(),
+                }),
+                None => (index >= MAX_FAULTS_PER_POD).then_some(Conflict::TooManyFaults {
+                    limit: MAX_FAULTS_PER_POD,
+                }),
             };
             let injection = Injection {
                 manager: manager.clone(),
@@ -144,9 +149,12 @@ impl Injection {
         running_containers::running(&self.manager.runtime, &snapshot)
     }
 
-    fn container(&self, name: &str) -> Result<running_containers::RunningContainer, String> {
+    fn container(
+        &self,
+        name: &str,
+    ) -> Result<running_containers::RunningContainer, InjectionError> {
         let found = self.containers().into_iter().find(|it| it.name == name);
-        found.ok_or_else(|| format!("the pod has no running container {name:?}"))
+        found.ok_or_else(|| InjectionError::ContainerNotRunning(name.to_owned()))
     }
 
     fn remaining(&self) -> Duration {
@@ -183,7 +191,7 @@ impl Injection {
     async fn run(self: Arc<Self>) {
         let injecting = async {
             while let Err(error) = self.inject().await {
-                self.set_result(&error);
+                self.set_result(&error.to_string());
                 if !self.sleep(RETRY_INTERVAL).await {
                     break;
                 }
@@ -237,9 +245,9 @@ impl Injection {
     }
 
     /// Injects the fault, and keeps it in place until it is stopped.
-    async fn inject(self: &Arc<Self>) -> Result<(), String> {
+    async fn inject(self: &Arc<Self>) -> Result<(), InjectionError> {
         if let Some(conflict) = &self.conflict {
-            return Err(conflict.clone());
+            return Err(InjectionError::Conflict(conflict.clone()));
         }
         match &self.fault.action {
             Action::Network(fault) => network::impair(self.clone(), fault.clone()).await,
@@ -272,12 +280,12 @@ impl Injection {
     async fn kill(
         &self,
         containers: Vec<running_containers::RunningContainer>,
-    ) -> Result<(), String> {
+    ) -> Result<(), InjectionError> {
         use trireme_container::ContainerError::{NotFound, NotRunning};
         for container in containers {
             match self.manager.runtime.kill(&container.id).await {
                 Ok(_) | Err(NotFound { .. } | NotRunning { .. }) => {}
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error.into()),
             }
         }
         self.set_result(INJECTED);

@@ -1,7 +1,6 @@
 //! NetworkChaos and HTTPChaos. Each fault has its own thread in the pod's network namespace, so that a pod's traffic
 //! cannot delay the agent.
 
-use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,28 +11,27 @@ use trireme_chaos::http::HttpFault;
 use trireme_chaos::{INJECTED, NetworkFault};
 use trireme_network::fault::{FaultRules, Peer};
 
+use super::error::InjectionError;
 use super::{Injection, http_proxy};
 
 /// How long packet rules outlive an agent that was killed or hangs.
 const LEASE: Duration = Duration::from_secs(15);
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
-type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
-
 async fn in_pod_network(
     injection: Arc<Injection>,
-    work: impl AsyncFnOnce(&Injection) -> Outcome + Send + 'static,
-) -> Result<(), String> {
+    work: impl AsyncFnOnce(&Injection) -> Result<(), InjectionError> + Send + 'static,
+) -> Result<(), InjectionError> {
     let pod = injection.pod();
     if pod.spec.as_ref().and_then(|it| it.host_network) == Some(true) {
-        return Err("the pod uses the host's network, which other namespaces share".into());
+        return Err(InjectionError::HostNetwork);
     }
     let path = injection
         .manager
         .network
         .pod_network
         .path(pod.metadata.uid.as_deref().unwrap_or_default());
-    let run = move || -> Outcome {
+    let run = move || -> Result<(), InjectionError> {
         nix::sched::setns(
             trireme_network::namespace::open(&path)?,
             nix::sched::CloneFlags::CLONE_NEWNET,
@@ -46,17 +44,12 @@ async fn in_pod_network(
 
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name("fault".into());
-    thread
-        .spawn(move || sender.send(run()))
-        .map_err(|it| it.to_string())?;
-    receiver
-        .await
-        .map_err(|it| it.to_string())?
-        .map_err(|it| it.to_string())
+    thread.spawn(move || sender.send(run()))?;
+    receiver.await?
 }
 
 /// Keeps the rules in force until the fault is stopped.
-async fn hold(injection: &Injection, rules: &FaultRules) -> Outcome {
+async fn hold(injection: &Injection, rules: &FaultRules) -> Result<(), InjectionError> {
     loop {
         rules.renew(injection.remaining().min(LEASE))?;
         injection.set_result(INJECTED);
@@ -66,14 +59,18 @@ async fn hold(injection: &Injection, rules: &FaultRules) -> Outcome {
     }
 }
 
-async fn resolve(peers: &[String]) -> Result<Vec<Peer>, String> {
+async fn resolve(peers: &[String]) -> Result<Vec<Peer>, InjectionError> {
     let mut resolved = Vec::new();
     for peer in peers {
-        let (host, prefix, port) =
-            trireme_chaos::split_peer(peer).ok_or_else(|| format!("invalid peer {peer:?}"))?;
-        let found = tokio::net::lookup_host((host, 0))
-            .await
-            .map_err(|error| format!("failed to resolve {host:?}: {error}"))?;
+        let (host, prefix, port) = trireme_chaos::split_peer(peer)
+            .ok_or_else(|| InjectionError::InvalidPeer(peer.clone()))?;
+        let found =
+            tokio::net::lookup_host((host, 0))
+                .await
+                .map_err(|cause| InjectionError::Resolve {
+                    host: host.to_owned(),
+                    cause,
+                })?;
         resolved.extend(found.map(|it| Peer {
             address: it.ip(),
             prefix,
@@ -83,29 +80,36 @@ async fn resolve(peers: &[String]) -> Result<Vec<Peer>, String> {
     Ok(resolved)
 }
 
-pub(super) async fn impair(injection: Arc<Injection>, fault: NetworkFault) -> Result<(), String> {
+pub(super) async fn impair(
+    injection: Arc<Injection>,
+    fault: NetworkFault,
+) -> Result<(), InjectionError> {
     let egress = resolve(&fault.egress).await?;
     let ingress = resolve(&fault.ingress).await?;
     in_pod_network(injection, async move |injection| {
         let rules = match &fault.qdisc {
             None => FaultRules::partition(&injection.id, &egress, &ingress),
-            Some(qdisc) => FaultRules::shape(&injection.id, &egress, qdisc).map_err(|error| {
+            Some(qdisc) => FaultRules::shape(&injection.id, &egress, qdisc).map_err(|cause| {
                 let kind = qdisc.split(' ').next().unwrap_or_default();
-                format!("this action needs tc from iproute2, and a kernel with sch_{kind} and sch_prio: {error}")
+                InjectionError::TrafficControl {
+                    qdisc: kind.to_owned(),
+                    cause,
+                }
             })?,
         };
         hold(injection, &rules).await
-    }).await
+    })
+    .await
 }
 
 pub(super) async fn intercept(
     injection: Arc<Injection>,
     fault: Arc<HttpFault>,
-) -> Result<(), String> {
+) -> Result<(), InjectionError> {
     let address = injection.handle.snapshot.borrow().status.pod_ip.clone();
     let address: IpAddr = address
         .and_then(|it| it.parse().ok())
-        .ok_or("the pod has no IP address yet")?;
+        .ok_or(InjectionError::NoPodIp)?;
     in_pod_network(injection, async move |injection| {
         let listener =
             TcpListener::bind(&[SocketAddr::from(([0_u16; 8], 0)), ([0; 4], 0).into()][..]).await?;

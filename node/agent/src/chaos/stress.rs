@@ -1,6 +1,5 @@
 //! StressChaos: a child process in the container's cgroup, where the container's limits apply to it.
 
-use std::error::Error;
 use std::hint::black_box;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -12,6 +11,7 @@ use trireme_chaos::{INJECTED, MemorySize, Stress};
 use trireme_model::quantity::Quantity;
 
 use super::Injection;
+use super::error::InjectionError;
 
 /// A CPU worker is busy for its share of each period.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -26,7 +26,7 @@ struct Work {
     duration: Duration,
 }
 
-pub(super) async fn run(injection: &Injection, stress: &Stress) -> Result<(), String> {
+pub(super) async fn run(injection: &Injection, stress: &Stress) -> Result<(), InjectionError> {
     let pod = injection.pod();
     let mut children = Vec::new();
     let first = pod
@@ -37,20 +37,14 @@ pub(super) async fn run(injection: &Injection, stress: &Stress) -> Result<(), St
     let names: std::collections::BTreeSet<_> =
         first.map(|it| &it.name).chain(&stress.containers).collect();
     for name in names {
-        children.push(
-            spawn(injection, stress, name)
-                .await
-                .map_err(|it| it.to_string())?,
-        );
+        children.push(spawn(injection, stress, name).await?);
     }
     injection.set_result(INJECTED);
     let exit = futures_util::future::select_all(
         children.iter_mut().map(|(child, _)| Box::pin(child.wait())),
     );
     match injection.stop.run_until_cancelled(exit).await {
-        Some((Ok(status), ..)) if !status.success() => Err(format!(
-            "the stress process ended with {status}; the container has stopped or is out of memory"
-        )),
+        Some((Ok(status), ..)) if !status.success() => Err(InjectionError::StressFailed(status)),
         _ => Ok(()),
     }
 }
@@ -59,7 +53,7 @@ async fn spawn(
     injection: &Injection,
     stress: &Stress,
     name: &str,
-) -> Result<(Child, ChildStdin), Box<dyn Error + Send + Sync>> {
+) -> Result<(Child, ChildStdin), InjectionError> {
     let container = injection.container(name)?;
     let spec = trireme_node_lifecycle::containers(&injection.pod())
         .into_iter()
@@ -89,7 +83,7 @@ async fn spawn(
     let (pid, mut stdin) = child
         .id()
         .zip(child.stdin.take())
-        .ok_or("the stress process has exited")?;
+        .ok_or(InjectionError::StressExited)?;
 
     // Without a limit, the node can run out of memory, and must then kill this process before those of other pods.
     let oom_score_adj = limit.map_or(1000, |_| stress.oom_score_adj);

@@ -3,7 +3,20 @@
 use k8s_openapi::api::core::v1::{Container, ObjectFieldSelector, Pod, ResourceFieldSelector};
 use std::collections::BTreeMap;
 use std::iter;
-use trireme_model::quantity::Quantity;
+use trireme_model::quantity::{Quantity, QuantityError};
+
+/// The reason that a Downward API selector cannot be resolved.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DownwardApiError {
+    #[error("unsupported fieldPath: {0}")]
+    UnsupportedField(String),
+    #[error("container {0} not found")]
+    ContainerNotFound(String),
+    #[error("unsupported container resource: {0}")]
+    UnsupportedResource(String),
+    #[error(transparent)]
+    InvalidDivisor(#[from] QuantityError),
+}
 
 /// Values that the downward API can expose but that the Pod object does not contain yet, such as the pod's IP
 /// addresses.
@@ -59,7 +72,7 @@ pub(crate) fn field(
     pod: &Pod,
     values: &DownwardValues,
     selector: &ObjectFieldSelector,
-) -> Result<String, String> {
+) -> Result<String, DownwardApiError> {
     let path = selector.field_path.as_str();
     let text = |value: Option<&String>| value.cloned().unwrap_or_default();
     let subscript = |prefix: &str| {
@@ -95,7 +108,7 @@ pub(crate) fn field(
         "status.hostIPs" => Ok(join_ips(&values.host_ip, &values.second_host_ip)),
         "status.podIP" => Ok(values.pod_ip.clone()),
         "status.podIPs" => Ok(join_ips(&values.pod_ip, &values.second_pod_ip)),
-        other => Err(format!("unsupported fieldPath: {other}")),
+        other => Err(DownwardApiError::UnsupportedField(other.to_owned())),
     }
 }
 
@@ -105,7 +118,7 @@ pub(crate) fn resource(
     default_container: Option<&str>,
     values: &DownwardValues,
     selector: &ResourceFieldSelector,
-) -> Result<String, String> {
+) -> Result<String, DownwardApiError> {
     let name = selector
         .container_name
         .as_deref()
@@ -114,11 +127,11 @@ pub(crate) fn resource(
     let container = containers
         .iter()
         .find(|c| Some(c.name.as_str()) == name)
-        .ok_or_else(|| format!("container {} not found", name.unwrap_or_default()))?;
+        .ok_or_else(|| DownwardApiError::ContainerNotFound(name.unwrap_or_default().to_owned()))?;
     let (table, resource) = selector
         .resource
         .split_once('.')
-        .ok_or_else(|| format!("unsupported container resource: {}", selector.resource))?;
+        .ok_or_else(|| DownwardApiError::UnsupportedResource(selector.resource.clone()))?;
     let resources = container.resources.clone().unwrap_or_default();
     let limits = resources.limits.unwrap_or_default();
     let requests = resources.requests.unwrap_or_default();
@@ -138,16 +151,13 @@ pub(crate) fn resource(
         "limits" => milli(&limits).unwrap_or(node),
         "requests" => milli(&requests).or_else(|| milli(&limits)).unwrap_or(0),
         _ => {
-            return Err(format!(
-                "unsupported container resource: {}",
-                selector.resource
+            return Err(DownwardApiError::UnsupportedResource(
+                selector.resource.clone(),
             ));
         }
     };
     let divisor = match &selector.divisor {
-        Some(quantity) => Quantity::parse(&quantity.0)
-            .map_err(|error| error.to_string())?
-            .milli(),
+        Some(quantity) => Quantity::parse(&quantity.0)?.milli(),
         None => 1000,
     };
 

@@ -17,6 +17,15 @@ const CHANGE_CHANNEL_CAPACITY: usize = 256;
 /// Time to wait for a watch's initial list before falling back to a direct GET.
 const INITIAL_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A failure to read a ConfigMap or Secret from the API server.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to read {} {name:?}: {cause}", kind.title())]
+pub(crate) struct ObjectReadError {
+    kind: ReferenceKind,
+    name: String,
+    cause: trireme_client::Error,
+}
+
 /// The kind of a referenced object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReferenceKind {
@@ -151,7 +160,7 @@ impl ObjectCache {
     }
 
     /// Returns the object, `None` if it does not exist, or an error if it cannot be read.
-    pub async fn get(&self, reference: &Reference) -> Result<Option<Arc<Value>>, String> {
+    pub async fn get(&self, reference: &Reference) -> Result<Option<Arc<Value>>, ObjectReadError> {
         let state = self
             .entries()
             .get(reference)
@@ -174,11 +183,11 @@ impl ObjectCache {
         match result {
             Ok(object) => Ok(Some(Arc::new(object))),
             Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(format!(
-                "failed to read {} {:?}: {error}",
-                reference.kind.title(),
-                reference.name
-            )),
+            Err(cause) => Err(ObjectReadError {
+                kind: reference.kind,
+                name: reference.name.clone(),
+                cause,
+            }),
         }
     }
 }

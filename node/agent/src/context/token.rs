@@ -18,6 +18,15 @@ const MAX_TOKEN_AGE_SECONDS: i64 = 24 * 3600;
 /// Identifies a cached token by pod UID, projected volume name and the token's file path in that volume.
 type Key = (String, String, String);
 
+/// A failed TokenRequest for a pod's ServiceAccount.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenError {
+    #[error("failed to fetch token: {0}")]
+    Request(trireme_client::Error),
+    #[error("failed to fetch token: the response contains no token")]
+    EmptyResponse,
+}
+
 struct Token {
     text: String,
     renew_at: Timestamp,
@@ -52,7 +61,7 @@ impl Tokens {
         pod: &Pod,
         volume: &str,
         projection: &ServiceAccountTokenProjection,
-    ) -> Result<String, String> {
+    ) -> Result<String, TokenError> {
         let token = self.get_with_expiry(pod, volume, projection).await;
         token.map(|(text, _)| text)
     }
@@ -64,7 +73,7 @@ impl Tokens {
         pod: &Pod,
         volume: &str,
         projection: &ServiceAccountTokenProjection,
-    ) -> Result<(String, Timestamp), String> {
+    ) -> Result<(String, Timestamp), TokenError> {
         let text = |value: &Option<String>| value.clone().unwrap_or_default();
         let key = (
             text(&pod.metadata.uid),
@@ -95,7 +104,7 @@ impl Tokens {
         pod: &Pod,
         projection: &ServiceAccountTokenProjection,
         now: Timestamp,
-    ) -> Result<Token, String> {
+    ) -> Result<Token, TokenError> {
         let account = pod
             .spec
             .as_ref()
@@ -133,12 +142,12 @@ impl Tokens {
                 &request,
             )
             .await
-            .map_err(|error| format!("failed to fetch token: {error}"))?;
+            .map_err(TokenError::Request)?;
         let text = response
             .pointer("/status/token")
             .and_then(|token| token.as_str())
             .filter(|token| !token.is_empty())
-            .ok_or_else(|| "failed to fetch token: the response contains no token".to_owned())?
+            .ok_or(TokenError::EmptyResponse)?
             .to_owned();
 
         let expires_at = response

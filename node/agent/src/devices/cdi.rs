@@ -10,12 +10,88 @@ use std::path::{Path, PathBuf};
 use trireme_container::{Device, Hook, Mount, MountSource, Propagation};
 use trireme_image::RunDevice;
 use trireme_model::schema;
+use trireme_model::status::Status;
 
 /// The CDI spec directories: `/var/run/cdi` for specs that device drivers generate, and `/etc/cdi` for specs that
 /// distribution packages install. If both define a device, the first directory takes precedence.
 pub(crate) const DIRECTORIES: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
 /// Size limit of a CDI spec file. The largest spec files, which describe GPUs, are tens of kilobytes in size.
 const FILE_MAX_BYTES: u64 = 4 << 20;
+
+/// The reason that a CDI device cannot be added to a container or a build step.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CdiError {
+    #[error(
+        "unresolvable CDI device {name}: not defined by any spec file in {}{}",
+        DIRECTORIES.join(" or "),
+        unreadable_spec_hint(unreadable)
+    )]
+    Unresolvable {
+        name: String,
+        unreadable: Option<UnreadableSpec>,
+    },
+    #[error(
+        "the required CDI device {name} is not defined in {}{}",
+        DIRECTORIES.join(" or "),
+        unreadable_spec_hint(unreadable)
+    )]
+    RequiredDeviceMissing {
+        name: String,
+        unreadable: Option<UnreadableSpec>,
+    },
+    #[error("CDI device {name} in {}: {cause}", file.display())]
+    InvalidDevice {
+        name: String,
+        file: PathBuf,
+        cause: DefinitionError,
+    },
+    #[error("--device={name} requires --allow device")]
+    NotAllowed { name: String },
+}
+
+/// The reason that the definition of a CDI device is invalid or unsupported.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DefinitionError {
+    #[error("also defined in {}", .0.display())]
+    Duplicate(PathBuf),
+    #[error(transparent)]
+    InvalidEdits(#[from] serde_json::Error),
+    #[error("environment variable {0:?} is not in NAME=value format")]
+    InvalidVariable(String),
+    #[error("unsupported mount type {0:?}: only bind mounts are supported")]
+    UnsupportedMountType(String),
+    #[error("unsupported hook {name:?}: supported hooks are {}", Hook::STEPS.join(", "))]
+    UnsupportedHook { name: String },
+}
+
+/// A spec file that was skipped. It may be the file that defines a missing device.
+#[derive(Debug, thiserror::Error)]
+#[error("{} cannot be read: {cause}", file.display())]
+pub(crate) struct UnreadableSpec {
+    file: PathBuf,
+    cause: SpecFileError,
+}
+
+/// The reason that a spec file cannot be read.
+#[derive(Debug, thiserror::Error)]
+enum SpecFileError {
+    #[error("the file exceeds {FILE_MAX_BYTES} bytes")]
+    TooLarge,
+    #[error("the file is empty")]
+    Empty,
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Syntax(#[from] Status),
+}
+
+/// Returns the suffix that names an unreadable spec file in the message for a missing device.
+fn unreadable_spec_hint(unreadable: &Option<UnreadableSpec>) -> String {
+    match unreadable {
+        Some(spec) => format!("; {spec}"),
+        None => String::new(),
+    }
+}
 
 /// The supported `containerEdits` fields. If a CDI spec uses any other field, the container fails to start.
 #[derive(Default, Deserialize)]
@@ -46,15 +122,15 @@ struct CdiMount {
     options: Option<Vec<String>>,
 }
 
-fn read(file: &Path) -> Result<Value, String> {
+fn read(file: &Path) -> Result<Value, SpecFileError> {
     if file.metadata().is_ok_and(|it| it.len() > FILE_MAX_BYTES) {
-        return Err(format!("the file exceeds {FILE_MAX_BYTES} bytes"));
+        return Err(SpecFileError::TooLarge);
     }
-    let bytes = std::fs::read(file).map_err(|error| error.to_string())?;
+    let bytes = std::fs::read(file)?;
     let (_, document) = schema::parse_documents(&bytes)
         .pop()
-        .ok_or("the file is empty")?;
-    Ok(document.map_err(|status| status.message)?.0)
+        .ok_or(SpecFileError::Empty)?;
+    Ok(document?.0)
 }
 
 /// Looks up the CDI device names in `resolved.named` in the spec files of `directories`, and adds each device's
@@ -63,12 +139,12 @@ pub(crate) fn resolve(
     resolved: &mut ContainerEdits,
     directories: &[impl AsRef<Path>],
     data: &Path,
-) -> Result<(), String> {
+) -> Result<(), CdiError> {
     let names: BTreeSet<String> = resolved.named.drain(..).collect();
     if names.is_empty() {
         return Ok(());
     }
-    let (files, read_error) = read_specs(directories);
+    let (files, unreadable) = read_specs(directories);
     let mut used = BTreeSet::new();
     for name in &names {
         let (kind, device_name) = name.split_once('=').unwrap_or_default();
@@ -80,13 +156,20 @@ pub(crate) fn resolve(
                 .find(|it| it["name"] == device_name)?;
             Some((path, content, device))
         });
-        let (path, content, device) = found.next().ok_or_else(|| {
-            let spec_dirs = DIRECTORIES.join(" or ");
-            format!("unresolvable CDI device {name}: not defined by any spec file in {spec_dirs}{read_error}")
-        })?;
-        let failed = |cause| format!("CDI device {name} in {}: {cause}", path.display());
+        let Some((path, content, device)) = found.next() else {
+            return Err(CdiError::Unresolvable {
+                name: name.clone(),
+                unreadable,
+            });
+        };
+
+        let failed = |cause| CdiError::InvalidDevice {
+            name: name.clone(),
+            file: path.clone(),
+            cause,
+        };
         if let Some((other, ..)) = found.next().filter(|it| it.0.parent() == path.parent()) {
-            return Err(failed(format!("also defined in {}", other.display())));
+            return Err(failed(DefinitionError::Duplicate(other.clone())));
         }
 
         // Apply the device's own `containerEdits`. The top-level `containerEdits` of its CDI spec file are applied
@@ -104,14 +187,18 @@ pub(crate) fn resolve(
 }
 
 /// Applies a `containerEdits` object. On a conflicting name or path, the later edit wins.
-fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Result<(), String> {
-    let edits = Option::<Edits>::deserialize(edits).map_err(|error| error.to_string())?;
+fn apply_edits(
+    resolved: &mut ContainerEdits,
+    edits: &Value,
+    data: &Path,
+) -> Result<(), DefinitionError> {
+    let edits = Option::<Edits>::deserialize(edits)?;
     let edits = edits.unwrap_or_default();
     let non_empty = |text: Option<String>| text.filter(|it| !it.is_empty());
     for variable in edits.env.unwrap_or_default() {
-        let (name, value) = variable.split_once('=').ok_or_else(|| {
-            format!("environment variable {variable:?} is not in NAME=value format")
-        })?;
+        let (name, value) = variable
+            .split_once('=')
+            .ok_or_else(|| DefinitionError::InvalidVariable(variable.clone()))?;
         resolved
             .environment
             .insert(name.to_owned(), value.to_owned());
@@ -131,9 +218,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
 
     for mount in edits.mounts.unwrap_or_default() {
         if let Some(other) = non_empty(mount.r#type).filter(|it| it != "bind" && it != "none") {
-            return Err(format!(
-                "unsupported mount type {other:?}: only bind mounts are supported"
-            ));
+            return Err(DefinitionError::UnsupportedMountType(other));
         }
         let has = |option: &str| mount.options.iter().flatten().any(|it| it == option);
         resolved
@@ -156,11 +241,9 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
 
     for hook in edits.hooks.unwrap_or_default() {
         if !Hook::STEPS.contains(&hook.hook_name.as_str()) {
-            return Err(format!(
-                "unsupported hook {:?}: supported hooks are {}",
-                hook.hook_name,
-                Hook::STEPS.join(", ")
-            ));
+            return Err(DefinitionError::UnsupportedHook {
+                name: hook.hook_name,
+            });
         }
         resolved.hooks.push(hook);
     }
@@ -172,9 +255,9 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
 }
 
 /// Returns the spec files and their content, and a message about a file that cannot be read.
-fn read_specs(directories: &[impl AsRef<Path>]) -> (Vec<(PathBuf, Value)>, String) {
+fn read_specs(directories: &[impl AsRef<Path>]) -> (Vec<(PathBuf, Value)>, Option<UnreadableSpec>) {
     let mut files = Vec::new();
-    let mut read_error = String::new();
+    let mut unreadable = None;
     let entries = directories
         .iter()
         .flat_map(std::fs::read_dir)
@@ -187,11 +270,11 @@ fn read_specs(directories: &[impl AsRef<Path>]) -> (Vec<(PathBuf, Value)>, Strin
         {
             match read(&path) {
                 Ok(content) => files.push((path, content)),
-                Err(cause) => read_error = format!("; {} cannot be read: {cause}", path.display()),
+                Err(cause) => unreadable = Some(UnreadableSpec { file: path, cause }),
             }
         }
     }
-    (files, read_error)
+    (files, unreadable)
 }
 
 /// Returns the container edits for the devices of a Dockerfile's `RUN --device`. Unless `is_allowed`, only devices with
@@ -220,8 +303,8 @@ fn select(
     request: &RunDevice,
     is_allowed: bool,
     directories: &[impl AsRef<Path>],
-) -> Result<Vec<String>, String> {
-    let (files, read_error) = read_specs(directories);
+) -> Result<Vec<String>, CdiError> {
+    let (files, unreadable) = read_specs(directories);
     let mut names = Vec::new();
     for (_, spec) in &files {
         let kind = spec["kind"].as_str().unwrap_or_default();
@@ -240,18 +323,17 @@ fn select(
                 && !is_allowed
                 && !annotation("autoallow").is_some_and(|it| it == true || it == "true")
             {
-                return Err(format!("--device={name} requires --allow device"));
+                return Err(CdiError::NotAllowed { name });
             }
             names.extend(is_selected.then_some(name));
         }
     }
 
     if names.is_empty() && request.required {
-        return Err(format!(
-            "the required CDI device {} is not defined in {}{read_error}",
-            request.name,
-            DIRECTORIES.join(" or ")
-        ));
+        return Err(CdiError::RequiredDeviceMissing {
+            name: request.name.clone(),
+            unreadable,
+        });
     }
     Ok(names)
 }
@@ -297,11 +379,22 @@ devices:
         assert!(
             of(&["c"])
                 .unwrap_err()
+                .to_string()
                 .contains("broken.json cannot be read")
         );
-        assert!(of(&["cached"]).unwrap_err().contains("intelRdt"));
+        assert!(
+            of(&["cached"])
+                .unwrap_err()
+                .to_string()
+                .contains("intelRdt")
+        );
         write(1, "again.yaml", CARDS);
-        assert!(of(&["a"]).unwrap_err().contains("also defined in"));
+        assert!(
+            of(&["a"])
+                .unwrap_err()
+                .to_string()
+                .contains("also defined in")
+        );
         write(0, "newer.yaml", &CARDS.replace("=all", "=driver"));
         assert_eq!(of(&["a"]).unwrap().environment["FROM"], "driver");
     }
@@ -335,6 +428,7 @@ devices:
         assert!(
             of("example.com/card=b", true, false)
                 .unwrap_err()
+                .to_string()
                 .contains("--allow device")
         );
         assert!(of("absent", false, false).unwrap().is_empty());

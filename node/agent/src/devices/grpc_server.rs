@@ -6,6 +6,7 @@
 //! other parts of HTTP/2 that a call requires.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -34,6 +35,17 @@ const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 
 const REFUSED_STREAM: u32 = 7;
+
+/// The reason that a request body does not contain a usable gRPC message.
+#[derive(Debug, thiserror::Error)]
+enum MessageError {
+    #[error("truncated gRPC message")]
+    Truncated,
+    #[error("compressed messages are not supported")]
+    Compressed,
+    #[error("the request contains no message")]
+    Missing,
+}
 
 struct Frame {
     kind: u8,
@@ -130,7 +142,7 @@ fn escaped(text: &str) -> String {
 }
 
 /// Appends the frames of a gRPC response.
-fn put_response(out: &mut Vec<u8>, stream: u32, result: Result<Vec<u8>, String>) {
+fn put_response(out: &mut Vec<u8>, stream: u32, result: Result<Vec<u8>, impl Display>) {
     /// The gRPC status `UNKNOWN`, which the kubelet returns for registration errors.
     const UNKNOWN: &str = "2";
     let last = END_HEADERS | END_STREAM;
@@ -148,32 +160,33 @@ fn put_response(out: &mut Vec<u8>, stream: u32, result: Result<Vec<u8>, String>)
         Err(error) => {
             let mut head = head();
             put_field(&mut head, "grpc-status", UNKNOWN);
-            put_field(&mut head, "grpc-message", &escaped(&error));
+            put_field(&mut head, "grpc-message", &escaped(&error.to_string()));
             put(out, HEADERS, last, stream, &head);
         }
     }
 }
 
 /// Extracts the gRPC message from a stream's data.
-fn message(data: &[u8]) -> Result<Vec<u8>, String> {
+fn message(data: &[u8]) -> Result<Vec<u8>, MessageError> {
     match data {
         [0, a, b, c, d, rest @ ..] => {
             let length = u32::from_be_bytes([*a, *b, *c, *d]) as usize;
             let message = rest.get(..length);
-            Ok(message.ok_or("truncated gRPC message")?.to_vec())
+            Ok(message.ok_or(MessageError::Truncated)?.to_vec())
         }
-        [1, ..] => Err("compressed messages are not supported".to_owned()),
-        _ => Err("the request contains no message".to_owned()),
+        [1, ..] => Err(MessageError::Compressed),
+        _ => Err(MessageError::Missing),
     }
 }
 
 /// Serves calls sequentially until the client disconnects.
-pub(super) async fn serve<Answering>(
+pub(super) async fn serve<Call, CallError>(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    call: impl Fn(Vec<u8>) -> Answering,
+    call: impl Fn(Vec<u8>) -> Call,
 ) -> io::Result<()>
 where
-    Answering: Future<Output = Result<Vec<u8>, String>>,
+    Call: Future<Output = Result<Vec<u8>, CallError>>,
+    CallError: Display,
 {
     let mut preface = [0; PREFACE.len()];
     io.read_exact(&mut preface).await?;
@@ -224,11 +237,10 @@ where
             && frame.flags & END_STREAM != 0
             && let Some(data) = calls.remove(&stream)
         {
-            let result = match message(&data) {
-                Ok(message) => call(message).await,
-                Err(error) => Err(error),
-            };
-            put_response(&mut out, stream, result);
+            match message(&data) {
+                Ok(message) => put_response(&mut out, stream, call(message).await),
+                Err(error) => put_response(&mut out, stream, Err(error)),
+            }
         }
 
         if !out.is_empty() {
@@ -257,9 +269,9 @@ mod tests {
     use super::*;
 
     /// Echoes the message, or fails if it is empty.
-    async fn echo(message: Vec<u8>) -> Result<Vec<u8>, String> {
+    async fn echo(message: Vec<u8>) -> Result<Vec<u8>, &'static str> {
         match message.is_empty() {
-            true => Err("100 % nothing\n".to_owned()),
+            true => Err("100 % nothing\n"),
             false => Ok(message),
         }
     }

@@ -20,10 +20,11 @@ pub use allocation::ContainerEdits;
 
 use crate::context::NodeContext;
 use crate::context::pod_index::PodIndex;
+use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use plugin::Plugin;
+use plugin::{DevicePluginError, Plugin};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,7 +33,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 use trireme_node_lifecycle::devices::{
-    self, DeviceHealth, DeviceIds, DeviceRequest, Ledger, Offer,
+    self, AllocationError, DeviceHealth, DeviceIds, DeviceRequest, Ledger, Offer,
 };
 use trireme_node_lifecycle::{ContainerClass, containers};
 
@@ -42,6 +43,24 @@ const PLUGIN_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on the number of resource names that device plugins can register. Each resource adds an entry to the node
 /// status.
 const MAX_RESOURCES: usize = 256;
+
+/// The reason that devices could not be allocated to a pod.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DeviceError {
+    #[error(transparent)]
+    Allocation(#[from] AllocationError),
+    #[error("unknown Device Plugin {0}")]
+    UnknownPlugin(String),
+    #[error(transparent)]
+    Plugin(#[from] DevicePluginError),
+    #[error(transparent)]
+    Checkpoint(FileError),
+}
+
+/// The error for a device plugin that would exceed [`MAX_RESOURCES`].
+#[derive(Debug, thiserror::Error)]
+#[error("this node already has the maximum of {MAX_RESOURCES} device plugin resources")]
+struct TooManyResources;
 
 /// The device plugin state, with the handles needed to report device changes to pods and to the node status.
 pub(crate) struct DeviceManager {
@@ -133,7 +152,7 @@ impl Devices {
         &self,
         pod: &Pod,
         directory: &PodDirectory,
-    ) -> Result<DeviceHealth, String> {
+    ) -> Result<DeviceHealth, DeviceError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let allocated = self.allocate_all(pod, uid).await;
         let saved = allocated.and_then(|()| self.save_allocations(uid, directory));
@@ -146,7 +165,7 @@ impl Devices {
         }
     }
 
-    async fn allocate_all(&self, pod: &Pod, uid: &str) -> Result<(), String> {
+    async fn allocate_all(&self, pod: &Pod, uid: &str) -> Result<(), DeviceError> {
         let mut reusable_by_resource: BTreeMap<String, DeviceIds> = BTreeMap::new();
         for found in containers(pod) {
             for (resource, count) in devices::requested(&found.container) {
@@ -174,19 +193,16 @@ impl Devices {
         Ok(())
     }
 
-    async fn allocate_one(&self, request: &DeviceRequest<'_>) -> Result<DeviceIds, String> {
+    async fn allocate_one(&self, request: &DeviceRequest<'_>) -> Result<DeviceIds, DeviceError> {
         self.wait_for_plugin(request).await;
-        let offer = self
-            .state()
-            .ledger
-            .offer(request)
-            .map_err(|error| error.to_string())?;
+        let offer = self.state().ledger.offer(request)?;
         let (reusable, free) = match offer {
             Offer::AlreadyAllocated(devices) => return Ok(devices),
             Offer::Choice { reusable, free } => (reusable, free),
         };
         let plugin = self.plugin(request.resource);
-        let plugin = plugin.ok_or_else(|| format!("unknown Device Plugin {}", request.resource))?;
+        let plugin =
+            plugin.ok_or_else(|| DeviceError::UnknownPlugin(request.resource.to_owned()))?;
         let preferred = match reusable.len() < request.count {
             true => {
                 plugin
@@ -198,11 +214,7 @@ impl Devices {
 
         // Other pods may have taken devices while the plugin was asked for its preferred allocation, so choose from the
         // devices that are free now.
-        let devices = self
-            .state()
-            .ledger
-            .allocate(request, &preferred)
-            .map_err(|error| error.to_string())?;
+        let devices = self.state().ledger.allocate(request, &preferred)?;
         let given = plugin.allocate(&devices, &self.data).await?;
         let allocation = Allocation {
             devices: devices.clone(),
@@ -232,12 +244,12 @@ impl Devices {
     }
 
     /// Checkpoints a pod's allocations so that they survive an agent restart.
-    fn save_allocations(&self, uid: &str, directory: &PodDirectory) -> Result<(), String> {
+    fn save_allocations(&self, uid: &str, directory: &PodDirectory) -> Result<(), DeviceError> {
         let given = self.state().allocations.get(uid).cloned();
         let Some(given) = given else { return Ok(()) };
         let path = directory.devices();
         checkpoint::write_json(&path, &given)
-            .map_err(|error| format!("{}: {error}", path.display()))
+            .map_err(|cause| DeviceError::Checkpoint(FileError::new(&path, cause)))
     }
 
     /// Releases the pod's devices.
@@ -252,7 +264,11 @@ impl Devices {
     }
 
     /// Prepares a container's devices and returns their container edits. Call this before each container start.
-    pub async fn prepare(&self, uid: &str, container: &str) -> Result<ContainerEdits, String> {
+    pub async fn prepare(
+        &self,
+        uid: &str,
+        container: &str,
+    ) -> Result<ContainerEdits, DevicePluginError> {
         let allocated = {
             let state = self.state();
             let containers = state.allocations.get(uid);
@@ -321,12 +337,10 @@ impl Devices {
     }
 
     /// Registers a plugin, replacing any earlier one for the resource. Returns the registration number.
-    fn register(&self, resource: &str, plugin: Plugin) -> Result<u64, String> {
+    fn register(&self, resource: &str, plugin: Plugin) -> Result<u64, TooManyResources> {
         let mut state = self.state();
         if !state.plugins.contains_key(resource) && state.plugins.len() >= MAX_RESOURCES {
-            return Err(format!(
-                "this node already has the maximum of {MAX_RESOURCES} device plugin resources"
-            ));
+            return Err(TooManyResources);
         }
         state.registrations += 1;
         let number = state.registrations;

@@ -22,6 +22,45 @@ const MESSAGE_MAX_BYTES: usize = 4 << 20;
 /// The health value that a plugin reports for a healthy device.
 const HEALTHY: &str = "Healthy";
 
+/// A failure to connect to a device plugin, or a failed call to it. The messages follow the kubelet's device manager.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DevicePluginError {
+    #[error("failed to dial device plugin: {}", error_chain(.0))]
+    Dial(tonic::transport::Error),
+    #[error("failed to dial device plugin: timed out after {} s", .0.as_secs_f32())]
+    DialTimeout(Duration),
+    #[error("failed to get device plugin options: {0}")]
+    Options(CallError),
+    #[error("device plugin GetPreferredAllocation rpc failed with err: {0}")]
+    PreferredAllocation(CallError),
+    #[error(transparent)]
+    Allocate(CallError),
+    #[error("no containers return in allocation response of {0}")]
+    EmptyAllocation(Arc<str>),
+    #[error("device plugin PreStartContainer rpc failed with err: {0}")]
+    PreStart(CallError),
+    #[error(transparent)]
+    ListAndWatch(CallError),
+    #[error("the plugin closed the ListAndWatch stream")]
+    StreamClosed,
+}
+
+/// A failed gRPC call to a device plugin.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error("{}", format_status(.0))]
+    Status(Status),
+    #[error(
+        "device plugin for {resource} did not respond to {method} within {} s",
+        limit.as_secs_f32()
+    )]
+    Timeout {
+        resource: Arc<str>,
+        method: &'static str,
+        limit: Duration,
+    },
+}
+
 /// Timeouts for device plugin calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
@@ -74,20 +113,16 @@ impl Plugin {
         resource: &str,
         socket: &str,
         timeouts: Timeouts,
-    ) -> Result<Plugin, String> {
-        let failed = |cause: String| format!("failed to dial device plugin: {cause}");
+    ) -> Result<Plugin, DevicePluginError> {
         // Send `localhost` as the HTTP/2 `:authority` instead of the socket path, because some gRPC servers accept only
         // a host name there.
         let endpoint = Endpoint::from_shared(format!("unix:{socket}"))
-            .map_err(|error| failed(error_chain(&error)))?
+            .map_err(DevicePluginError::Dial)?
             .origin(Uri::from_static("http://localhost"));
         let channel = match tokio::time::timeout(timeouts.connect, endpoint.connect()).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => return Err(failed(error_chain(&error))),
-            Err(_) => {
-                let seconds = timeouts.connect.as_secs_f32();
-                return Err(failed(format!("timed out after {seconds} s")));
-            }
+            Ok(Err(error)) => return Err(DevicePluginError::Dial(error)),
+            Err(_) => return Err(DevicePluginError::DialTimeout(timeouts.connect)),
         };
 
         let mut plugin = Plugin {
@@ -101,33 +136,34 @@ impl Plugin {
         plugin.options = plugin
             .call_with_timeout("GetDevicePluginOptions", timeouts.connect, call)
             .await
-            .map_err(|cause| format!("failed to get device plugin options: {cause}"))?;
+            .map_err(DevicePluginError::Options)?;
         Ok(plugin)
     }
 
     async fn call_with_timeout<T>(
         &self,
-        method: &str,
+        method: &'static str,
         limit: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Result<T, String> {
+    ) -> Result<T, CallError> {
         match tokio::time::timeout(limit, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(format_status(&status)),
-            Err(_) => Err(format!(
-                "device plugin for {} did not respond to {method} within {} s",
-                self.resource,
-                limit.as_secs_f32()
-            )),
+            Ok(Err(status)) => Err(CallError::Status(status)),
+            Err(_) => Err(CallError::Timeout {
+                resource: self.resource.clone(),
+                method,
+                limit,
+            }),
         }
     }
 
     /// Calls `ListAndWatch`, which streams the device list whenever it changes.
-    pub async fn list_and_watch(&self) -> Result<DeviceStream, String> {
+    pub async fn list_and_watch(&self) -> Result<DeviceStream, DevicePluginError> {
         let mut client = self.client.clone();
         let call = client.list_and_watch(Empty {});
         let stream = self.call_with_timeout("ListAndWatch", self.timeouts.call, call);
-        Ok(DeviceStream(stream.await?))
+        let stream = stream.await.map_err(DevicePluginError::ListAndWatch)?;
+        Ok(DeviceStream(stream))
     }
 
     /// Calls `GetPreferredAllocation` to ask the device plugin which of the `free` devices it prefers. The container
@@ -138,7 +174,7 @@ impl Plugin {
         reusable: &DeviceIds,
         free: &DeviceIds,
         count: usize,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, DevicePluginError> {
         if !self.options.get_preferred_allocation_available {
             return Ok(Vec::new());
         }
@@ -153,9 +189,9 @@ impl Plugin {
         let mut client = self.client.clone();
         let call = client.get_preferred_allocation(request);
         let pending = self.call_with_timeout("GetPreferredAllocation", self.timeouts.call, call);
-        let response = pending.await.map_err(|cause| {
-            format!("device plugin GetPreferredAllocation rpc failed with err: {cause}")
-        })?;
+        let response = pending
+            .await
+            .map_err(DevicePluginError::PreferredAllocation)?;
         let first = response.container_responses.into_iter().next();
         Ok(first.map(|first| first.device_ids).unwrap_or_default())
     }
@@ -167,7 +203,7 @@ impl Plugin {
         &self,
         devices: &DeviceIds,
         data: &Path,
-    ) -> Result<ContainerEdits, String> {
+    ) -> Result<ContainerEdits, DevicePluginError> {
         let container_request = ContainerAllocateRequest {
             devices_ids: devices.iter().cloned().collect(),
         };
@@ -178,17 +214,16 @@ impl Plugin {
         let call = client.allocate(request);
         let response = self
             .call_with_timeout("Allocate", self.timeouts.call, call)
-            .await?;
+            .await
+            .map_err(DevicePluginError::Allocate)?;
         let first = response.container_responses.into_iter().next();
-        let first = first.ok_or_else(|| {
-            let resource = &self.resource;
-            format!("no containers return in allocation response of {resource}")
-        })?;
+        let first =
+            first.ok_or_else(|| DevicePluginError::EmptyAllocation(self.resource.clone()))?;
         Ok(ContainerEdits::from_response(first, data))
     }
 
     /// Calls `PreStartContainer` if the plugin requires it.
-    pub async fn pre_start(&self, devices: &DeviceIds) -> Result<(), String> {
+    pub async fn pre_start(&self, devices: &DeviceIds) -> Result<(), DevicePluginError> {
         if !self.options.pre_start_required {
             return Ok(());
         }
@@ -199,9 +234,7 @@ impl Plugin {
         let call = client.pre_start_container(request);
         let pending = self.call_with_timeout("PreStartContainer", self.timeouts.call, call);
         let ready = pending.await.map(drop);
-        ready.map_err(|cause| {
-            format!("device plugin PreStartContainer rpc failed with err: {cause}")
-        })
+        ready.map_err(DevicePluginError::PreStart)
     }
 }
 
@@ -210,11 +243,11 @@ pub(super) struct DeviceStream(Streaming<ListAndWatchResponse>);
 
 impl DeviceStream {
     /// Returns the next full device list, with each device's health. Returns an error when the stream ends.
-    pub async fn next(&mut self) -> Result<BTreeMap<String, bool>, String> {
+    pub async fn next(&mut self) -> Result<BTreeMap<String, bool>, DevicePluginError> {
         let list = match self.0.message().await {
             Ok(Some(list)) => list,
-            Ok(None) => return Err("the plugin closed the ListAndWatch stream".to_owned()),
-            Err(status) => return Err(format_status(&status)),
+            Ok(None) => return Err(DevicePluginError::StreamClosed),
+            Err(status) => return Err(DevicePluginError::ListAndWatch(CallError::Status(status))),
         };
         let devices = list.devices.into_iter();
         Ok(devices

@@ -1,7 +1,7 @@
 //! Device plugin registration: serves `kubelet.sock` and watches the devices of each registered plugin.
 
-use super::plugin::{Plugin, Timeouts};
-use super::{DeviceManager, grpc_server};
+use super::plugin::{DevicePluginError, Plugin, Timeouts};
+use super::{DeviceManager, TooManyResources, grpc_server};
 use crate::context::mailbox::PodMessage;
 use prost::Message;
 use std::fs::File;
@@ -30,6 +30,34 @@ const VERSION: &str = "v1beta1";
 const MAX_CONNECTIONS: usize = 256;
 /// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The reason that a device plugin could not be registered.
+#[derive(Debug, thiserror::Error)]
+enum RegistrationError {
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    #[error(transparent)]
+    Invalid(#[from] InvalidRequest),
+    #[error(transparent)]
+    Plugin(#[from] DevicePluginError),
+    #[error(transparent)]
+    TooManyResources(#[from] TooManyResources),
+}
+
+/// The invalid field of a `RegisterRequest`, with its value.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum InvalidRequest {
+    #[error(
+        "requested API version {0:?} is not supported by kubelet. Supported version is [{VERSION:?}]"
+    )]
+    Version(String),
+    #[error("the ResourceName {0:?} is invalid")]
+    ResourceName(String),
+    #[error(
+        "the endpoint {0:?} must be a relative path inside the directory that contains {SOCKET}"
+    )]
+    Endpoint(String),
+}
 
 /// State shared by all registration calls.
 struct Registrar {
@@ -119,8 +147,11 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
     registrar.tasks.wait().await;
 }
 
-async fn register(registrar: Arc<Registrar>, message: Vec<u8>) -> Result<Vec<u8>, String> {
-    let request = RegisterRequest::decode(&*message).map_err(|error| error.to_string())?;
+async fn register(
+    registrar: Arc<Registrar>,
+    message: Vec<u8>,
+) -> Result<Vec<u8>, RegistrationError> {
+    let request = RegisterRequest::decode(&*message)?;
     let resource = request.resource_name.clone();
     match connect_plugin(registrar, request).await {
         Ok(()) => {
@@ -128,13 +159,20 @@ async fn register(registrar: Arc<Registrar>, message: Vec<u8>) -> Result<Vec<u8>
             Ok(Empty {}.encode_to_vec())
         }
         Err(cause) => {
-            tracing::warn!(resource, cause, "failed to register a device plugin");
+            tracing::warn!(
+                resource,
+                cause = cause.to_string(),
+                "failed to register a device plugin"
+            );
             Err(cause)
         }
     }
 }
 
-async fn connect_plugin(registrar: Arc<Registrar>, request: RegisterRequest) -> Result<(), String> {
+async fn connect_plugin(
+    registrar: Arc<Registrar>,
+    request: RegisterRequest,
+) -> Result<(), RegistrationError> {
     let resource = request.resource_name;
     let endpoint = request.endpoint;
     validate_registration(&request.version, &resource, &endpoint)?;
@@ -156,22 +194,22 @@ async fn connect_plugin(registrar: Arc<Registrar>, request: RegisterRequest) -> 
 }
 
 /// Validates a registration request. Version and resource name errors use the kubelet's messages.
-fn validate_registration(version: &str, resource: &str, endpoint: &str) -> Result<(), String> {
+fn validate_registration(
+    version: &str,
+    resource: &str,
+    endpoint: &str,
+) -> Result<(), InvalidRequest> {
     if version != VERSION {
-        return Err(format!(
-            "requested API version {version:?} is not supported by kubelet. Supported version is [{VERSION:?}]"
-        ));
+        return Err(InvalidRequest::Version(version.to_owned()));
     }
     if !is_extended(resource) {
-        return Err(format!("the ResourceName {resource:?} is invalid"));
+        return Err(InvalidRequest::ResourceName(resource.to_owned()));
     }
     let mut parts = Path::new(endpoint).components();
     let is_inside = !endpoint.is_empty() && parts.all(|it| matches!(it, Component::Normal(_)));
     match is_inside {
         true => Ok(()),
-        false => Err(format!(
-            "the endpoint {endpoint:?} must be a relative path inside the directory that contains {SOCKET}"
-        )),
+        false => Err(InvalidRequest::Endpoint(endpoint.to_owned())),
     }
 }
 
@@ -195,7 +233,11 @@ async fn watch_devices(manager: &DeviceManager, resource: &str, plugin: &Plugin,
         .devices
         .disconnect(resource, number, trireme_client::now())
     {
-        tracing::warn!(resource, reason, "device plugin disconnected");
+        tracing::warn!(
+            resource,
+            reason = reason.to_string(),
+            "device plugin disconnected"
+        );
         notify_change(manager, resource).await;
     }
 }
@@ -239,11 +281,15 @@ mod tests {
             Ok(())
         );
         assert_eq!(
-            validate_registration("v1alpha1", "example.com/x", "x.sock").unwrap_err(),
+            validate_registration("v1alpha1", "example.com/x", "x.sock")
+                .unwrap_err()
+                .to_string(),
             "requested API version \"v1alpha1\" is not supported by kubelet. Supported version is [\"v1beta1\"]"
         );
         assert_eq!(
-            validate_registration("v1beta1", "cpu", "x.sock").unwrap_err(),
+            validate_registration("v1beta1", "cpu", "x.sock")
+                .unwrap_err()
+                .to_string(),
             "the ResourceName \"cpu\" is invalid"
         );
         for outside in ["", "/run/x.sock", "../x.sock"] {

@@ -239,19 +239,19 @@ async fn allocates_restores_and_releases_devices() {
     assert_eq!(edits.environment["DONGLES"], "a,d");
     assert_eq!(edits.nodes[0].container_path, Path::new("/dev/dongle"));
     assert_eq!(
-        devices.prepare("p", "else").await,
-        Ok(ContainerEdits::default())
+        devices.prepare("p", "else").await.unwrap(),
+        ContainerEdits::default()
     );
 
     // After a restart, the agent restores the allocations and expects the plugin to register.
     drop(devices);
     let devices = Devices::open(data, NOW);
     assert_eq!(devices.device_counts(NOW).all[DONGLE], (0, 0));
-    assert_eq!(devices.prepare("p", "app").await.as_ref(), Ok(&edits));
+    assert_eq!(devices.prepare("p", "app").await.unwrap(), edits);
     let number = devices.register(DONGLE, plugin.clone()).unwrap();
     devices.update_devices(DONGLE, number, four_devices());
     let again = devices.allocate(&requesting_pod, &directory).await;
-    assert_eq!(again.as_ref(), Ok(&health));
+    assert_eq!(again.unwrap(), health);
     assert_eq!(
         fake.calls(),
         Vec::<String>::new(),
@@ -260,7 +260,7 @@ async fn allocates_restores_and_releases_devices() {
     let other = PodDirectory::new(data, "q");
     let rejected = devices.allocate(&pod("q", &[("app", 3)]), &other).await;
     assert_eq!(
-        rejected.unwrap_err(),
+        rejected.unwrap_err().to_string(),
         "requested number of devices unavailable for example.com/dongle. Requested: 3, Available: 2"
     );
     devices.release("p", &directory);
@@ -292,7 +292,7 @@ async fn failed_allocation_reports_cause_and_releases_devices() {
         devices.update_devices(DONGLE, number, four_devices());
         let directory = PodDirectory::new(data.path(), "p");
         let rejected = devices.allocate(&pod("p", &[("app", 1)]), &directory).await;
-        assert_eq!(rejected.unwrap_err(), expected);
+        assert_eq!(rejected.unwrap_err().to_string(), expected);
         assert!(
             devices.health("p").is_empty(),
             "the device must be released"

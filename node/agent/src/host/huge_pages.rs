@@ -4,6 +4,13 @@ use k8s_openapi::api::core::v1::Pod;
 use trireme_container::{Cgroup, ContainerError};
 use trireme_model::quantity::Quantity;
 
+/// The error for an emptyDir medium that does not identify exactly one huge page size.
+#[derive(Debug, thiserror::Error)]
+#[error("the medium {medium} must match exactly one of the pod's hugepages-SIZE limits")]
+pub(crate) struct PageSizeError {
+    medium: String,
+}
+
 /// The huge pages of one size.
 pub(crate) struct Pool {
     page_kib: u64,
@@ -100,7 +107,7 @@ pub(crate) fn limit(pod: &Pod, cgroup: &str) -> Result<(), ContainerError> {
 }
 
 /// Returns the page size for an `emptyDir` with the medium `HugePages` or `HugePages-SIZE`.
-pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<String, String> {
+pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<String, PageSizeError> {
     let mut matching = pools();
     matching.retain(|it| {
         it.limit_bytes(pod) > 0
@@ -108,8 +115,8 @@ pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<String, String> {
     });
     match &matching[..] {
         [only] => Ok(only.size()),
-        _ => Err(format!(
-            "the medium {medium} must match exactly one of the pod's hugepages-SIZE limits"
-        )),
+        _ => Err(PageSizeError {
+            medium: medium.to_owned(),
+        }),
     }
 }

@@ -81,8 +81,8 @@ pub fn proxy_image(executable: &Path) -> Result<BuiltinImage, AgentError> {
 }
 
 /// Parses the fields of an OCI image configuration that are needed to create containers.
-pub(crate) fn config(json: &[u8]) -> Result<ImageConfig, String> {
-    let value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+pub(crate) fn config(json: &[u8]) -> serde_json::Result<ImageConfig> {
+    let value: Value = serde_json::from_slice(json)?;
     let section = value.get("config").unwrap_or(&value);
     let text = |name: &str| {
         section

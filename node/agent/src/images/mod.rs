@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use trireme_image::{Image, ImageStore, PullProgress, PullSecrets};
+use trireme_image::{Image, ImageError, ImageStore, PullProgress, PullSecrets};
 use trireme_node_lifecycle::ImageOutcome;
 
 /// Limit on concurrent image pulls. It is high enough to saturate a network link, and low enough that every pull gets a
@@ -189,11 +189,8 @@ impl Images {
         &self,
         used: &BTreeSet<String>,
         layers: &BTreeSet<PathBuf>,
-    ) -> Result<u64, String> {
-        self.store
-            .collect(used, layers)
-            .await
-            .map_err(|error| error.to_string())
+    ) -> Result<u64, ImageError> {
+        self.store.collect(used, layers).await
     }
 }
 
@@ -226,7 +223,7 @@ pub(crate) async fn pull_secrets(
             Err(error) => {
                 tracing::warn!(
                     secret = secret.name,
-                    error,
+                    error = error.to_string(),
                     "failed to read an image pull secret"
                 );
                 problems.push(secret.name.clone());

@@ -73,7 +73,7 @@ impl TokenAuthorizer {
             return Err(text(StatusCode::UNAUTHORIZED, "Unauthorized"));
         };
         let subresources = required_subresources(path);
-        let (Some(first), true) = (subresources.first(), method == Method::GET) else {
+        let Some(first) = subresources.first().filter(|_| method == Method::GET) else {
             let denial = "Forbidden: this endpoint requires an API server or administrator client certificate";
             return Err(text(StatusCode::FORBIDDEN, denial));
         };

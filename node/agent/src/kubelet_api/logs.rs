@@ -31,19 +31,41 @@ const LINE_MAX_BYTES: usize = 256 * 1024;
 /// With `follow`, the file is polled at this interval even without an inotify event.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The reason that a log request is rejected with 400 Bad Request.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LogRequestError {
+    #[error("invalid {name}: {value:?} must be a non-negative number")]
+    InvalidNumber { name: String, value: String },
+    #[error("invalid sinceTime: {0}")]
+    InvalidSinceTime(jiff::Error),
+    #[error("container {container:?} in pod {pod:?} is not available")]
+    NotAvailable { container: String, pod: String },
+    #[error("previous terminated container {container:?} in pod {pod:?} not found")]
+    NoPreviousRun { container: String, pod: String },
+    #[error("container {container:?} in pod {pod:?} is waiting to start: {reason}")]
+    Waiting {
+        container: String,
+        pod: String,
+        reason: String,
+    },
+    #[error("container {container:?} in pod {pod:?} is terminated")]
+    Terminated { container: String, pod: String },
+}
+
 fn is_true(value: &str) -> bool {
     matches!(value, "1" | "true" | "True" | "TRUE" | "t" | "T")
 }
 
 impl LogOptions {
     /// Parses the query string of a kubelet log request.
-    pub fn from_query(query: &str, now: Timestamp) -> Result<LogOptions, String> {
+    pub fn from_query(query: &str, now: Timestamp) -> Result<LogOptions, LogRequestError> {
         let mut options = LogOptions::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-            let number = || -> Result<u64, String> {
-                value
-                    .parse()
-                    .map_err(|_| format!("invalid {name}: {value:?} must be a non-negative number"))
+            let number = || -> Result<u64, LogRequestError> {
+                value.parse().map_err(|_| LogRequestError::InvalidNumber {
+                    name: name.to_string(),
+                    value: value.to_string(),
+                })
             };
             match name.as_ref() {
                 "follow" => options.follow = is_true(&value),
@@ -57,9 +79,7 @@ impl LogOptions {
                     options.since = Some(since.unwrap_or(Timestamp::MIN));
                 }
                 "sinceTime" => {
-                    let at = value
-                        .parse()
-                        .map_err(|error| format!("invalid sinceTime: {error}"))?;
+                    let at = value.parse().map_err(LogRequestError::InvalidSinceTime)?;
                     options.since = Some(at);
                 }
                 "stream" => {
@@ -102,11 +122,12 @@ fn select_attempt(
     pod: &str,
     container: &str,
     previous: bool,
-) -> Result<u32, String> {
+) -> Result<u32, LogRequestError> {
     let Some(status) = status_of(snapshot, container) else {
-        return Err(format!(
-            "container {container:?} in pod {pod:?} is not available"
-        ));
+        return Err(LogRequestError::NotAvailable {
+            container: container.to_owned(),
+            pod: pod.to_owned(),
+        });
     };
     let last = status
         .last_state
@@ -114,8 +135,9 @@ fn select_attempt(
         .and_then(|state| state.terminated.as_ref());
     let last = attempt_of(last.and_then(|result| result.container_id.as_ref()));
     if previous {
-        return last.ok_or_else(|| {
-            format!("previous terminated container {container:?} in pod {pod:?} not found")
+        return last.ok_or_else(|| LogRequestError::NoPreviousRun {
+            container: container.to_owned(),
+            pod: pod.to_owned(),
         });
     }
 
@@ -127,13 +149,20 @@ fn select_attempt(
                 "ImagePullBackOff" => "trying and failing to pull image",
                 other => other,
             };
-            format!("container {container:?} in pod {pod:?} is waiting to start: {reason}")
+            LogRequestError::Waiting {
+                container: container.to_owned(),
+                pod: pod.to_owned(),
+                reason: reason.to_owned(),
+            }
         });
     }
 
     attempt_of(status.container_id.as_ref())
         .or(last)
-        .ok_or_else(|| format!("container {container:?} in pod {pod:?} is terminated"))
+        .ok_or_else(|| LogRequestError::Terminated {
+            container: container.to_owned(),
+            pod: pod.to_owned(),
+        })
 }
 
 /// Returns true if this container attempt is running and can still write to its log.
@@ -182,7 +211,9 @@ fn start_reader(
     container: &str,
     query: &str,
 ) -> Result<mpsc::Receiver<Bytes>, Response<Body>> {
-    let bad_request = |message| status_error(StatusCode::BAD_REQUEST, "BadRequest", message);
+    let bad_request = |error: LogRequestError| {
+        status_error(StatusCode::BAD_REQUEST, "BadRequest", error.to_string())
+    };
     let options = LogOptions::from_query(query, Timestamp::now()).map_err(bad_request)?;
     let Some(snapshot) = server.pods.find(namespace, pod) else {
         let message = format!("pod {namespace}/{pod} is not on this node");

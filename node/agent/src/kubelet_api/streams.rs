@@ -4,7 +4,7 @@ use super::Server;
 use crate::context::pod_index::PodSnapshot;
 use crate::host::container_id::container_id;
 use crate::http_response::{Body, full_body, text};
-use crate::pod::probe::dial_error;
+use crate::pod::probe::{DialError, host_port};
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -312,7 +312,7 @@ pub(crate) async fn tunnel<B>(
         )),
         Err(error) => text(
             StatusCode::BAD_GATEWAY,
-            dial_error(&crate::pod::probe::host_port(address, port), &error),
+            DialError::new(&host_port(address, port), error).to_string(),
         ),
     }
 }

@@ -8,7 +8,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trireme_model::cidr::ADDITIONAL_CIDRS_ANNOTATION;
-use trireme_network::{Address, AddressPool, Addresses, Cidr};
+use trireme_network::{Address, AddressPool, Addresses, Cidr, NetworkError, PoolError};
+
+/// The reason that no IP address could be allocated to a pod.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum IpamError {
+    #[error("the node has no pod CIDR")]
+    NoPodCidr,
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    /// The addresses of existing pods could not be listed.
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+}
 
 /// Returns the IPv4 pod CIDR that a previous agent process recorded in `file`.
 pub(crate) fn recorded_cidr(file: &Path) -> Option<Cidr> {
@@ -55,18 +67,18 @@ impl NodeNetwork {
     }
 
     /// Allocates a pod IP in each IP family, after waiting for the node's pod CIDRs.
-    pub async fn allocate(&self, uid: &str) -> Result<Addresses, String> {
+    pub async fn allocate(&self, uid: &str) -> Result<Addresses, IpamError> {
         let range = self.pod_cidr().await;
         let ipv6 = *self.ipv6.borrow();
         let Some(range) = range else {
-            let range = ipv6.ok_or("the node has no pod CIDR")?.pods;
+            let range = ipv6.ok_or(IpamError::NoPodCidr)?.pods;
             let mut pool = lock(&self.ipv6_pool);
             let allocated = self.pool_of(&mut pool, range)?.allocate(uid);
-            return Ok(allocated.map_err(|error| error.to_string())?.into());
+            return Ok(allocated?.into());
         };
         let mut pool = lock(&self.pool);
         let pool = self.pool_of(&mut pool, range)?;
-        let ipv4 = pool.allocate(uid).map_err(|error| error.to_string())?;
+        let ipv4 = pool.allocate(uid)?;
         let (first, second) = match ipv6.and_then(|ipv6| pool.paired_ipv6(ipv4, ipv6.pods)) {
             Some(ipv6) if self.context.config.internal_ip.is_ipv6() => {
                 (ipv6.into(), Some(ipv4.into()))
@@ -82,15 +94,15 @@ impl NodeNetwork {
         &self,
         cached: &'a mut Option<AddressPool<A>>,
         range: Cidr<A>,
-    ) -> Result<&'a mut AddressPool<A>, String> {
+    ) -> Result<&'a mut AddressPool<A>, IpamError> {
         if let Some(pool) = cached.take_if(|pool| pool.range() == range) {
             return Ok(cached.insert(pool));
         }
-        let existing = self.pod_network.list().map_err(|error| error.to_string())?;
+        let existing = self.pod_network.list()?;
         let allocated = existing
             .into_iter()
             .filter_map(|a| Some((A::select(&a.address?)?, a.pod_uid)));
-        let pool = AddressPool::new(range, allocated).map_err(|error| error.to_string())?;
+        let pool = AddressPool::new(range, allocated)?;
         Ok(cached.insert(pool))
     }
 

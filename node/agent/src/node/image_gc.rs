@@ -101,7 +101,7 @@ pub(crate) async fn remove_unused_images(gc: &ImageGc) -> Option<u64> {
             Some(freed)
         }
         Err(error) => {
-            tracing::warn!(error, "failed to remove unused images");
+            tracing::warn!(error = error.to_string(), "failed to remove unused images");
             None
         }
     }

@@ -214,7 +214,7 @@ fn volume_mounts(
         };
         let sub_path = match (&mount.sub_path_expr, &mount.sub_path) {
             (Some(text), _) if !text.is_empty() => {
-                Some(environment::expand_strictly(text, variables).map_err(StartFailure::Config)?)
+                Some(environment::expand_strictly(text, variables).map_err(StartFailure::config)?)
             }
             (_, Some(text)) if !text.is_empty() => Some(text.clone()),
             _ => None,
@@ -241,8 +241,8 @@ fn volume_mounts(
             // Other containers were checked when the pod's volumes were prepared, but ephemeral containers are added
             // later.
             if found.block {
-                let message = volumes::block::mode_mismatch(&mount.name, true);
-                return Err(StartFailure::Config(message));
+                let error = volumes::block::mode_mismatch(&mount.name, true);
+                return Err(StartFailure::config(error));
             }
             let path = found.path;
             (MountSource::Bind { path, sub_path }, found.read_only)
@@ -377,7 +377,7 @@ pub(crate) async fn build_spec(
     let context = container.security_context.clone().unwrap_or_default();
     let own = environment::variables(pod, container, sources)
         .await
-        .map_err(StartFailure::Config)?;
+        .map_err(StartFailure::config)?;
     let env_map: BTreeMap<String, String> = own.iter().cloned().collect();
     let mut identity = security_context::identity(pod, container, image, &pod_context, &context)?;
     let groups = &mut identity.user.supplemental_gids;
@@ -387,7 +387,7 @@ pub(crate) async fn build_spec(
         }
     }
     let app_armor = apparmor::profile(pod, container, &manager.context.config.data).await;
-    let app_armor = app_armor.map_err(StartFailure::Create)?;
+    let app_armor = app_armor.map_err(StartFailure::create)?;
     let args = command(
         container,
         &image.config.entrypoint,
@@ -428,7 +428,7 @@ pub(crate) async fn build_spec(
     set("HOME", identity.home.as_deref().unwrap_or("/"), false);
 
     let mut mounts = volume_mounts(pod, container, directory, &env_map)?;
-    let disks = volumes::block::devices(container, directory).map_err(StartFailure::Config)?;
+    let disks = volumes::block::devices(container, directory).map_err(StartFailure::config)?;
     mounts.extend(non_conflicting(&mounts, edits.mounts));
     mounts.extend(default_mounts(
         container, directory, sandbox, attempt, &mounts,
@@ -467,7 +467,7 @@ pub(crate) async fn build_spec(
         directory,
     )
     .await;
-    let selinux = selinux.map_err(StartFailure::Create)?;
+    let selinux = selinux.map_err(StartFailure::create)?;
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     let labels = [
         ("io.kubernetes.pod.uid", uid.clone()),

@@ -1,7 +1,7 @@
 //! Computes a container's environment variables.
 
-use crate::context::downward_api::{self, DownwardValues};
-use crate::context::object_cache::{self, ObjectCache, Reference, ReferenceKind};
+use crate::context::downward_api::{self, DownwardApiError, DownwardValues};
+use crate::context::object_cache::{self, ObjectCache, ObjectReadError, Reference, ReferenceKind};
 use crate::host::checkpoint::PodDirectory;
 use crate::host::safe_open;
 use crate::volumes;
@@ -13,6 +13,37 @@ use trireme_node_lifecycle::env_file;
 /// Size limit of a file that a `fileKeyRef` environment variable reads. It equals the size limit of a ConfigMap.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
+/// The reason that a container's environment variables could not be resolved or expanded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EnvironmentError {
+    #[error("missing value for {}", .0.join(", "))]
+    MissingValues(Vec<String>),
+    #[error(transparent)]
+    Read(#[from] ObjectReadError),
+    #[error("{} {name:?} not found", kind.title())]
+    ObjectNotFound { kind: ReferenceKind, name: String },
+    #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
+    KeyNotFound {
+        key: String,
+        kind: &'static str,
+        namespace: String,
+        name: String,
+    },
+    #[error(transparent)]
+    DownwardApi(#[from] DownwardApiError),
+    #[error(
+        "failed to read environment variable key {key:?} from file {path:?} in volume {volume:?}: {cause}"
+    )]
+    File {
+        key: String,
+        path: String,
+        volume: String,
+        cause: io::Error,
+    },
+    #[error("unsupported environment variable source")]
+    UnsupportedSource,
+}
+
 /// Expands `$(NAME)` references. `$$` is an escaped `$`, and references to unknown variables stay unchanged.
 pub(crate) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String {
     expand_with(text, variables, |_| {})
@@ -23,7 +54,7 @@ pub(crate) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String
 pub(crate) fn expand_strictly(
     text: &str,
     variables: &BTreeMap<String, String>,
-) -> Result<String, String> {
+) -> Result<String, EnvironmentError> {
     let mut missing = BTreeSet::new();
     let expanded = expand_with(text, variables, |name| {
         missing.insert(name.to_owned());
@@ -31,8 +62,9 @@ pub(crate) fn expand_strictly(
     if missing.is_empty() {
         return Ok(expanded);
     }
-    let names: Vec<String> = missing.into_iter().collect();
-    Err(format!("missing value for {}", names.join(", ")))
+    Err(EnvironmentError::MissingValues(
+        missing.into_iter().collect(),
+    ))
 }
 
 /// Expands references and calls `missing` for each variable that is unset or empty.
@@ -89,7 +121,7 @@ pub(crate) async fn variables(
     pod: &Pod,
     container: &Container,
     sources: &Sources<'_>,
-) -> Result<Vec<(String, String)>, String> {
+) -> Result<Vec<(String, String)>, EnvironmentError> {
     let mut defined = sources.services.clone();
     let mut order: Vec<String> = defined.keys().cloned().collect();
     let mut set = |defined: &mut BTreeMap<String, String>, name: String, value: String| {
@@ -140,7 +172,7 @@ async fn fetch(
     name: &str,
     optional: Option<bool>,
     sources: &Sources<'_>,
-) -> Result<Option<BTreeMap<String, Vec<u8>>>, String> {
+) -> Result<Option<BTreeMap<String, Vec<u8>>>, EnvironmentError> {
     let reference = Reference {
         kind,
         namespace: pod.metadata.namespace.clone().unwrap_or_default(),
@@ -149,7 +181,10 @@ async fn fetch(
     match sources.references.get(&reference).await? {
         Some(object) => Ok(Some(object_cache::data(kind, &object))),
         None if optional == Some(true) => Ok(None),
-        None => Err(format!("{} {name:?} not found", kind.title())),
+        None => Err(EnvironmentError::ObjectNotFound {
+            kind,
+            name: name.to_owned(),
+        }),
     }
 }
 
@@ -185,14 +220,19 @@ async fn from_source(
     container: &Container,
     source: &EnvVarSource,
     sources: &Sources<'_>,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, EnvironmentError> {
     if let Some(selector) = &source.field_ref {
-        return downward_api::field(pod, sources.downward_values, selector).map(Some);
+        let value = downward_api::field(pod, sources.downward_values, selector)?;
+        return Ok(Some(value));
     }
     if let Some(selector) = &source.file_key_ref {
         return from_file(pod, selector, sources.directory).map_err(|cause| {
-            let FileKeySelector { key, path, volume_name, .. } = selector;
-            format!("failed to read environment variable key {key:?} from file {path:?} in volume {volume_name:?}: {cause}")
+            EnvironmentError::File {
+                key: selector.key.clone(),
+                path: selector.path.clone(),
+                volume: selector.volume_name.clone(),
+                cause,
+            }
         });
     }
 
@@ -201,13 +241,13 @@ async fn from_source(
             .into_iter()
             .map(|found| found.container)
             .collect();
-        return downward_api::resource(
+        let value = downward_api::resource(
             &all,
             Some(&container.name),
             sources.downward_values,
             selector,
-        )
-        .map(Some);
+        )?;
+        return Ok(Some(value));
     }
 
     let (kind, title, name, key, optional) =
@@ -226,7 +266,7 @@ async fn from_source(
                 &one.key,
                 one.optional,
             ),
-            (None, None) => return Err("unsupported environment variable source".to_owned()),
+            (None, None) => return Err(EnvironmentError::UnsupportedSource),
         };
 
     let Some(content) = fetch(pod, kind, name, optional, sources).await? else {
@@ -235,12 +275,12 @@ async fn from_source(
     match content.get(key) {
         Some(value) => Ok(Some(String::from_utf8_lossy(value).into_owned())),
         None if optional == Some(true) => Ok(None),
-        None => {
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-            Err(format!(
-                "couldn't find key {key} in {title} {namespace}/{name}"
-            ))
-        }
+        None => Err(EnvironmentError::KeyNotFound {
+            key: key.clone(),
+            kind: title,
+            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            name: name.clone(),
+        }),
     }
 }
 
@@ -266,6 +306,6 @@ mod tests {
         }
         assert_eq!(expand_strictly("$(A)/$$(C)", &defined).unwrap(), "1/$(C)");
         let error = expand_strictly("$(NOSUCH)/x", &defined).unwrap_err();
-        assert_eq!(error, "missing value for NOSUCH");
+        assert_eq!(error.to_string(), "missing value for NOSUCH");
     }
 }

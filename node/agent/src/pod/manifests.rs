@@ -25,6 +25,19 @@ const MAX_BYTES: u64 = 1536 * 1024;
 /// pauses while the channel is full.
 const CHANNEL_CAPACITY: usize = 16;
 
+/// The reason that a file in the manifest directory does not define a static pod.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error("the file is larger than {MAX_BYTES} bytes")]
+    TooLarge,
+    #[error(transparent)]
+    Invalid(#[from] manifest::ManifestError),
+    #[error("a pod with the same name is already defined in {}", .0.display())]
+    Duplicate(PathBuf),
+}
+
 /// A change found in the manifest directory.
 pub(crate) enum ManifestEvent {
     /// A manifest file defines this static pod. Sent when the file is first loaded and when it changes.
@@ -154,25 +167,15 @@ impl Watcher {
     async fn load(&mut self, path: &Path) -> Result<(), ChannelClosed> {
         let display_path = path.to_string_lossy();
         let now = trireme_client::now();
-        let found = read(path)
-            .and_then(|bytes| {
-                manifest::read(&bytes, &display_path, &self.context.config.name, now)
-                    .map_err(|error| error.to_string())
-            })
-            .and_then(|found| match self.conflicting_file(path, &found.pod) {
-                Some(other) => Err(format!(
-                    "a pod with the same name is already defined in {}",
-                    other.display()
-                )),
-                None => Ok(found),
-            });
+        let found = self.read_manifest(path, now);
 
         let Some(file) = self.files.get_mut(path) else {
             return Ok(());
         };
         let found = match found {
             Ok(found) => found,
-            Err(cause) => {
+            Err(error) => {
+                let cause = error.to_string();
                 if file.last_error != cause {
                     tracing::warn!(path = %display_path, cause, "invalid static pod manifest");
                     let node = &self.context.config.name;
@@ -190,7 +193,8 @@ impl Watcher {
                 return Ok(());
             }
         };
-        (file.is_loaded, file.invalid_since) = (true, None);
+        file.is_loaded = true;
+        file.invalid_since = None;
         file.last_error.clear();
         for warning in found.warnings {
             tracing::warn!(path = %display_path, warning, "static pod manifest has a warning");
@@ -204,6 +208,21 @@ impl Watcher {
             self.send(ManifestEvent::Removed(uid)).await?;
         }
         self.send(ManifestEvent::Pod(Box::new(found.pod))).await
+    }
+
+    /// Reads and validates the manifest in a file.
+    fn read_manifest(
+        &self,
+        path: &Path,
+        now: jiff::Timestamp,
+    ) -> Result<manifest::Manifest, LoadError> {
+        let bytes = read(path)?;
+        let node = &self.context.config.name;
+        let found = manifest::read(&bytes, &path.to_string_lossy(), node, now)?;
+        match self.conflicting_file(path, &found.pod) {
+            Some(other) => Err(LoadError::Duplicate(other.to_owned())),
+            None => Ok(found),
+        }
     }
 
     /// Returns another file that defines a pod with the same namespace and name.
@@ -250,13 +269,12 @@ fn stamps(directory: &Path) -> io::Result<BTreeMap<PathBuf, FileStamp>> {
     Ok(found)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
+fn read(path: &Path) -> Result<Vec<u8>, LoadError> {
     let mut bytes = Vec::new();
-    let file = std::fs::File::open(path).map_err(|error| error.to_string())?;
-    let read = file.take(MAX_BYTES + 1).read_to_end(&mut bytes);
-    read.map_err(|error| error.to_string())?;
+    let file = std::fs::File::open(path)?;
+    file.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 > MAX_BYTES {
-        true => Err(format!("the file is larger than {MAX_BYTES} bytes")),
+        true => Err(LoadError::TooLarge),
         false => Ok(bytes),
     }
 }
@@ -284,6 +302,7 @@ mod tests {
         assert_eq!(read(&root.join("a.yaml")).unwrap(), b"2");
         let large = std::fs::File::create(root.join("large")).unwrap();
         large.set_len(MAX_BYTES + 1).unwrap();
-        assert!(read(&root.join("large")).unwrap_err().contains("larger"));
+        let error = read(&root.join("large")).unwrap_err();
+        assert!(error.to_string().contains("larger"));
     }
 }

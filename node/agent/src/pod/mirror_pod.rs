@@ -15,6 +15,21 @@ use crate::context::mailbox::MirrorEvent;
 use crate::pod::WorkerContext;
 use crate::pod::status::{INITIAL_BACKOFF, MAX_BACKOFF, revision, status_patch};
 
+/// The reason that a static pod's mirror pod could not be created or updated.
+#[derive(Debug, thiserror::Error)]
+enum MirrorPodError {
+    #[error(transparent)]
+    Api(#[from] trireme_client::Error),
+    #[error(transparent)]
+    EncodeStatus(#[from] serde_json::Error),
+    #[error("the Node object has not been received yet")]
+    NodeUnknown,
+    #[error("a pod that is not a mirror pod already has the same name as the static pod")]
+    NameTaken,
+    #[error("an outdated mirror pod with the same name exists")]
+    Outdated,
+}
+
 /// Maintains one static pod's mirror pod until this value is dropped.
 pub(crate) struct Mirror {
     desired: watch::Sender<Option<PodStatus>>,
@@ -87,6 +102,7 @@ impl MirrorSyncer {
             if let Some(status) = status
                 && let Err(error) = self.sync(&status).await
             {
+                let error = error.to_string();
                 if last_error != error {
                     let namespace = meta::namespace(&self.pod);
                     let pod = meta::name(&self.pod);
@@ -136,7 +152,7 @@ impl MirrorSyncer {
             && meta::deletion_timestamp(mirrored).is_none()
     }
 
-    async fn sync(&mut self, status: &PodStatus) -> Result<(), String> {
+    async fn sync(&mut self, status: &PodStatus) -> Result<(), MirrorPodError> {
         let cached = match self.cached.take() {
             Some(cached) if self.is_current(&cached) => cached,
             Some(other) => {
@@ -145,7 +161,7 @@ impl MirrorSyncer {
             }
             None => self.create().await?,
         };
-        let status = status.write().map_err(|error| error.to_string())?;
+        let status = status.write()?;
         let Some(changes) = status_patch(&cached["status"], &status) else {
             self.cached = Some(cached);
             return Ok(());
@@ -156,21 +172,16 @@ impl MirrorSyncer {
         let client = &self.context.client;
         let kind = PatchType::StrategicMerge;
         let patched = client.patch(kinds::POD, namespace, name, "status", kind, &patch);
-        match patched.await {
-            Ok(object) => {
-                self.cached = Some(Arc::new(object));
-                Ok(())
-            }
-            // The status patch may have failed because the mirror pod was deleted or replaced. The cached mirror pod
-            // stays cleared, so the retry looks it up again.
-            Err(error) => Err(error.to_string()),
-        }
+        // The patch may fail because the mirror pod was deleted or replaced. The cached mirror pod then stays cleared,
+        // so the retry looks it up again.
+        self.cached = Some(Arc::new(patched.await?));
+        Ok(())
     }
 
-    async fn create(&mut self) -> Result<Arc<Value>, String> {
+    async fn create(&mut self) -> Result<Arc<Value>, MirrorPodError> {
         let node = self.context.node.borrow().clone();
         let uid = node.and_then(|node| node.metadata.uid.clone());
-        let uid = uid.ok_or("the Node object has not been received yet")?;
+        let uid = uid.ok_or(MirrorPodError::NodeUnknown)?;
         let mut object = self.pod.clone();
 
         // The API server assigns these fields.
@@ -190,28 +201,25 @@ impl MirrorSyncer {
         match client.create(kinds::POD, namespace, &object).await {
             Ok(created) => return Ok(Arc::new(created)),
             Err(error) if error.is_already_exists() => {}
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         }
 
         let existing = client.get(kinds::POD, namespace, name).await;
-        let existing = Arc::new(existing.map_err(|error| error.to_string())?);
+        let existing = Arc::new(existing?);
         if self.is_current(&existing) {
             return Ok(existing);
         }
 
         if !mirror_pod::is_mirror(&existing) {
-            return Err(
-                "a pod that is not a mirror pod already has the same name as the static pod"
-                    .to_owned(),
-            );
+            return Err(MirrorPodError::NameTaken);
         }
         self.cached = Some(existing);
-        Err("an outdated mirror pod with the same name exists".to_owned())
+        Err(MirrorPodError::Outdated)
     }
 }
 
 /// Deletes a mirror pod. Succeeds if it does not exist.
-async fn remove(client: &Client, object: &Value) -> Result<(), String> {
+async fn remove(client: &Client, object: &Value) -> Result<(), trireme_client::Error> {
     let options = DeleteOptions {
         grace_period_seconds: Some(0),
         uid: meta::uid(object).to_owned(),
@@ -220,7 +228,7 @@ async fn remove(client: &Client, object: &Value) -> Result<(), String> {
     let namespace = meta::namespace(object);
     let name = meta::name(object);
     match client.delete(kinds::POD, namespace, name, &options).await {
-        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.to_string()),
+        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),
         _ => Ok(()),
     }
 }
@@ -231,7 +239,7 @@ pub(crate) async fn remove_with_retry(context: Arc<WorkerContext>, object: Arc<V
     while let Err(error) = remove(&context.client, &object).await {
         tracing::debug!(
             pod = meta::name(&object),
-            error,
+            error = error.to_string(),
             "failed to delete a mirror pod; retrying"
         );
         tokio::time::sleep(backoff).await;

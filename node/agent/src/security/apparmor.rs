@@ -19,28 +19,37 @@ const PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
 /// Timeout for loading the profile, which normally takes less than a second.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The reason that a container's AppArmor profile is unavailable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AppArmorError {
+    #[error("AppArmor profile {0:?} is not loaded on this node; load it with {PARSER}")]
+    NotLoaded(String),
+    #[error(
+        "failed to load the default AppArmor profile with {PARSER} (from the apparmor package): {0}"
+    )]
+    LoadDefault(io::Error),
+}
+
 /// Returns the name of the container's AppArmor profile, if any. `data` is the node's data directory.
 pub(crate) async fn profile(
     pod: &Pod,
     container: &Container,
     data: &Path,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, AppArmorError> {
     let context = container.security_context.as_ref();
     let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
     match lsm::app_armor(pod, container) {
-        Profile::Named(name) if is_missing(&name) => Err(format!(
-            "AppArmor profile {name:?} is not loaded on this node; load it with {PARSER}"
-        )),
+        Profile::Named(name) if is_missing(&name) => Err(AppArmorError::NotLoaded(name)),
         Profile::Named(name) => Ok(Some(name)),
         Profile::Default if !is_privileged => default_profile(data).await.map(Some),
         Profile::Unspecified if !is_privileged && machine::security_modules().app_armor => {
             // On a host without the AppArmor tools, a pod that requests no profile still runs, as it does with
             // containerd. Log a warning once.
             static WARNED: Once = Once::new();
-            let warn_once = |cause: &String| {
+            let warn_once = |cause: &AppArmorError| {
                 WARNED.call_once(|| {
                     tracing::warn!(
-                        cause,
+                        cause = cause.to_string(),
                         "containers without an explicit AppArmor profile will run unconfined"
                     )
                 });
@@ -54,13 +63,13 @@ pub(crate) async fn profile(
 /// Loads the default profile into the kernel if necessary, and returns the profile's name. Each agent process loads the
 /// profile once even if the kernel already has it, because an earlier Trireme release may have loaded a different
 /// version. The profile is loaded again if it has been removed from the kernel.
-async fn default_profile(data: &Path) -> Result<String, String> {
+async fn default_profile(data: &Path) -> Result<String, AppArmorError> {
     static LOADED: Mutex<bool> = Mutex::const_new(false);
     let mut loaded = LOADED.lock().await;
     if !*loaded || is_missing(DEFAULT_PROFILE_NAME) {
-        load(Command::new(PARSER), data).await.map_err(|cause| {
-            format!("failed to load the default AppArmor profile with {PARSER} (from the apparmor package): {cause}")
-        })?;
+        load(Command::new(PARSER), data)
+            .await
+            .map_err(AppArmorError::LoadDefault)?;
         *loaded = true;
     }
     Ok(DEFAULT_PROFILE_NAME.to_owned())

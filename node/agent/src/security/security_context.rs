@@ -36,8 +36,8 @@ pub(crate) fn identity(
         Some(uid) => uid.to_string(),
         None => image.config.user.clone(),
     };
-    let resolved = trireme_image::resolve_user(&image.layers, &text)
-        .map_err(|error| StartFailure::Create(error.to_string()))?;
+    let resolved =
+        trireme_image::resolve_user(&image.layers, &text).map_err(StartFailure::create)?;
     if non_root {
         if requested == Some(0) {
             return Err(config(format!(
@@ -130,9 +130,7 @@ pub(crate) fn target_pid_namespace(
     };
 
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let all = runtime
-        .list()
-        .map_err(|error| StartFailure::Create(error.to_string()))?;
+    let all = runtime.list().map_err(StartFailure::create)?;
     let process = all.into_iter().find_map(|status| {
         let label = |name: &str| status.spec.labels.get(name).map(String::as_str);
         let is_target = label("io.kubernetes.pod.uid") == Some(uid)

@@ -2,6 +2,7 @@
 //! the files and volumes that a container mounts.
 
 use crate::context::pod_index::PodIndex;
+use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::host::machine;
 use crate::host::sync::lock;
@@ -12,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 use trireme_container::{PodSandbox, SeLinux};
-use trireme_node_lifecycle::lsm::labels::{self, Categories, Label, Policy};
+use trireme_node_lifecycle::lsm::labels::{self, Categories, InvalidSeLinuxOption, Label, Policy};
 
 const CONFIG: &str = "/etc/selinux/config";
 /// Path of the file that lists the SELinux labels for containers. It exists if a container policy is installed
@@ -20,6 +21,48 @@ const CONFIG: &str = "/etc/selinux/config";
 const CONTAINER_CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
 /// Writing a label to this file succeeds only if the label is valid under the loaded SELinux policy.
 const CONTEXT_CHECK_FILE: &str = "/sys/fs/selinux/context";
+
+/// The reason that a container and its files could not be labelled.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SeLinuxError {
+    #[error("seLinuxOptions: {0}")]
+    UnsupportedPolicy(UnsupportedPolicy),
+    #[error(transparent)]
+    InvalidOption(#[from] InvalidSeLinuxOption),
+    #[error(
+        "seLinuxOptions: label {0} is not valid in the node's policy: the user, role, type and level must exist and \
+         be compatible"
+    )]
+    InvalidLabel(Label),
+    #[error("no free SELinux MCS level is left")]
+    LevelsExhausted,
+    #[error(transparent)]
+    Checkpoint(FileError),
+    #[error("failed to relabel {} as {label}: {cause}", path.display())]
+    Relabel {
+        path: PathBuf,
+        label: String,
+        cause: io::Error,
+    },
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// The error for a node whose SELinux policy has no usable labels for containers.
+#[derive(Debug, thiserror::Error)]
+#[error("the node's SELinux policy does not support containers ({0}); install container-selinux")]
+pub(crate) struct UnsupportedPolicy(ContextsError);
+
+/// The reason that the policy's container contexts file cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum ContextsError {
+    #[error(transparent)]
+    Unreadable(FileError),
+    #[error("the SELinux contexts file {} lacks the `process` entry or the `file` entry", .0.display())]
+    MissingEntry(PathBuf),
+    #[error("label {0} is not valid")]
+    InvalidLabel(Label),
+}
 
 /// Computes a container's SELinux labels and relabels its files and volumes. Returns no labels on a host without
 /// SELinux.
@@ -31,20 +74,20 @@ pub(crate) async fn prepare(
     layers: &[PathBuf],
     sandbox: &PodSandbox,
     directory: &PodDirectory,
-) -> Result<SeLinux, String> {
+) -> Result<SeLinux, SeLinuxError> {
     if !machine::security_modules().selinux {
         return Ok(SeLinux::default());
     }
-    let policy = match policy() {
+    let policy = match policy().map_err(UnsupportedPolicy) {
         Ok(policy) => policy,
         Err(cause) if labels::options(pod, container).is_some() => {
-            return Err(format!("seLinuxOptions: {cause}"));
+            return Err(SeLinuxError::UnsupportedPolicy(cause));
         }
         Err(cause) => {
             static WARNED: Once = Once::new();
             WARNED.call_once(|| {
                 tracing::warn!(
-                    cause,
+                    cause = cause.to_string(),
                     "containers on this node run without SELinux isolation"
                 )
             });
@@ -61,21 +104,18 @@ pub(crate) async fn prepare(
     let mut layers = layers.to_vec();
     let work = move || {
         let categories = categories(&directory, &others)?;
-        let assigned = policy
-            .labels(&pod, &container, categories)
-            .map_err(|error| error.to_string())?;
+        let assigned = policy.labels(&pod, &container, categories)?;
         for label in assigned.process.iter().chain([&assigned.files]) {
             if !is_valid_label(label) {
-                return Err(format!(
-                    "seLinuxOptions: label {label} is not valid in the node's policy: the user, role, type and \
-                     level must exist and be compatible"
-                ));
+                return Err(SeLinuxError::InvalidLabel(label.clone()));
             }
         }
         let relabel = |path: &Path, label: Option<Label>| {
             let label = label.as_ref().unwrap_or(&assigned.files).to_string();
-            volumes::label::relabel(path, &label).map_err(|error| {
-                format!("failed to relabel {} as {label}: {error}", path.display())
+            volumes::label::relabel(path, &label).map_err(|cause| SeLinuxError::Relabel {
+                path: path.to_owned(),
+                label,
+                cause,
             })
         };
         relabel(&directory.termination_log(&container.name, attempt), None)?;
@@ -107,13 +147,12 @@ pub(crate) async fn prepare(
             queues: shared_label.as_ref().map(Label::to_string),
         })
     };
-    let result = tokio::task::spawn_blocking(work).await;
-    result.map_err(|error| error.to_string())?
+    tokio::task::spawn_blocking(work).await?
 }
 
 /// Reads the SELinux policy for containers. It is read again for each container, because a policy may be installed
 /// while the node is running.
-fn policy() -> Result<Policy, String> {
+fn policy() -> Result<Policy, ContextsError> {
     let config = std::fs::read_to_string(CONFIG).unwrap_or_default();
     let mut lines = config.lines();
     let name = lines.find_map(|line| line.trim().strip_prefix("SELINUXTYPE="));
@@ -124,27 +163,16 @@ fn policy() -> Result<Policy, String> {
             .join(name)
             .join("contexts/lxc_contexts"),
     };
-    let missing = |detail: String| {
-        format!(
-            "the node's SELinux policy does not support containers ({detail}); install container-selinux"
-        )
-    };
-    let text = std::fs::read_to_string(&file);
-    let file = file.display();
-    let text = text.map_err(|error| missing(format!("{file}: {error}")))?;
-    let policy = Policy::read(&text);
-    let policy = policy.ok_or_else(|| {
-        missing(format!(
-            "the SELinux contexts file {file} lacks the `process` entry or the `file` entry"
-        ))
-    })?;
+    let text = std::fs::read_to_string(&file)
+        .map_err(|cause| ContextsError::Unreadable(FileError::new(&file, cause)))?;
+    let policy = Policy::read(&text).ok_or(ContextsError::MissingEntry(file))?;
 
     // Check that the labels are valid. On Debian 12, the contexts file names SELinux types that the installed policy
     // does not define.
     let labels = [&policy.process, &policy.files, &policy.layers];
     let unknown = labels.into_iter().find(|it| !is_valid_label(it));
     match unknown {
-        Some(label) => Err(missing(format!("label {label} is not valid"))),
+        Some(label) => Err(ContextsError::InvalidLabel(label.clone())),
         None => Ok(policy),
     }
 }
@@ -159,14 +187,14 @@ fn is_valid_label(label: &Label) -> bool {
 /// Returns the pod's SELinux Multi-Category Security (MCS) categories, allocating them if necessary. The pod keeps its
 /// categories as long as its directory exists. Newly allocated categories differ from those that other pods on the node
 /// have or request.
-fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categories, String> {
+fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categories, SeLinuxError> {
     static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
     let _guard = lock(&ALLOCATION_LOCK);
     let file = directory.categories();
     if let Some(assigned) = checkpoint::read_json(&file) {
         return Ok(assigned);
     }
-    let failed = |error: io::Error| format!("{}: {error}", file.display());
+    let failed = |cause| SeLinuxError::Checkpoint(FileError::new(&file, cause));
     let requested = others
         .iter()
         .flat_map(|pod| labels::explicit_categories(pod));
@@ -176,7 +204,7 @@ fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categorie
         in_use.extend(checkpoint::read_json::<Categories>(&other.categories()));
     }
     let assigned = labels::free_categories(directory.uid(), &in_use);
-    let assigned = assigned.ok_or("no free SELinux MCS level is left")?;
+    let assigned = assigned.ok_or(SeLinuxError::LevelsExhausted)?;
     checkpoint::write_json(&file, &assigned).map_err(failed)?;
     Ok(assigned)
 }
@@ -194,6 +222,6 @@ mod tests {
         let allocated = categories(&one, &[]).unwrap();
         assert_ne!(allocated, first_choice);
         other.remove().unwrap();
-        assert_eq!(categories(&one, &[]), Ok(allocated));
+        assert_eq!(categories(&one, &[]).unwrap(), allocated);
     }
 }

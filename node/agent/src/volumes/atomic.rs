@@ -23,8 +23,13 @@ pub(crate) type Payload = BTreeMap<PathBuf, File>;
 
 const DATA: &str = "..data";
 
+/// The error for a payload path that would leave the volume or collide with the writer's own entries.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid path {0:?}: must be relative and not contain '..'")]
+pub(crate) struct InvalidPath(PathBuf);
+
 /// Validates a payload path, which must be relative and must not contain `..`.
-pub(crate) fn check_path(path: &str) -> Result<PathBuf, String> {
+pub(crate) fn check_path(path: &str) -> Result<PathBuf, InvalidPath> {
     let path = PathBuf::from(path);
     let is_valid = !path.as_os_str().is_empty()
         && path.components().all(|part| match part {
@@ -34,10 +39,7 @@ pub(crate) fn check_path(path: &str) -> Result<PathBuf, String> {
     if is_valid {
         Ok(path)
     } else {
-        Err(format!(
-            "invalid path {:?}: must be relative and not contain '..'",
-            path
-        ))
+        Err(InvalidPath(path))
     }
 }
 

@@ -14,6 +14,17 @@ use trireme_container::Device;
 /// The kubelet's directory for CSI block devices. It is outside the pods' volume directories.
 const DEVICES_DIR: &str = "plugins/kubernetes.io/csi/volumeDevices";
 
+/// The reason that a container cannot use a volume in the way that its spec requests.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum VolumeUsageError {
+    #[error("volume {0} has volumeMode Block, but is specified in volumeMounts")]
+    BlockVolumeMounted(String),
+    #[error("volume {0} has volumeMode Filesystem, but is specified in volumeDevices")]
+    FilesystemVolumeAsDevice(String),
+    #[error("volume {0:?} is not set up")]
+    NotSetUp(String),
+}
+
 /// Returns the staging path of a block volume, shared by all pods.
 pub(super) fn staging_path(node: &Path, volume: &str) -> PathBuf {
     node.join(DEVICES_DIR).join("staging").join(volume)
@@ -43,7 +54,7 @@ pub(super) fn require_block_device(path: &Path) -> io::Result<()> {
 }
 
 /// Checks that containers use the volume according to its `volumeMode`. Errors use the kubelet's message.
-pub(super) fn check(pod: &Pod, volume: &str, is_block: bool) -> Result<(), String> {
+pub(super) fn check(pod: &Pod, volume: &str, is_block: bool) -> Result<(), VolumeUsageError> {
     let spec = pod.spec.iter();
     let mut containers = spec.flat_map(|spec| {
         spec.init_containers
@@ -67,25 +78,24 @@ pub(super) fn check(pod: &Pod, volume: &str, is_block: bool) -> Result<(), Strin
     }
 }
 
-pub(crate) fn mode_mismatch(volume: &str, is_block: bool) -> String {
-    let (mode, field) = match is_block {
-        true => ("Block", "volumeMounts"),
-        false => ("Filesystem", "volumeDevices"),
-    };
-    format!("volume {volume} has volumeMode {mode}, but is specified in {field}")
+pub(crate) fn mode_mismatch(volume: &str, is_block: bool) -> VolumeUsageError {
+    match is_block {
+        true => VolumeUsageError::BlockVolumeMounted(volume.to_owned()),
+        false => VolumeUsageError::FilesystemVolumeAsDevice(volume.to_owned()),
+    }
 }
 
 /// Returns the devices for a container's `volumeDevices`.
 pub(crate) fn devices(
     container: &Container,
     directory: &PodDirectory,
-) -> Result<Vec<Device>, String> {
+) -> Result<Vec<Device>, VolumeUsageError> {
     let requested = container.volume_devices.iter().flatten();
     requested
         .map(|requested| {
             let volume = &requested.name;
             let found = claim::resolved(directory, volume);
-            let found = found.ok_or_else(|| format!("volume {volume:?} is not set up"))?;
+            let found = found.ok_or_else(|| VolumeUsageError::NotSetUp(volume.clone()))?;
             if !found.block {
                 return Err(mode_mismatch(volume, false));
             }
@@ -115,10 +125,10 @@ mod tests {
         assert_eq!(check(&pod, "unused", true), Ok(()));
         let error = check(&pod, "files", true).unwrap_err();
         let expected = "volume files has volumeMode Block, but is specified in volumeMounts";
-        assert_eq!(error, expected);
+        assert_eq!(error.to_string(), expected);
         let error = check(&pod, "disk", false).unwrap_err();
         let expected = "volume disk has volumeMode Filesystem, but is specified in volumeDevices";
-        assert_eq!(error, expected);
+        assert_eq!(error.to_string(), expected);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use super::local_device::LocalDevice;
 use super::local_path::{self, Records};
 use super::ownership::FsGroup;
-use super::remote::{self, Entry, Remote};
+use super::remote::{self, Entry, Remote, RemoteError};
 use super::{block, exclusive};
 use super::{blocking, check_host_path, is_mounted, translate_host_path};
 use crate::host::checkpoint::{self, PodDirectory};
@@ -21,6 +21,54 @@ use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, PROVISIONED_BY, claim_of};
 use trireme_node_lifecycle::EventRecord;
+
+/// The reason that the volume of a PersistentVolumeClaim could not be set up.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ClaimError {
+    #[error("failed to fetch PVC {namespace}/{name} from API server: {cause}")]
+    FetchClaim {
+        namespace: String,
+        name: String,
+        cause: trireme_client::Error,
+    },
+    #[error("failed to fetch PV {name:?} from API server: {cause}")]
+    FetchVolume {
+        name: String,
+        cause: trireme_client::Error,
+    },
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    #[error("PVC is being deleted")]
+    ClaimDeleted,
+    #[error("PVC was not created for the pod (pod is not owner)")]
+    NotOwner,
+    #[error("PVC has non-bound phase ({phase:?}) or empty pvc.Spec.VolumeName ({volume:?})")]
+    NotBound { phase: String, volume: String },
+    #[error("the PersistentVolume has no spec")]
+    NoSpec,
+    #[error("the volume is bound to another claim")]
+    BoundToOtherClaim,
+    #[error("the volume is being deleted")]
+    VolumeDeleted,
+    #[error("the volume's directory is on another node, {0:?}")]
+    OnOtherNode(String),
+    #[error("only local and CSI volumes support volumeMode Block")]
+    UnsupportedBlockMode,
+    #[error("Mount options are not supported for volume type")]
+    UnsupportedMountOptions,
+    #[error("this node does not support the volume type")]
+    UnsupportedType,
+    #[error(transparent)]
+    Usage(#[from] block::VolumeUsageError),
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
+    #[error(transparent)]
+    Provision(#[from] local_path::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// The location of a claim's volume on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +147,7 @@ pub(super) async fn prepare(
     directory: &PodDirectory,
     pod: &Pod,
     volume: &Volume,
-) -> Result<(), String> {
+) -> Result<(), ClaimError> {
     if let Some(found) = resolved(directory, &volume.name) {
         // The claim was already resolved. After a reboot, remount the volume from the checkpoint, regardless of the
         // current state of the PVC.
@@ -107,7 +155,7 @@ pub(super) async fn prepare(
             Some(entry) => {
                 let remote = entry.record.remote;
                 let mounted = remote::mount(manager, directory, pod, &volume.name, remote).await;
-                mounted.map(drop)
+                mounted.map(drop).map_err(ClaimError::Remote)
             }
             None => {
                 let directory = directory.clone();
@@ -119,6 +167,7 @@ pub(super) async fn prepare(
                     found.expose(&directory)
                 })
                 .await
+                .map_err(ClaimError::Io)
             }
         };
     }
@@ -128,15 +177,20 @@ pub(super) async fn prepare(
     let name = name.unwrap_or_default();
     let kind = kinds::PERSISTENT_VOLUME_CLAIM;
     let claim = manager.context.client.get(kind, namespace, &name).await;
-    let claim = claim
-        .map_err(|error| format!("failed to fetch PVC {namespace}/{name} from API server: {error}"))
-        .and_then(|claim| PersistentVolumeClaim::read(claim).map_err(|error| error.to_string()))?;
+    let claim = claim.map_err(|cause| ClaimError::FetchClaim {
+        namespace: namespace.to_owned(),
+        name: name.to_string(),
+        cause,
+    })?;
+    let claim = PersistentVolumeClaim::read(claim)?;
     let bound = bound_volume(pod, volume, &claim)?;
     let kind = kinds::PERSISTENT_VOLUME;
     let persistent = manager.context.client.get(kind, "", bound).await;
-    let persistent = persistent
-        .map_err(|error| format!("failed to fetch PV {bound:?} from API server: {error}"))
-        .and_then(|volume| PersistentVolume::read(volume).map_err(|error| error.to_string()))?;
+    let persistent = persistent.map_err(|cause| ClaimError::FetchVolume {
+        name: bound.to_owned(),
+        cause,
+    })?;
+    let persistent = PersistentVolume::read(persistent)?;
     check(&persistent, &claim)?;
 
     let block = is_block(&persistent);
@@ -166,7 +220,7 @@ pub(super) async fn prepare(
             }
             let group = FsGroup::of(pod).filter(|_| applies_fs_group);
             blocking(move || {
-                if let (Source::Disk(disk, _), false) = (&source, read_only) {
+                if !read_only && let Source::Disk(disk, _) = &source {
                     disk.format_if_blank()?;
                 }
                 source.set_up()?;
@@ -201,6 +255,7 @@ pub(super) async fn prepare(
         found.expose(&directory)
     })
     .await
+    .map_err(ClaimError::Io)
 }
 
 /// Creates the directory of a new `local-path` volume. If the volume was used before and its directory is now missing,
@@ -211,13 +266,12 @@ async fn provision(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     path: &Path,
-) -> Result<(), String> {
+) -> Result<(), ClaimError> {
     let records = Records::of(&manager.context.config.data);
     let pod = pod.clone();
     let volume = volume.clone();
     let path = path.to_owned();
-    let ensured = tokio::task::spawn_blocking(move || records.ensure(&volume, &pod, &path)).await;
-    let ensured = ensured.map_err(|error| error.to_string())?;
+    let ensured = tokio::task::spawn_blocking(move || records.ensure(&volume, &pod, &path)).await?;
     if let Err(error @ local_path::Error::Missing { .. }) = &ensured {
         let metadata = &claim.metadata;
         let claim = serde_json::json!({"metadata": {
@@ -229,7 +283,7 @@ async fn provision(
         let event = EventRecord::warning("VolumeDirectoryMissing", error.to_string(), None);
         manager.context.events.claim(&claim, event);
     }
-    ensured.map_err(|error| error.to_string())
+    ensured.map_err(ClaimError::Provision)
 }
 
 /// Returns the name of the PersistentVolume that the claim is bound to.
@@ -237,23 +291,24 @@ fn bound_volume<'a>(
     pod: &Pod,
     volume: &Volume,
     claim: &'a PersistentVolumeClaim,
-) -> Result<&'a str, String> {
+) -> Result<&'a str, ClaimError> {
     let metadata = &claim.metadata;
     if metadata.deletion_timestamp.is_some() {
-        return Err("PVC is being deleted".to_owned());
+        return Err(ClaimError::ClaimDeleted);
     }
     let mut owners = metadata.owner_references.iter().flatten();
     if volume.ephemeral.is_some() && !owners.any(|it| Some(&it.uid) == pod.metadata.uid.as_ref()) {
-        return Err("PVC was not created for the pod (pod is not owner)".to_owned());
+        return Err(ClaimError::NotOwner);
     }
     let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
     let name = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
     let phase = phase.unwrap_or_default();
     let name = name.unwrap_or_default();
     if phase != "Bound" || name.is_empty() {
-        return Err(format!(
-            "PVC has non-bound phase ({phase:?}) or empty pvc.Spec.VolumeName ({name:?})"
-        ));
+        return Err(ClaimError::NotBound {
+            phase: phase.to_owned(),
+            volume: name.to_owned(),
+        });
     }
     Ok(name)
 }
@@ -303,18 +358,14 @@ fn is_block(volume: &PersistentVolume) -> bool {
 }
 
 /// Checks that the volume is bound to this claim and that its volume mode is supported.
-fn check(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), String> {
-    let spec = volume
-        .spec
-        .as_ref()
-        .ok_or("the PersistentVolume has no spec")?;
+fn check(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), ClaimError> {
+    let spec = volume.spec.as_ref().ok_or(ClaimError::NoSpec)?;
     let holder = spec.claim_ref.as_ref().and_then(|it| it.uid.as_deref());
     if holder != claim.metadata.uid.as_deref() {
-        return Err("the volume is bound to another claim".to_owned());
+        return Err(ClaimError::BoundToOtherClaim);
     }
     if is_block(volume) && spec.csi.is_none() && spec.local.is_none() {
-        let message = "only local and CSI volumes support volumeMode Block";
-        return Err(message.to_owned());
+        return Err(ClaimError::UnsupportedBlockMode);
     }
     Ok(())
 }
@@ -324,12 +375,9 @@ fn source(
     volume: &PersistentVolume,
     directory: &PodDirectory,
     node: &str,
-) -> Result<Source, String> {
+) -> Result<Source, ClaimError> {
     let metadata = &volume.metadata;
-    let spec = volume
-        .spec
-        .as_ref()
-        .ok_or("the PersistentVolume has no spec")?;
+    let spec = volume.spec.as_ref().ok_or(ClaimError::NoSpec)?;
     let local = spec.local.as_ref().filter(|_| !is_block(volume));
     if let Some(local) = local.filter(|it| block::require_block_device(Path::new(&it.path)).is_ok())
     {
@@ -345,7 +393,7 @@ fn source(
     }
 
     if spec.mount_options.as_ref().is_some_and(|it| !it.is_empty()) {
-        return Err("Mount options are not supported for volume type".to_owned());
+        return Err(ClaimError::UnsupportedMountOptions);
     }
     if let Some(source) = &spec.host_path {
         let source = translate_host_path(directory, source);
@@ -354,7 +402,7 @@ fn source(
     }
 
     let Some(local) = &spec.local else {
-        return Err("this node does not support the volume type".to_owned());
+        return Err(ClaimError::UnsupportedType);
     };
     let path = PathBuf::from(&local.path);
     if is_block(volume) {
@@ -368,15 +416,12 @@ fn source(
         return Ok(Source::Local(path));
     }
     if metadata.deletion_timestamp.is_some() {
-        return Err("the volume is being deleted".to_owned());
+        return Err(ClaimError::VolumeDeleted);
     }
 
     match lookup(&metadata.labels, NODE_LABEL) {
         Some(owner_node) if owner_node == node => Ok(Source::Provisioned(path)),
-        owner_node => Err(format!(
-            "the volume's directory is on another node, {:?}",
-            owner_node.unwrap_or_default()
-        )),
+        owner_node => Err(ClaimError::OnOtherNode(owner_node.unwrap_or_default())),
     }
 }
 
@@ -407,7 +452,7 @@ mod tests {
         let own = |node: &str| json!({"labels": {NODE_LABEL: node}, "annotations": {PROVISIONED_BY: LOCAL_PATH}});
         let pod = PodDirectory::new(root.path(), "u");
         let source = |metadata: &Value| source(&volume(metadata, &spec), &pod, "a");
-        let error = source(&own("b")).unwrap_err();
+        let error = source(&own("b")).unwrap_err().to_string();
         assert_eq!(error, "the volume's directory is on another node, \"b\"");
         let static_volume = source(&json!({})).unwrap();
         assert!(static_volume.set_up().is_err());
@@ -426,7 +471,7 @@ mod tests {
         other.metadata.uid = Some("d".to_owned());
         let spec = json!({"hostPath": {"path": "/data"}});
         let here = volume(&json!({}), &spec);
-        assert_eq!(check(&here, &claim()), Ok(()));
+        check(&here, &claim()).unwrap();
         assert!(check(&here, &other).is_err());
         let block = json!({"hostPath": {"path": "/dev/sdb"}, "volumeMode": "Block"});
         assert!(check(&volume(&json!({}), &block), &claim()).is_err());
@@ -434,7 +479,7 @@ mod tests {
             &json!({}),
             &json!({"local": {"path": "/dev/null"}, "volumeMode": "Block"}),
         );
-        assert_eq!(check(&disk, &claim()), Ok(()));
+        check(&disk, &claim()).unwrap();
         let source = source(&disk, &PodDirectory::new(Path::new("/n"), "u"), "a").unwrap();
         let error = source.set_up().unwrap_err().to_string();
         assert_eq!(error, "/dev/null: not a block device");

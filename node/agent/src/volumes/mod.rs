@@ -20,7 +20,9 @@ use crate::context::NodeContext;
 use crate::context::metrics;
 use crate::context::pod_index::PodIndex;
 use crate::devices::dra::{self, DraManager};
+use crate::error::FileError;
 use crate::host::checkpoint::PodDirectory;
+use crate::host::huge_pages::{self, PageSizeError};
 use crate::host::kubelet_dir;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
@@ -32,12 +34,80 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use trireme_model::quantity::Quantity;
+use trireme_model::quantity::{Quantity, QuantityError};
 use trireme_node_lifecycle::EventRecord;
 
 /// Initial delay before retrying volume removal, for example while a driver restarts. It doubles each time.
 const INITIAL_REMOVE_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_REMOVE_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The reason that one of a pod's volumes could not be set up.
+#[derive(Debug, thiserror::Error)]
+enum SetUpError {
+    #[error("hostPath type check failed: {0}")]
+    HostPath(HostPathError),
+    #[error(transparent)]
+    Payload(#[from] payload::PayloadError),
+    #[error("unsupported emptyDir medium {0:?}: omit it or use Memory or HugePages")]
+    UnsupportedMedium(String),
+    #[error(transparent)]
+    PageSize(#[from] PageSizeError),
+    #[error(transparent)]
+    SizeLimit(#[from] QuantityError),
+    #[error(transparent)]
+    Claim(#[from] claim::ClaimError),
+    #[error(transparent)]
+    Remote(#[from] remote::RemoteError),
+    #[error("this node does not support the volume type")]
+    UnsupportedType,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl SetUpError {
+    /// Returns the kubelet's `FailedMount` message for this error.
+    fn event_message(&self, volume: &Volume) -> String {
+        format!(
+            "MountVolume.SetUp failed for volume {:?} : {self}",
+            volume.name
+        )
+    }
+}
+
+/// A failed check of a `hostPath` volume's `type`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HostPathError {
+    #[error("{path} is not {expected}")]
+    WrongType {
+        path: String,
+        expected: &'static str,
+    },
+    #[error("{0:?} is an invalid volume type")]
+    UnknownType(String),
+    #[error(transparent)]
+    Create(FileError),
+}
+
+/// The reason that a pod's volumes or ResourceClaims could not be released.
+#[derive(Debug, thiserror::Error)]
+enum TearDownError {
+    #[error(transparent)]
+    ResourceClaims(#[from] dra::DraError),
+    #[error(transparent)]
+    Remote(#[from] remote::ReleaseError),
+    #[error(transparent)]
+    Local(#[from] io::Error),
+}
+
+impl TearDownError {
+    /// Returns the reason of the pod event that reports this error.
+    fn event_reason(&self) -> &'static str {
+        match self {
+            TearDownError::ResourceClaims(_) => "FailedUnprepareDynamicResources",
+            TearDownError::Remote(_) | TearDownError::Local(_) => "FailedUnmount",
+        }
+    }
+}
 
 /// Mounts and unmounts the volumes of this node's pods.
 pub(crate) struct VolumeManager {
@@ -102,8 +172,11 @@ pub(crate) async fn prepare(
 ) -> Result<(), Vec<String>> {
     // Set up the volumes concurrently, because some of them may have to wait until they are attached to the node.
     let all = volumes(sources.pod).map(|volume| set_up(manager, directory, sources, volume));
-    let all = join_all(all).await.into_iter();
-    let problems: Vec<String> = all.filter_map(Result::err).collect();
+    let results = join_all(all).await;
+    let problems: Vec<String> = volumes(sources.pod)
+        .zip(results)
+        .filter_map(|(volume, result)| Some(result.err()?.event_message(volume)))
+        .collect();
     if problems.is_empty() {
         Ok(())
     } else {
@@ -116,22 +189,24 @@ async fn set_up(
     directory: &PodDirectory,
     sources: &Sources<'_>,
     volume: &Volume,
-) -> Result<(), String> {
+) -> Result<(), SetUpError> {
     let pod = sources.pod;
     let name = &volume.name;
     let start = std::time::Instant::now();
     let result = match Remote::of_pod(pod, volume) {
         Some(remote) => {
             let mounted = remote::mount(manager, directory, pod, name, remote).await;
-            mounted.map(drop)
+            mounted.map(drop).map_err(SetUpError::Remote)
         }
-        None if claim::is_claim(volume) => claim::prepare(manager, directory, pod, volume).await,
+        None if claim::is_claim(volume) => claim::prepare(manager, directory, pod, volume)
+            .await
+            .map_err(SetUpError::Claim),
         // An image volume is pulled together with the image of the first container that mounts it.
         None if volume.image.is_some() => Ok(()),
         None => set_up_local(directory, volume, sources).await,
     };
     metrics::record_mount(plugin_name(volume), start, result.is_ok());
-    result.map_err(|cause| format!("MountVolume.SetUp failed for volume {name:?} : {cause}"))
+    result
 }
 
 /// Updates the ConfigMap, Secret, downward API and projected volumes.
@@ -142,10 +217,7 @@ pub(crate) async fn refresh(
     let mut problems = Vec::new();
     for volume in volumes(sources.pod).filter(|volume| payload::is_api_volume(volume)) {
         if let Err(cause) = set_up_local(directory, volume, sources).await {
-            problems.push(format!(
-                "MountVolume.SetUp failed for volume {:?} : {cause}",
-                volume.name
-            ));
+            problems.push(cause.event_message(volume));
         }
     }
     if problems.is_empty() {
@@ -165,11 +237,11 @@ async fn set_up_local(
     directory: &PodDirectory,
     volume: &Volume,
     sources: &Sources<'_>,
-) -> Result<(), String> {
+) -> Result<(), SetUpError> {
     let path = host_path(directory, volume);
     if let Some(source) = &volume.host_path {
         return check_host_path(&translate_host_path(directory, source))
-            .map_err(|error| format!("hostPath type check failed: {error}"));
+            .map_err(SetUpError::HostPath);
     }
 
     if payload::is_api_volume(volume) {
@@ -184,7 +256,8 @@ async fn set_up_local(
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o777))?;
             atomic::write(&path, &files, group).map(|_| ())
         })
-        .await;
+        .await
+        .map_err(SetUpError::Io);
     }
 
     if let Some(source) = &volume.empty_dir {
@@ -194,23 +267,20 @@ async fn set_up_local(
             medium if medium.starts_with("HugePages") => {
                 let options = format!(
                     "mode=0777,pagesize={}",
-                    crate::host::huge_pages::page_size(sources.pod, medium)?
+                    huge_pages::page_size(sources.pod, medium)?
                 );
                 return blocking(move || {
                     std::fs::create_dir_all(&path)?;
                     mount_once(&path, "hugetlbfs", &options)
                 })
-                .await;
+                .await
+                .map_err(SetUpError::Io);
             }
-            other => {
-                return Err(format!(
-                    "unsupported emptyDir medium {other:?}: omit it or use Memory or HugePages"
-                ));
-            }
+            other => return Err(SetUpError::UnsupportedMedium(other.to_owned())),
         };
         let limit = match &source.size_limit {
             Some(quantity) => {
-                let parsed = Quantity::parse(&quantity.0).map_err(|error| error.to_string())?;
+                let parsed = Quantity::parse(&quantity.0)?;
                 u64::try_from(parsed.value())
                     .ok()
                     .filter(|bytes| *bytes > 0)
@@ -231,16 +301,16 @@ async fn set_up_local(
             }
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))
         })
-        .await;
+        .await
+        .map_err(SetUpError::Io);
     }
-    Err("this node does not support the volume type".to_owned())
+    Err(SetUpError::UnsupportedType)
 }
 
-async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Result<(), String> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result.map_err(|error| error.to_string()),
-        Err(error) => Err(error.to_string()),
-    }
+async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)?
 }
 
 /// Mounts a tmpfs at the path, unless the path is already a mount point.
@@ -274,31 +344,36 @@ fn is_mount_point(path: &Path) -> io::Result<bool> {
 }
 
 /// Checks a hostPath's `type`, and creates the path if the type requests that.
-pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), String> {
+pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), HostPathError> {
     let path = Path::new(&source.path);
     let kind = source.type_.as_deref().unwrap_or_default();
     let found = std::fs::metadata(path);
     let missing = matches!(&found, Err(error) if error.kind() == io::ErrorKind::NotFound);
-    let mismatch = |expected: &str| Err(format!("{} is not {expected}", source.path));
+    let mismatch = |expected| {
+        Err(HostPathError::WrongType {
+            path: source.path.clone(),
+            expected,
+        })
+    };
     let is = |test: &dyn Fn(std::fs::FileType) -> bool| {
         found
             .as_ref()
             .is_ok_and(|metadata| test(metadata.file_type()))
     };
-    let text = |error: io::Error| format!("{}: {error}", source.path);
+    let create_failed = |cause| HostPathError::Create(FileError::new(path, cause));
     match kind {
         "" => {
             // An empty hostPath `type` accepts any kind of file. If the path is missing, create it as a directory.
             if missing {
-                std::fs::create_dir_all(path).map_err(text)?;
+                std::fs::create_dir_all(path).map_err(create_failed)?;
             }
             Ok(())
         }
         "DirectoryOrCreate" => {
             if missing {
-                std::fs::create_dir_all(path).map_err(text)?;
+                std::fs::create_dir_all(path).map_err(create_failed)?;
                 std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
-                    .map_err(text)?;
+                    .map_err(create_failed)?;
                 return Ok(());
             }
             if is(&|t| t.is_dir()) {
@@ -309,9 +384,9 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
         }
         "FileOrCreate" => {
             if missing {
-                std::fs::File::create(path).map_err(text)?;
+                std::fs::File::create(path).map_err(create_failed)?;
                 std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o644))
-                    .map_err(text)?;
+                    .map_err(create_failed)?;
                 return Ok(());
             }
             if is(&|t| t.is_file()) {
@@ -330,7 +405,7 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
         "CharDevice" => mismatch("a character device"),
         "BlockDevice" if is(&|t| t.is_block_device()) => Ok(()),
         "BlockDevice" => mismatch("a block device"),
-        other => Err(format!("{other:?} is an invalid volume type")),
+        other => Err(HostPathError::UnknownType(other.to_owned())),
     }
 }
 
@@ -352,28 +427,38 @@ pub(crate) async fn tear_down(
     loop {
         // Attempt to release both the DRA claims and the CSI volumes before checking for errors. A failing DRA driver
         // then does not block the release of CSI volumes, and vice versa.
-        let unprepared = dra::release(&manager.dra, directory).await;
-        let (reason, removed) = match (unprepared, remote::release(manager, directory).await) {
-            (Ok(()), Ok(())) => {
-                let directory = directory.clone();
-                ("FailedUnmount", blocking(move || remove(&directory)).await)
-            }
-            (Ok(()), failed) => ("FailedUnmount", failed),
-            (failed, _) => ("FailedUnprepareDynamicResources", failed),
+        let Err(failure) = try_tear_down(manager, directory).await else {
+            return;
         };
-        let Err(error) = removed else { return };
+        let error = failure.to_string();
         let uid = directory.uid();
         tracing::warn!(uid, error, "failed to remove a pod's volumes; retrying");
         if let Some(pod) = pod
             && last_error != error
         {
-            let record = EventRecord::warning(reason, error.clone(), None);
+            let record = EventRecord::warning(failure.event_reason(), error.clone(), None);
             manager.context.events.pod(pod, record);
         }
         last_error = error;
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_REMOVE_BACKOFF);
     }
+}
+
+/// Makes one attempt to release a pod's ResourceClaims and volumes.
+async fn try_tear_down(
+    manager: &VolumeManager,
+    directory: &PodDirectory,
+) -> Result<(), TearDownError> {
+    // A failing DRA driver must not keep the remote volumes mounted.
+    let unprepared = dra::release(&manager.dra, directory).await;
+    let unmounted = remote::release(manager, directory).await;
+    unprepared?;
+    unmounted?;
+
+    let directory = directory.clone();
+    blocking(move || remove(&directory)).await?;
+    Ok(())
 }
 
 /// Deletes a pod's volume directories on this node. Fails while the pod still has CSI mounts, NFS mounts or prepared
@@ -436,7 +521,7 @@ mod tests {
     use super::*;
     use std::os::unix::net::UnixListener;
 
-    fn check(path: &Path, kind: &str) -> Result<(), String> {
+    fn check(path: &Path, kind: &str) -> Result<(), HostPathError> {
         check_host_path(&HostPathVolumeSource {
             path: path.display().to_string(),
             type_: Some(kind.to_owned()),
@@ -451,16 +536,16 @@ mod tests {
         std::fs::write(&file, "").unwrap();
         let socket = root.join("socket");
         let _listener = UnixListener::bind(&socket).unwrap();
-        assert_eq!(check(root, "Directory"), Ok(()));
-        assert_eq!(check(&file, "File"), Ok(()));
-        assert_eq!(check(&socket, "Socket"), Ok(()));
-        assert_eq!(check(Path::new("/dev/null"), "CharDevice"), Ok(()));
-        let error = check(&file, "Directory").unwrap_err();
+        check(root, "Directory").unwrap();
+        check(&file, "File").unwrap();
+        check(&socket, "Socket").unwrap();
+        check(Path::new("/dev/null"), "CharDevice").unwrap();
+        let error = check(&file, "Directory").unwrap_err().to_string();
         assert_eq!(error, format!("{} is not a directory", file.display()));
         assert!(check(&root.join("none"), "File").is_err());
-        assert_eq!(check(&root.join("made"), "DirectoryOrCreate"), Ok(()));
+        check(&root.join("made"), "DirectoryOrCreate").unwrap();
         assert!(root.join("made").is_dir());
-        assert_eq!(check(&root.join("made-file"), "FileOrCreate"), Ok(()));
+        check(&root.join("made-file"), "FileOrCreate").unwrap();
         assert!(root.join("made-file").is_file());
         assert!(check(root, "Nonsense").is_err());
     }

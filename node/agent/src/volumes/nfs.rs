@@ -18,6 +18,25 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// disappears immediately, so the agent stops waiting for the call after this timeout.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A failure to mount an NFS export. `export` has the format `server:path`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NfsError {
+    #[error(transparent)]
+    MountPoint(#[from] io::Error),
+    #[error(
+        "failed to mount {export}: {HELPER} is not installed on this node; install nfs-common or nfs-utils"
+    )]
+    HelperMissing { export: String },
+    #[error("{HELPER} {export}: {cause}")]
+    RunHelper { export: String, cause: io::Error },
+    #[error("{HELPER} {export}: the server did not respond within {} s", MOUNT_TIMEOUT.as_secs())]
+    Timeout { export: String },
+    #[error("{HELPER} {export}: {stderr}")]
+    HelperFailed { export: String, stderr: String },
+    #[error("this node's kernel has no NFS client to mount {export}: {stderr}")]
+    NoKernelClient { export: String, stderr: String },
+}
+
 /// An NFS export to mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Export {
@@ -63,10 +82,10 @@ fn has_client(file_systems: &str) -> bool {
     names.any(|name| matches!(name, "nfs" | "nfs4"))
 }
 
-pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> {
+pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), NfsError> {
     let path = target.to_owned();
     blocking(move || std::fs::create_dir_all(path)).await?;
-    if is_mounted(target).map_err(|error| error.to_string())? {
+    if is_mounted(target)? {
         return Ok(());
     }
 
@@ -74,21 +93,14 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     command.arg(export.source()).arg(target);
     command.arg("-o").arg(export.mount_options());
     command.stdin(Stdio::null()).kill_on_drop(true);
-    let source = export.source();
+    let export = export.source();
     let output = match tokio::time::timeout(MOUNT_TIMEOUT, command.output()).await {
         Ok(Ok(output)) => output,
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(format!(
-                "failed to mount {source}: {HELPER} is not installed on this node; install nfs-common or nfs-utils"
-            ));
+            return Err(NfsError::HelperMissing { export });
         }
-        Ok(Err(error)) => return Err(format!("{HELPER} {source}: {error}")),
-        Err(_) => {
-            let seconds = MOUNT_TIMEOUT.as_secs();
-            return Err(format!(
-                "{HELPER} {source}: the server did not respond within {seconds} s"
-            ));
-        }
+        Ok(Err(cause)) => return Err(NfsError::RunHelper { export, cause }),
+        Err(_) => return Err(NfsError::Timeout { export }),
     };
     if output.status.success() {
         return Ok(());
@@ -100,14 +112,14 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr = stderr.trim().replace('\n', "; ");
     Err(match has_client(&file_systems) {
-        true => format!("{HELPER} {source}: {stderr}"),
-        false => format!("this node's kernel has no NFS client to mount {source}: {stderr}"),
+        true => NfsError::HelperFailed { export, stderr },
+        false => NfsError::NoKernelClient { export, stderr },
     })
 }
 
 /// Unmounts lazily, which works even if the NFS server is down. The pod's writes were already flushed when the pod
 /// closed its files.
-pub(super) async fn unmount(target: &Path) -> Result<(), String> {
+pub(super) async fn unmount(target: &Path) -> io::Result<()> {
     let (sender, done) = tokio::sync::oneshot::channel();
     let path = target.to_owned();
     let work = move || -> io::Result<()> {
@@ -118,16 +130,14 @@ pub(super) async fn unmount(target: &Path) -> Result<(), String> {
     };
     // Use a plain thread instead of `spawn_blocking`. The unmount can block for minutes, and tokio waits for its
     // blocking threads when the agent shuts down.
-    let thread = std::thread::Builder::new().spawn(move || drop(sender.send(work())));
-    thread.map_err(|error| error.to_string())?;
-    let unmounted = match tokio::time::timeout(UNMOUNT_TIMEOUT, done).await {
+    std::thread::Builder::new().spawn(move || drop(sender.send(work())))?;
+    match tokio::time::timeout(UNMOUNT_TIMEOUT, done).await {
         Ok(Ok(unmounted)) => unmounted,
         _ => is_mounted(target).and_then(|still_mounted| match still_mounted {
             true => Err(io::ErrorKind::TimedOut.into()),
             false => Ok(()),
         }),
-    };
-    unmounted.map_err(|error| error.to_string())
+    }
 }
 
 #[cfg(test)]

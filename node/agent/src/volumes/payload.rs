@@ -1,9 +1,9 @@
 //! Builds the files of configMap, secret, downwardAPI and projected volumes.
 
-use crate::context::downward_api::{self, DownwardValues};
-use crate::context::object_cache::{self, ObjectCache, Reference, ReferenceKind};
-use crate::context::token::Tokens;
-use crate::volumes::atomic::{File, Payload, check_path};
+use crate::context::downward_api::{self, DownwardApiError, DownwardValues};
+use crate::context::object_cache::{self, ObjectCache, ObjectReadError, Reference, ReferenceKind};
+use crate::context::token::{TokenError, Tokens};
+use crate::volumes::atomic::{File, InvalidPath, Payload, check_path};
 use k8s_openapi::api::core::v1::{
     Container, DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection,
 };
@@ -13,6 +13,31 @@ const DEFAULT_MODE: u32 = 0o644;
 /// Limit on the total size of the files in a ConfigMap, Secret, downward API or projected volume. It is many times the
 /// maximum size of one API object, because a projected volume can combine several objects.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024 * 1024;
+
+/// The reason that the files of a ConfigMap, Secret, Downward API or projected volume could not be collected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PayloadError {
+    #[error(transparent)]
+    Read(#[from] ObjectReadError),
+    #[error("{} {name:?} not found", kind.title())]
+    ObjectNotFound { kind: ReferenceKind, name: String },
+    #[error("configmap references non-existent config key: {0}")]
+    ConfigMapKeyNotFound(String),
+    #[error("secret references non-existent secret key: {0}")]
+    SecretKeyNotFound(String),
+    #[error(transparent)]
+    DownwardApi(#[from] DownwardApiError),
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(transparent)]
+    InvalidPath(#[from] InvalidPath),
+    #[error("this node does not support the projection type")]
+    UnsupportedProjection,
+    #[error(
+        "the volume's contents total {size} bytes, which exceeds the limit of {PAYLOAD_MAX_BYTES}"
+    )]
+    TooLarge { size: usize },
+}
 
 /// The sources from which the files of ConfigMap, Secret, downward API and projected volumes are built.
 pub(crate) struct Sources<'a> {
@@ -49,7 +74,10 @@ pub(crate) fn is_secret(volume: &Volume) -> bool {
 }
 
 /// Returns the volume's files.
-pub(crate) async fn payload(volume: &Volume, sources: &Sources<'_>) -> Result<Payload, String> {
+pub(crate) async fn payload(
+    volume: &Volume,
+    sources: &Sources<'_>,
+) -> Result<Payload, PayloadError> {
     let mut payload = Payload::new();
     if let Some(source) = &volume.config_map {
         let default = mode(source.default_mode, DEFAULT_MODE);
@@ -81,9 +109,7 @@ pub(crate) async fn payload(volume: &Volume, sources: &Sources<'_>) -> Result<Pa
 
     let size: usize = payload.values().map(|file| file.bytes.len()).sum();
     if size > PAYLOAD_MAX_BYTES {
-        return Err(format!(
-            "the volume's contents total {size} bytes, which exceeds the limit of {PAYLOAD_MAX_BYTES}"
-        ));
+        return Err(PayloadError::TooLarge { size });
     }
     Ok(payload)
 }
@@ -94,7 +120,7 @@ async fn project(
     projection: &VolumeProjection,
     default: u32,
     sources: &Sources<'_>,
-) -> Result<(), String> {
+) -> Result<(), PayloadError> {
     if let Some(source) = &projection.config_map {
         let from = Keys {
             kind: ReferenceKind::ConfigMap,
@@ -133,7 +159,7 @@ async fn project(
         payload.insert(path, file);
         return Ok(());
     }
-    Err("this node does not support the projection type".to_owned())
+    Err(PayloadError::UnsupportedProjection)
 }
 
 /// Returns `runAsUser` if it is the same for all of the pod's containers.
@@ -171,7 +197,7 @@ impl Keys<'_> {
         payload: &mut Payload,
         default: u32,
         sources: &Sources<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), PayloadError> {
         let optional = self.optional == Some(true);
         let reference = Reference {
             kind: self.kind,
@@ -181,7 +207,12 @@ impl Keys<'_> {
         let content = match sources.references.get(&reference).await? {
             Some(object) => object_cache::content(self.kind, &object),
             None if optional => return Ok(()),
-            None => return Err(format!("{} {:?} not found", self.kind.title(), self.name)),
+            None => {
+                return Err(PayloadError::ObjectNotFound {
+                    kind: self.kind,
+                    name: self.name.to_owned(),
+                });
+            }
         };
         let Some(items) = self.items.filter(|items| !items.is_empty()) else {
             for (key, bytes) in content {
@@ -210,14 +241,11 @@ impl Keys<'_> {
                 }
                 None if optional => {}
                 None => {
-                    let (title, key_kind) = match self.kind {
-                        ReferenceKind::ConfigMap => ("configmap", "config"),
-                        ReferenceKind::Secret => ("secret", "secret"),
-                    };
-                    return Err(format!(
-                        "{title} references non-existent {key_kind} key: {}",
-                        item.key
-                    ));
+                    let key = item.key.clone();
+                    return Err(match self.kind {
+                        ReferenceKind::ConfigMap => PayloadError::ConfigMapKeyNotFound(key),
+                        ReferenceKind::Secret => PayloadError::SecretKeyNotFound(key),
+                    });
                 }
             }
         }
@@ -230,7 +258,7 @@ fn downward_files(
     items: Option<&[DownwardAPIVolumeFile]>,
     default: u32,
     sources: &Sources<'_>,
-) -> Result<(), String> {
+) -> Result<(), PayloadError> {
     let containers: Vec<Container> = trireme_node_lifecycle::containers(sources.pod)
         .into_iter()
         .map(|found| found.container)

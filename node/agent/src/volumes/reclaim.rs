@@ -26,6 +26,22 @@ use trireme_model::{kinds, meta};
 /// Delay before retrying the removal of a directory, if the removal failed or a pod still mounts the directory.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The reason that a deleted `local-path` volume could not be reclaimed.
+#[derive(Debug, thiserror::Error)]
+enum ReclaimError {
+    #[error(
+        "refusing to delete {}: the path is not the directory that was provisioned for this volume",
+        .0.display()
+    )]
+    ForeignPath(PathBuf),
+    #[error(transparent)]
+    RemoveDirectory(#[from] io::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    RemoveFinalizer(trireme_client::Error),
+}
+
 /// Returns true if a `local-path` PersistentVolume is ready to be reclaimed. It must be marked for deletion and still
 /// have the `local-path` finalizer, but no longer have the `pv-protection` finalizer.
 fn is_due(volume: &Value) -> bool {
@@ -38,7 +54,7 @@ fn is_due(volume: &Value) -> bool {
 
 /// Returns the directory to remove for a deleted `local-path` PersistentVolume. Returns `None` if the volume's reclaim
 /// policy is not `Delete`.
-fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
+fn directory(volume: &Value) -> Result<Option<PathBuf>, ReclaimError> {
     if volume["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
         return Ok(None);
     }
@@ -50,10 +66,7 @@ fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
     let own = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('_'));
     match own && path.is_absolute() && !meta::name(volume).is_empty() {
         true => Ok(Some(path)),
-        false => Err(format!(
-            "refusing to delete {}: the path is not the directory that was provisioned for this volume",
-            path.display()
-        )),
+        false => Err(ReclaimError::ForeignPath(path)),
     }
 }
 
@@ -74,13 +87,10 @@ fn remove(data: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Removes the volume's directory and then its finalizer.
-async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), String> {
+async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), ReclaimError> {
     if let Some(path) = directory(volume)? {
         let data = context.config.data.clone();
-        let removed = tokio::task::spawn_blocking(move || remove(&data, &path)).await;
-        removed
-            .map_err(|error| error.to_string())?
-            .map_err(|error| error.to_string())?;
+        tokio::task::spawn_blocking(move || remove(&data, &path)).await??;
     }
     let mut finalizers = meta::finalizers(volume);
     finalizers.retain(|finalizer| finalizer != LOCAL_PATH);
@@ -99,7 +109,7 @@ async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), String> {
         Ok(_) => Ok(()),
         // The volume is already deleted, or it was modified and the watch will deliver the newer version.
         Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(ReclaimError::RemoveFinalizer(error)),
     }
 }
 
@@ -124,7 +134,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
             change = changes.recv() => match change {
                 Some(Change::Upsert(volume)) => {
                     let name = meta::name(&volume).to_owned();
-                    if let (Some(names), false) = (&mut first_list, listed) {
+                    if !listed && let Some(names) = &mut first_list {
                         names.insert(name.clone());
                     }
                     if !is_due(&volume) {
@@ -145,7 +155,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
             () = tokio::time::sleep(RETRY_INTERVAL), if unrecorded || !due.is_empty() => {}
             () = shutdown.cancelled() => return,
         }
-        if let (Some(names), true) = (&first_list, listed) {
+        if listed && let Some(names) = &first_list {
             match records.record_first_list(names) {
                 Ok(()) => first_list = None,
                 Err(error) => {
@@ -159,7 +169,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
             if let Err(error) = reclaim(&context, &volume).await {
                 tracing::warn!(
                     volume = name,
-                    error,
+                    error = error.to_string(),
                     "failed to reclaim a volume's directory; retrying"
                 );
                 failed.insert(name, volume);
@@ -183,8 +193,8 @@ mod tests {
     fn removes_only_the_volumes_own_directory() {
         let of = |policy: &str, path: &str| directory(&volume(&[LOCAL_PATH], policy, path));
         let own = "/data/pvc-1_default_data";
-        assert_eq!(of("Delete", own), Ok(Some(PathBuf::from(own))));
-        assert_eq!(of("Retain", own), Ok(None));
+        assert_eq!(of("Delete", own).unwrap(), Some(PathBuf::from(own)));
+        assert_eq!(of("Retain", own).unwrap(), None);
         for foreign in [
             "/etc",
             "/",

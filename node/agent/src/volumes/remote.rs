@@ -5,8 +5,9 @@
 //! restarted agent resumes from the record.
 
 use super::block;
-use super::csi::{self, MountRequest};
-use super::nfs::{self, Export};
+use super::csi::{self, CsiError, MountRequest};
+use super::nfs::{self, Export, NfsError};
+use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::host::machine;
 use crate::volumes::VolumeManager;
@@ -16,7 +17,35 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use trireme_model::volumes::status_name;
-use trireme_node_lifecycle::csi::CsiVolume;
+use trireme_node_lifecycle::csi::{CsiVolume, VolumeModeError};
+
+/// A failure to mount or unmount a CSI or NFS volume.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RemoteError {
+    #[error(transparent)]
+    UnsupportedMode(#[from] VolumeModeError),
+    #[error(transparent)]
+    Csi(#[from] CsiError),
+    #[error(transparent)]
+    NfsMount(#[from] NfsError),
+    #[error(transparent)]
+    NfsUnmount(io::Error),
+    #[error(transparent)]
+    Record(#[from] FileError),
+}
+
+/// The volumes of a pod that could not be unmounted, each with its name and error.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", describe_unmount_failures(.0))]
+pub(super) struct ReleaseError(Vec<(String, RemoteError)>);
+
+fn describe_unmount_failures(failures: &[(String, RemoteError)]) -> String {
+    let messages: Vec<String> = failures
+        .iter()
+        .map(|(name, cause)| format!("UnmountVolume.TearDown failed for volume {name:?} : {cause}"))
+        .collect();
+    messages.join("; ")
+}
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Remote {
@@ -133,16 +162,16 @@ impl Entry {
             .collect()
     }
 
-    pub fn set_step(&mut self, step: Step) -> Result<(), String> {
+    pub fn set_step(&mut self, step: Step) -> Result<(), FileError> {
         self.record.step = step;
         checkpoint::write_json(&self.file, &self.record)
-            .map_err(|error| format!("{}: {error}", self.file.display()))
+            .map_err(|cause| FileError::new(&self.file, cause))
     }
 
-    pub fn remove(&self) -> Result<(), String> {
+    pub fn remove(&self) -> Result<(), FileError> {
         match std::fs::remove_file(&self.file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(format!("{}: {error}", self.file.display()))
+                Err(FileError::new(&self.file, error))
             }
             _ => Ok(()),
         }
@@ -199,7 +228,7 @@ pub(super) async fn mount(
     pod: &Pod,
     volume: &str,
     remote: Remote,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf, RemoteError> {
     let target = remote.target_path(directory);
     let old = Entry::read(directory, volume).map(|entry| entry.record);
     if old.as_ref().is_some_and(Record::is_mounted) {
@@ -212,9 +241,7 @@ pub(super) async fn mount(
     };
     let attached = match &remote {
         Remote::Driver(volume) => {
-            volume
-                .check(driver_spec.as_ref())
-                .map_err(|error| error.to_string())?;
+            volume.check(driver_spec.as_ref())?;
             volume.requires_attach(driver_spec.as_ref())
         }
         Remote::Nfs(_) => false,
@@ -264,31 +291,41 @@ pub(super) async fn mount(
 pub(super) async fn release(
     manager: &VolumeManager,
     directory: &PodDirectory,
-) -> Result<(), String> {
-    let mut problems = Vec::new();
+) -> Result<(), ReleaseError> {
+    let mut failures = Vec::new();
     csi::expand::stop_watches(manager, directory.uid());
     for (name, entry) in Entry::all(directory) {
-        let target = entry.record.remote.target_path(directory);
-        let result = match &entry.record.remote {
-            _ if entry.record.step == Step::Wanted => entry.remove(),
-            Remote::Driver(volume) => csi::unmount(manager, volume, &entry, &target).await,
-            Remote::Nfs(_) => match nfs::unmount(&target).await {
-                Ok(()) => entry.remove(),
-                failed => failed,
-            },
-        };
-        if let Err(cause) = result {
-            let prefix = "UnmountVolume.TearDown failed for volume";
-            problems.push(format!("{prefix} {name:?} : {cause}"));
+        if let Err(cause) = unmount(manager, directory, &entry).await {
+            failures.push((name, cause));
         } else if entry.record.attached {
             manager.context.node_changed.notify_one();
         }
     }
     manager.drivers.tokens.remove_pod(directory.uid());
-    match problems.is_empty() {
+    match failures.is_empty() {
         true => Ok(()),
-        false => Err(problems.join("; ")),
+        false => Err(ReleaseError(failures)),
     }
+}
+
+/// Unmounts one volume and removes its record.
+async fn unmount(
+    manager: &VolumeManager,
+    directory: &PodDirectory,
+    entry: &Entry,
+) -> Result<(), RemoteError> {
+    let target = entry.record.remote.target_path(directory);
+    match &entry.record.remote {
+        _ if entry.record.step == Step::Wanted => entry.remove()?,
+        Remote::Driver(volume) => csi::unmount(manager, volume, entry, &target).await?,
+        Remote::Nfs(_) => {
+            nfs::unmount(&target)
+                .await
+                .map_err(RemoteError::NfsUnmount)?;
+            entry.remove()?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! gRPC client for a DRA driver's kubelet plugin.
 
-use crate::plugin_client::{Socket, call_with_timeout};
+use crate::plugin_client::{PluginError, Socket, call_with_timeout};
 use std::path::Path;
 use std::time::Duration;
 use trireme_proto::dra::v1::dra_plugin_client::DraPluginClient;
@@ -10,6 +10,23 @@ use trireme_proto::dra::v1beta1::dra_plugin_client::DraPluginClient as OlderClie
 /// Timeout for preparing or unpreparing a claim, as in the kubelet.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// A failure to connect to a DRA driver, or a failed call to it.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DriverError {
+    #[error(
+        "the DRA driver supports the gRPC services [{}], but this node requires v1.DRAPlugin or v1beta1.DRAPlugin",
+        services.join(", ")
+    )]
+    UnsupportedServices { services: Vec<String> },
+    #[error(transparent)]
+    Plugin(#[from] PluginError),
+    /// The call succeeded, but the driver reported an error for the claim.
+    #[error("{call} failed: {message}")]
+    ClaimFailed { call: &'static str, message: String },
+    #[error("{call} failed: the DRA driver's response does not include the ResourceClaim")]
+    ClaimMissing { call: &'static str },
+}
+
 pub(crate) struct Driver {
     socket: Socket,
     /// True if the DRA driver serves only the `v1beta1.DRAPlugin` gRPC service and not `v1.DRAPlugin`.
@@ -18,14 +35,13 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// Creates a client for the driver at `endpoint`, which advertises `services`.
-    pub fn at(endpoint: &Path, services: &[String]) -> Result<Driver, String> {
+    pub fn at(endpoint: &Path, services: &[String]) -> Result<Driver, DriverError> {
         let has = |name: &str| services.iter().any(|it| it == name);
         let is_v1beta1 = !has("v1.DRAPlugin");
         if is_v1beta1 && !has("v1beta1.DRAPlugin") {
-            return Err(format!(
-                "the DRA driver supports the gRPC services [{}], but this node requires v1.DRAPlugin or v1beta1.DRAPlugin",
-                services.join(", ")
-            ));
+            return Err(DriverError::UnsupportedServices {
+                services: services.to_vec(),
+            });
         }
         Ok(Driver {
             socket: Socket::at(endpoint)?,
@@ -33,7 +49,7 @@ impl Driver {
         })
     }
 
-    pub(super) async fn prepare(&self, claim: &Claim) -> Result<Vec<Device>, String> {
+    pub(super) async fn prepare(&self, claim: &Claim) -> Result<Vec<Device>, DriverError> {
         const CALL: &str = "NodePrepareResources";
         let channel = self.socket.channel.clone();
         let claims = vec![claim.clone()];
@@ -57,11 +73,15 @@ impl Driver {
             .remove(&claim.uid)
         {
             Some(done) if done.error.is_empty() => Ok(done.devices),
-            other => Err(failed(CALL, other.map(|it| it.error))),
+            Some(failed) => Err(DriverError::ClaimFailed {
+                call: CALL,
+                message: failed.error,
+            }),
+            None => Err(DriverError::ClaimMissing { call: CALL }),
         }
     }
 
-    pub(super) async fn unprepare(&self, claim: &Claim) -> Result<(), String> {
+    pub(super) async fn unprepare(&self, claim: &Claim) -> Result<(), DriverError> {
         const CALL: &str = "NodeUnprepareResources";
         let channel = self.socket.channel.clone();
         let claims = vec![claim.clone()];
@@ -85,14 +105,11 @@ impl Driver {
             .remove(&claim.uid)
         {
             Some(done) if done.error.is_empty() => Ok(()),
-            other => Err(failed(CALL, other.map(|it| it.error))),
+            Some(failed) => Err(DriverError::ClaimFailed {
+                call: CALL,
+                message: failed.error,
+            }),
+            None => Err(DriverError::ClaimMissing { call: CALL }),
         }
     }
-}
-
-fn failed(call: &str, error: Option<String>) -> String {
-    let cause = error
-        .as_deref()
-        .unwrap_or("the DRA driver's response does not include the ResourceClaim");
-    format!("{call} failed: {cause}")
 }

@@ -8,10 +8,11 @@
 mod driver;
 mod resource_slices;
 
-pub(crate) use driver::Driver;
+pub(crate) use driver::{Driver, DriverError};
 pub(crate) use resource_slices::Slices;
 
 use crate::context::NodeContext;
+use crate::error::FileError;
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::host::sync::lock;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -25,6 +26,38 @@ use trireme_model::dra::{claims_of, is_controlled_by, is_reserved_for, results_o
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_proto::dra::v1::Claim;
+
+/// A failure to prepare or release the ResourceClaims of a pod.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DraError {
+    #[error("the ResourceClaim for the pod's claim {0:?} has not been created yet")]
+    NotCreated(String),
+    #[error("ResourceClaim {0} is not prepared")]
+    NotPrepared(String),
+    #[error("ResourceClaim {name}: {cause}")]
+    Claim { name: String, cause: ClaimError },
+}
+
+/// A failure to prepare or release one ResourceClaim.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClaimError {
+    #[error(transparent)]
+    Api(#[from] trireme_client::Error),
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    #[error("the claim was not created for this pod")]
+    NotOwned,
+    #[error("the claim is not reserved for this pod")]
+    NotReserved,
+    #[error("DRA driver {0} is not registered on this node")]
+    DriverNotRegistered(String),
+    #[error(transparent)]
+    Driver(#[from] DriverError),
+    #[error(transparent)]
+    SaveCheckpoint(FileError),
+    #[error(transparent)]
+    RemoveCheckpoint(#[from] std::io::Error),
+}
 
 /// Prepares and unprepares ResourceClaims through the registered DRA drivers.
 pub(crate) struct DraManager {
@@ -61,11 +94,11 @@ impl Claims {
             .collect()
     }
 
-    fn driver(&self, name: &str) -> Result<Arc<Driver>, String> {
+    fn driver(&self, name: &str) -> Result<Arc<Driver>, ClaimError> {
         let drivers = lock(&self.drivers);
         let found = drivers.iter().rfind(|(_, existing, _)| existing == name);
         let found = found.map(|(.., driver)| driver.clone());
-        found.ok_or_else(|| format!("DRA driver {name} is not registered on this node"))
+        found.ok_or_else(|| ClaimError::DriverNotRegistered(name.to_owned()))
     }
 
     /// Locks a claim. Pods can share a claim, so one pod could otherwise prepare the claim while another pod unprepares
@@ -116,9 +149,10 @@ impl ClaimCheckpoint {
             .join(format!("{}.json", self.uid))
     }
 
-    fn save(&self, directory: &PodDirectory) -> Result<(), String> {
+    fn save(&self, directory: &PodDirectory) -> Result<(), ClaimError> {
         let file = self.file(directory);
-        checkpoint::write_json(&file, self).map_err(|error| format!("{}: {error}", file.display()))
+        checkpoint::write_json(&file, self)
+            .map_err(|cause| ClaimError::SaveCheckpoint(FileError::new(&file, cause)))
     }
 
     fn claim(&self) -> Claim {
@@ -135,15 +169,10 @@ pub(crate) async fn prepare(
     manager: &DraManager,
     pod: &Pod,
     directory: &PodDirectory,
-) -> Result<(), String> {
+) -> Result<(), DraError> {
     let mut claims = Vec::new();
     for (entry, name) in claims_of(pod) {
-        let name = name.ok_or_else(|| {
-            format!(
-                "the ResourceClaim for the pod's claim {:?} has not been created yet",
-                entry.name
-            )
-        })?;
+        let name = name.ok_or_else(|| DraError::NotCreated(entry.name.clone()))?;
         claims.push((name, entry.resource_claim_name.is_none()));
     }
     if let Some(extended) = pod
@@ -156,7 +185,10 @@ pub(crate) async fn prepare(
     for (name, is_generated) in claims {
         // Box the inner future to keep this function's future small, because most pods have no ResourceClaims.
         let result = Box::pin(prepare_one(manager, pod, directory, name, is_generated)).await;
-        result.map_err(|cause| format!("ResourceClaim {name}: {cause}"))?;
+        result.map_err(|cause| DraError::Claim {
+            name: name.to_owned(),
+            cause,
+        })?;
     }
     Ok(())
 }
@@ -167,20 +199,19 @@ async fn prepare_one(
     directory: &PodDirectory,
     name: &str,
     is_generated: bool,
-) -> Result<(), String> {
+) -> Result<(), ClaimError> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let claim = manager
         .context
         .client
         .get(kinds::RESOURCE_CLAIM, namespace, name)
-        .await;
-    let claim = claim.map_err(|error| error.to_string())?;
-    let claim = ResourceClaim::read(claim).map_err(|error| error.to_string())?;
+        .await?;
+    let claim = ResourceClaim::read(claim)?;
     if is_generated && !is_controlled_by(&claim, pod) {
-        return Err("the claim was not created for this pod".to_owned());
+        return Err(ClaimError::NotOwned);
     }
     if !is_reserved_for(&claim, pod) {
-        return Err("the claim is not reserved for this pod".to_owned());
+        return Err(ClaimError::NotReserved);
     }
 
     let mut claim_state = ClaimCheckpoint {
@@ -220,7 +251,7 @@ pub(crate) fn devices(
     pod: &Pod,
     container: &Container,
     directory: &PodDirectory,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, DraError> {
     let mut claims = Vec::new();
     for used in container
         .resources
@@ -255,8 +286,7 @@ pub(crate) fn devices(
         let claim_state = ClaimCheckpoint::all(directory)
             .into_iter()
             .find(|it| it.name == claim);
-        let claim_state =
-            claim_state.ok_or_else(|| format!("ResourceClaim {claim} is not prepared"))?;
+        let claim_state = claim_state.ok_or_else(|| DraError::NotPrepared(claim.to_owned()))?;
         // A subrequest of a prioritized list is named `request/subrequest`.
         let matches_request =
             |served: &String| served == request || served.split('/').next() == Some(request);
@@ -279,10 +309,16 @@ pub(crate) fn has_claims(directory: &PodDirectory) -> bool {
 }
 
 /// Releases the claims of a terminated pod, and unprepares each claim that no other pod uses.
-pub(crate) async fn release(manager: &DraManager, directory: &PodDirectory) -> Result<(), String> {
+pub(crate) async fn release(
+    manager: &DraManager,
+    directory: &PodDirectory,
+) -> Result<(), DraError> {
     for claim_state in ClaimCheckpoint::all(directory) {
         let result = Box::pin(release_one(manager, directory, &claim_state)).await;
-        result.map_err(|cause| format!("ResourceClaim {}: {cause}", claim_state.name))?;
+        result.map_err(|cause| DraError::Claim {
+            name: claim_state.name,
+            cause,
+        })?;
     }
     Ok(())
 }
@@ -291,10 +327,10 @@ async fn release_one(
     manager: &DraManager,
     directory: &PodDirectory,
     claim_state: &ClaimCheckpoint,
-) -> Result<(), String> {
+) -> Result<(), ClaimError> {
     let _guard = manager.claims.lock_claim(&claim_state.uid).await;
     let data = directory.data();
-    let pods = checkpoint::pod_uids(data).map_err(|error| error.to_string())?;
+    let pods = checkpoint::pod_uids(data)?;
     let shares = |uid: &String| {
         uid != directory.uid() && claim_state.file(&PodDirectory::new(data, uid)).exists()
     };
@@ -307,5 +343,6 @@ async fn release_one(
                 .await?;
         }
     }
-    std::fs::remove_file(claim_state.file(directory)).map_err(|error| error.to_string())
+    std::fs::remove_file(claim_state.file(directory))?;
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Writes the enrollment files of a pod in the ambient mesh. These files hold the node proxy's configuration for that
 //! pod, equivalent to the configuration that an injected sidecar gets.
 
+use super::error::EnrollmentError;
 use super::member::Member;
 use k8s_openapi::api::core::v1::ServiceAccountTokenProjection;
 use serde_json::{Value, json};
@@ -34,7 +35,7 @@ pub(super) struct ProxyConfig {
 }
 
 /// Builds a pod's current proxy configuration.
-pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String> {
+pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, EnrollmentError> {
     let ambient = &member.ambient;
     let pod = &member.pod;
     let projection = ServiceAccountTokenProjection {
@@ -48,7 +49,7 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String>
         .services
         .get(&("default".to_owned(), "kubernetes".to_owned()));
     let api = api.and_then(|it| it.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
-    let api = api.ok_or("the node has not received Service default/kubernetes yet")?;
+    let api = api.ok_or(EnrollmentError::ApiServiceUnknown)?;
     let file = |name: &str| std::fs::read_to_string(member.etc.join(name)).unwrap_or_default();
     let settings = json!({
         "network": member.network.to_string_lossy(),

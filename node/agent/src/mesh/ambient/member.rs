@@ -1,7 +1,9 @@
 //! The task that enrolls one pod in the ambient mesh and later removes the pod from the mesh.
 
+use super::error::EnrollmentError;
 use super::{Ambient, Enrollment, INTERCEPTED, Stage, enrollment, truncate_to_seconds};
 use crate::context::mailbox::PodMessage;
+use crate::error::FileError;
 use k8s_openapi::api::core::v1::Pod;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -64,7 +66,7 @@ impl Member {
                 (Err(problem), _) => {
                     tracing::debug!(
                         uid = self.uid,
-                        problem,
+                        problem = problem.to_string(),
                         "failed to update a pod's mesh enrollment; retrying"
                     );
                     RETRY_INTERVAL
@@ -81,7 +83,7 @@ impl Member {
                         Err(problem) => {
                             tracing::warn!(
                                 uid = self.uid,
-                                problem,
+                                problem = problem.to_string(),
                                 "failed to remove a pod from the mesh"
                             )
                         }
@@ -97,23 +99,23 @@ impl Member {
     fn with_enrollment<T>(
         &self,
         work: impl FnOnce(&mut Enrollment, &Path) -> io::Result<T>,
-    ) -> Result<T, String> {
+    ) -> Result<T, EnrollmentError> {
         let ambient = &self.ambient;
         let directory = ambient.enrollment_dir(&self.name);
-        let mut outcome = Err("the pod's network namespace was removed".to_owned());
+        let mut outcome = Err(EnrollmentError::NamespaceRemoved);
         ambient.enrollments.send_if_modified(|all| {
             let Some(entry) = all.get_mut(&self.uid).filter(|it| it.name == self.name) else {
                 return false;
             };
             let before = entry.stage.clone();
             outcome = work(entry, &directory)
-                .map_err(|error| format!("{}: {error}", directory.display()));
+                .map_err(|cause| EnrollmentError::Directory(FileError::new(&directory, cause)));
             entry.stage != before
         });
         outcome
     }
 
-    async fn set_stage(&self, stage: Stage) -> Result<(), String> {
+    async fn set_stage(&self, stage: Stage) -> Result<(), EnrollmentError> {
         let is_new = self.with_enrollment(|entry, directory| {
             if entry.stage == stage {
                 return Ok(false);
@@ -140,7 +142,7 @@ impl Member {
     }
 
     /// Enrolls the pod. If the node proxy already serves the pod, only refreshes the pod's enrollment files.
-    async fn join(&self) -> Result<(), String> {
+    async fn join(&self) -> Result<(), EnrollmentError> {
         if self.with_enrollment(|entry, _| Ok(entry.stage == Stage::Served))? {
             return self.write_config().await;
         }
@@ -157,7 +159,7 @@ impl Member {
             if self.is_running {
                 self.intercept().await?;
             }
-            Ok::<_, String>(())
+            Ok::<_, EnrollmentError>(())
         };
         match joined.await {
             Ok(()) => self.set_stage(Stage::Served).await,
@@ -169,7 +171,7 @@ impl Member {
         }
     }
 
-    async fn intercept(&self) -> Result<(), String> {
+    async fn intercept(&self) -> Result<(), EnrollmentError> {
         // Create the pod's proxy configuration directory before installing the interception rules. After an agent
         // restart, the directory's existence shows that the pod may have such rules.
         self.with_enrollment(|_, directory| enrollment::create_private_dir(directory))?;
@@ -180,7 +182,7 @@ impl Member {
         self.in_network(move |network| rules.apply(network)).await
     }
 
-    async fn write_config(&self) -> Result<(), String> {
+    async fn write_config(&self) -> Result<(), EnrollmentError> {
         let config = enrollment::build_config(self).await?;
         self.with_enrollment(|_, directory| {
             config.write(directory)?;
@@ -190,7 +192,7 @@ impl Member {
         })
     }
 
-    async fn wait_until_served(&self) -> Result<(), String> {
+    async fn wait_until_served(&self) -> Result<(), EnrollmentError> {
         let mut status = self.ambient.proxy_status.subscribe();
         let served = status.wait_for(|it| it.check_serving(&self.name).is_ok());
         // Return the proxy's latest status whether or not the wait timed out.
@@ -198,7 +200,7 @@ impl Member {
         status.borrow().check_serving(&self.name)
     }
 
-    async fn leave(&self) -> Result<(), String> {
+    async fn leave(&self) -> Result<(), EnrollmentError> {
         self.in_network(Interception::remove).await?;
         self.ambient
             .release_if(&self.uid, |it| it.name == self.name);
@@ -209,11 +211,9 @@ impl Member {
     async fn in_network(
         &self,
         work: impl FnOnce(&Path) -> Result<(), NetworkError> + Send + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), EnrollmentError> {
         let network = self.network.clone();
-        let result = tokio::task::spawn_blocking(move || work(&network)).await;
-        result
-            .map_err(|error| error.to_string())?
-            .map_err(|error| error.to_string())
+        tokio::task::spawn_blocking(move || work(&network)).await??;
+        Ok(())
     }
 }

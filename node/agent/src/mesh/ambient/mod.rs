@@ -17,6 +17,7 @@
 //! decide whether to use mTLS, is true only while the rules are active.
 
 mod enrollment;
+mod error;
 mod member;
 mod namespaces;
 mod process;
@@ -27,6 +28,7 @@ use crate::context::pod_index::PodIndex;
 use crate::context::token::Tokens;
 use crate::host::checkpoint::{self, PodDirectory, Record};
 use crate::network::services::Services;
+use error::EnrollmentTimeout;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -274,7 +276,11 @@ pub(crate) struct WorkerState<'a> {
 /// Makes the pod join or leave the mesh according to its current labels and sandbox.
 pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
     let network = worker.sandbox.and_then(|it| it.netns.as_ref());
-    let (SandboxState::Ready { ip }, Some(network)) = (&worker.runtime.sandbox, network) else {
+    let ip = match &worker.runtime.sandbox {
+        SandboxState::Ready { ip } => Some(ip),
+        _ => None,
+    };
+    let Some((ip, network)) = ip.zip(network) else {
         if let Some(membership) = worker.membership.take() {
             membership.task.abort();
         }
@@ -324,7 +330,7 @@ pub(crate) async fn wait_until_intercepted(
     pod: &Pod,
     uid: &str,
     attempt: u32,
-) -> Result<(), String> {
+) -> Result<(), EnrollmentTimeout> {
     // Checking whether the cached namespace labels are stale requires a request to the API server. A container restart
     // must not depend on the API server, so the check is made only at the container's first start.
     let may_be_stale = attempt == 0 && was_enrolled_at_creation(pod);
@@ -358,8 +364,8 @@ pub(crate) async fn wait_until_intercepted(
     tokio::time::timeout(ENROLLMENT_TIMEOUT, served)
         .await
         .map_err(|_| match stage() {
-            Some(Stage::Joining(Some(problem))) => problem,
-            _ => "the node proxy is not serving the pod yet".to_owned(),
+            Some(Stage::Joining(Some(problem))) => EnrollmentTimeout::AttemptFailed(problem),
+            _ => EnrollmentTimeout::Pending,
         })
 }
 

@@ -2,6 +2,7 @@
 //! and restarts it when it dies. The proxy exits by itself when no pod is enrolled.
 
 use super::Ambient;
+use super::error::EnrollmentError;
 use crate::images::builtin;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -44,14 +45,14 @@ pub(super) struct ProxyStatus {
 impl ProxyStatus {
     /// Returns `Ok` if the node proxy serves the pod whose configuration directory is `name`. Otherwise returns the
     /// reason why it does not.
-    pub fn check_serving(&self, name: &str) -> Result<(), String> {
+    pub fn check_serving(&self, name: &str) -> Result<(), EnrollmentError> {
         match self.pods.get(name) {
             Some(Value::Bool(true)) => Ok(()),
-            Some(Value::String(problem)) => Err(problem.clone()),
-            _ => Err(self
-                .failure
-                .clone()
-                .unwrap_or_else(|| "the proxy is not responding".to_owned())),
+            Some(Value::String(problem)) => Err(EnrollmentError::RejectedByProxy(problem.clone())),
+            _ => match &self.failure {
+                Some(failure) => Err(EnrollmentError::ProxyStopped(failure.clone())),
+                None => Err(EnrollmentError::ProxyNotResponding),
+            },
         }
     }
 }

@@ -36,6 +36,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// announcing every address of a pool while the API server is unreachable.
 const EVENT_QUEUE_CAPACITY: usize = 256;
 
+/// A failure to query the host's network interfaces.
+#[derive(Debug, thiserror::Error)]
+enum LinkQueryError {
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// Updates the set of nodes that can announce load balancer IPs after a Node watch event. Returns true if the set
 /// changed.
 pub(crate) fn apply_node_change(candidates: &mut Candidates, change: &Change) -> bool {
@@ -103,7 +112,7 @@ impl LinkCache {
         &mut self,
         addresses: BTreeSet<Ipv4Addr>,
         names: BTreeSet<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), LinkQueryError> {
         let is_fresh = self.at.is_some_and(|at| at.elapsed() < RESYNC_INTERVAL);
         if is_fresh && addresses == self.addresses && names == self.names {
             return Ok(());
@@ -115,12 +124,11 @@ impl LinkCache {
                 by_name: segment::links_named(query.1)?,
             })
         };
-        let links = tokio::task::spawn_blocking(lookup).await;
-        let links = links.map_err(|error| error.to_string())?;
+        let links = tokio::task::spawn_blocking(lookup).await??;
         *self = LinkCache {
             addresses,
             names,
-            links: links.map_err(|error| error.to_string())?,
+            links,
             at: Some(Instant::now()),
         };
         Ok(())
@@ -204,7 +212,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                     let nodes = candidates.borrow_and_update().clone();
                     let query = link_query(&ip_owners, &nodes, &l2_config);
                     if let Err(error) = link_cache.refresh(query.0, query.1).await {
-                        tracing::warn!(error, "failed to query the host's network interfaces");
+                        tracing::warn!(error = error.to_string(), "failed to query the host's network interfaces");
                     }
                     let name = &network.context.config.name;
                     let new = assignments(&ip_owners, &view, &nodes, &l2_config, &link_cache.links, name);

@@ -133,7 +133,8 @@ impl VirtualIp {
             let server = health.borrow().clone();
             let desired = server.as_ref().map(|it| it.api_address);
             if desired != target || applied_at.elapsed() > RESYNC_INTERVAL {
-                (target, applied_at) = (desired, Instant::now());
+                target = desired;
+                applied_at = Instant::now();
                 if let Ok(Err(error)) =
                     tokio::task::spawn_blocking(move || redirect(address, desired)).await
                 {

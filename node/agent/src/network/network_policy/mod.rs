@@ -38,6 +38,11 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// return immediately, so that pods do not wait for NetworkPolicy rules.
 const ALL_GENERATIONS: u64 = u64::MAX;
 
+/// The error for a pod whose NetworkPolicy rules were not applied within [`APPLY_TIMEOUT`].
+#[derive(Debug, thiserror::Error)]
+#[error("timed out waiting for NetworkPolicies to be applied")]
+pub(crate) struct PolicyTimeout;
+
 /// This node's pods by UID, and a generation number that is incremented whenever the pods change.
 #[derive(Clone, Debug, Default)]
 struct LocalPods {
@@ -96,12 +101,12 @@ impl Policies {
 
     /// Waits until the kernel's NetworkPolicy rules reflect the local pods as of generation `change`, a number returned
     /// by `set_pod`.
-    pub async fn wait_until_applied(&self, change: u64) -> Result<(), String> {
+    pub async fn wait_until_applied(&self, change: u64) -> Result<(), PolicyTimeout> {
         let mut current = self.applied_generation.subscribe();
         let reached = current.wait_for(|current| *current >= change);
         match tokio::time::timeout(APPLY_TIMEOUT, reached).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err("timed out waiting for NetworkPolicies to be applied".to_owned()),
+            _ => Err(PolicyTimeout),
         }
     }
 }
@@ -337,7 +342,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                         Ok((saved, Err(error))) => {
                             state = saved;
                             tracing::error!(%error, "failed to apply NetworkPolicy rules");
-                            network.set_network_problem("policies", Some(error));
+                            network.set_network_problem("policies", Some(error.to_string()));
                             due = Some(Instant::now() + RETRY_INTERVAL);
                         }
                         Err(error) => {
@@ -366,7 +371,7 @@ fn write<A: Address>(
     let report = rules.sync(&derive::rules(cluster))?;
     if report.rebuilt {
         tracing::debug!(
-            family = A::NAME,
+            family = A::FAMILY,
             elements = report.added,
             "rebuilt the NetworkPolicy rules"
         );
@@ -386,9 +391,9 @@ fn restore_if_removed<A: Address>(rules: &mut PolicyRules<A>) -> Result<(), Netw
 async fn sync_rules(
     mut state: State,
     local: Option<BTreeMap<String, PolicyPod>>,
-) -> Result<(State, Result<(), String>), tokio::task::JoinError> {
+) -> Result<(State, Result<(), NetworkError>), tokio::task::JoinError> {
     tokio::task::spawn_blocking(move || {
-        let written = state.sync_rules(local).map_err(|error| error.to_string());
+        let written = state.sync_rules(local);
         (state, written)
     })
     .await

@@ -294,20 +294,27 @@ pub(crate) fn environment(
     found
 }
 
+/// The reason that the port of a probe or lifecycle hook cannot be resolved.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PortError {
+    #[error("invalid port number: {0}")]
+    InvalidNumber(i32),
+    #[error("couldn't find port: {name:?} in container {container}")]
+    NotFound { name: String, container: String },
+}
+
 /// Resolves the port name or number of a probe or lifecycle hook.
 pub(crate) fn target_port(
     port: &IntOrString,
     container: &k8s_openapi::api::core::v1::Container,
-) -> Result<u16, String> {
-    let not_found = |text: &str| {
-        format!(
-            "couldn't find port: {text:?} in container {}",
-            container.name
-        )
+) -> Result<u16, PortError> {
+    let not_found = |name: &str| PortError::NotFound {
+        name: name.to_owned(),
+        container: container.name.clone(),
     };
     match port {
         IntOrString::Int(number) => {
-            port_number(Some(*number)).ok_or_else(|| format!("invalid port number: {number}"))
+            port_number(Some(*number)).ok_or(PortError::InvalidNumber(*number))
         }
         IntOrString::String(text) => match text.parse::<u16>() {
             Ok(number) if number > 0 => Ok(number),

@@ -27,7 +27,10 @@ impl PodPorts {
 
 /// Returns a pod's host port rules for one IP family. A `hostNetwork` pod needs none.
 fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
-    let (Some(spec), Some(address)) = (&pod.spec, A::select(addresses)) else {
+    let Some(spec) = &pod.spec else {
+        return Vec::new();
+    };
+    let Some(address) = A::select(addresses) else {
         return Vec::new();
     };
     if spec.host_network == Some(true) {
@@ -58,7 +61,7 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
             // Create no rule for the host IP `::1`, because the kernel cannot redirect traffic from the IPv6 loopback
             // address.
             "::1" => return None,
-            ip => Some(ip.parse::<A>().ok()?).filter(|ip| ip.number() != 0),
+            ip => Some(ip.parse::<A>().ok()?).filter(|ip| ip.to_integer() != 0),
         };
         Some(ServiceRule {
             name: rule_name(host_port),

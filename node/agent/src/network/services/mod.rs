@@ -12,7 +12,7 @@ mod trigger_times;
 use crate::context::metrics;
 use crate::network::NodeNetwork;
 use crate::network::ipv6::Ipv6Cidrs;
-pub(crate) use derive::{environment, snapshot, target_port};
+pub(crate) use derive::{PortError, environment, snapshot, target_port};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use rule_cache::{RuleCache, Slices};

@@ -88,7 +88,7 @@ fn usable_endpoints<'a, A: Address>(
     };
     let mut usable = EndpointMap::new();
     let slices = services.slices_of(key);
-    for slice in slices.filter(|slice| slice.address_type == A::NAME) {
+    for slice in slices.filter(|slice| slice.address_type == A::FAMILY) {
         let target = slice.ports.iter().flatten().find(matches);
         let Some(target) = target.and_then(|port| port_number(port.port)) else {
             continue;

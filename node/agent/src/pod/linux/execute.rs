@@ -11,21 +11,49 @@ use crate::host::container_id::container_id;
 use crate::host::huge_pages;
 use crate::host::{machine, pod_logs};
 use crate::mesh::{ambient, intercept};
+use crate::network::ipam::IpamError;
+use crate::network::network_policy::PolicyTimeout;
 use crate::pod::backend::PodState;
 use crate::pod::probe::{self, Target};
 use crate::pod::{PodManager, container, hosts};
-use crate::security::runtime_class;
+use crate::security::runtime_class::{self, RuntimeClassError};
+use crate::security::userns::UserNamespaceError;
 use crate::volumes;
 use k8s_openapi::api::core::v1::Pod;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use trireme_container::{Limits, SandboxSpec};
+use trireme_container::{ContainerError, Limits, SandboxSpec};
+use trireme_network::{AnnotationError, NetworkError};
 use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure, manifest};
 
 /// Delay before retrying a failed sandbox removal.
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A failure to create or remove a pod's sandbox and network.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SandboxError {
+    #[error(transparent)]
+    RuntimeClass(#[from] RuntimeClassError),
+    #[error(transparent)]
+    UserNamespace(#[from] UserNamespaceError),
+    #[error(transparent)]
+    MeshAnnotation(#[from] AnnotationError),
+    #[error(transparent)]
+    Ipam(#[from] IpamError),
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    #[error(transparent)]
+    NetworkPolicy(#[from] PolicyTimeout),
+    #[error(transparent)]
+    Runtime(#[from] ContainerError),
+    /// The pod's `/etc/hosts`, `/etc/hostname` or `/etc/resolv.conf` could not be written.
+    #[error(transparent)]
+    EtcFiles(#[from] std::io::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// Returns the downward API values that are not in the Pod object.
 pub(crate) fn downward_values(manager: &PodManager, state: &PodState) -> DownwardValues {
@@ -98,7 +126,11 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                             context.report(Report::DeviceHealth(current_health)).await;
                         }
                     }
-                    Err(cause) => context.report(Report::DeviceAllocationFailed(cause)).await,
+                    Err(error) => {
+                        context
+                            .report(Report::DeviceAllocationFailed(error.to_string()))
+                            .await
+                    }
                 }
             });
         }
@@ -127,7 +159,11 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                             .send(PodMessage::Sandboxed(Box::new(sandboxed)))
                             .await;
                     }
-                    Err(message) => context.report(Report::SandboxFailed(message)).await,
+                    Err(error) => {
+                        context
+                            .report(Report::SandboxFailed(error.to_string()))
+                            .await
+                    }
                 }
             });
         }
@@ -140,7 +176,7 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                 while let Err(error) = remove_sandbox(&context.manager, &context.uid).await {
                     tracing::warn!(
                         uid = context.uid,
-                        error,
+                        error = error.to_string(),
                         "failed to remove a pod sandbox; retrying"
                     );
                     tokio::time::sleep(REMOVE_RETRY_INTERVAL).await;
@@ -182,7 +218,7 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                     &context.uid,
                     attempt,
                 );
-                match intercepted.await.map_err(StartFailure::Create) {
+                match intercepted.await.map_err(StartFailure::create) {
                     Ok(()) => start::start(&context, &spec, attempt).await,
                     Err(failure) => {
                         context
@@ -217,11 +253,12 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                 };
                 let timeout = timeout_s.map(Duration::from_secs);
                 let result = probe::hook(&target, &handler, timeout).await;
+                let error = result.err().map(|error| error.to_string());
                 let hook_name = match kind {
                     HookKind::PostStart => "postStart",
                     HookKind::PreStop => "preStop",
                 };
-                if let Err(error) = &result {
+                if let Some(error) = &error {
                     tracing::debug!(id, hook = hook_name, error, "lifecycle hook failed");
                 }
                 context
@@ -229,7 +266,7 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
                         container,
                         attempt,
                         kind,
-                        error: result.err(),
+                        error,
                     })
                     .await;
             });
@@ -298,8 +335,8 @@ pub(crate) fn start_action(backend: &mut LinuxPod, state: &mut PodState, action:
 }
 
 async fn prepare_volumes(context: &Context) -> Report {
-    if let Err(cause) = dra::prepare(&context.manager.dra, &context.pod, &context.directory).await {
-        return Report::ClaimsFailed(cause);
+    if let Err(error) = dra::prepare(&context.manager.dra, &context.pod, &context.directory).await {
+        return Report::ClaimsFailed(error.to_string());
     }
     let sources = volumes::payload::Sources {
         pod: &context.pod,
@@ -316,7 +353,7 @@ async fn prepare_volumes(context: &Context) -> Report {
     Report::VolumesReady
 }
 
-async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
+async fn create_sandbox(context: &Context) -> Result<Sandboxed, SandboxError> {
     let manager = &context.manager;
     let pod = &context.pod;
     let spec = pod.spec.clone().unwrap_or_default();
@@ -357,11 +394,11 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         first_user,
     };
 
-    let network = async |existing_netns: Option<PathBuf>| {
+    let network = async |existing_netns: Option<PathBuf>| -> Result<_, SandboxError> {
         if host_network {
             return Ok((None, manager.network.addresses()));
         }
-        let mut interception = intercept::rules_for(pod).map_err(|error| error.to_string())?;
+        let mut interception = intercept::rules_for(pod)?;
         if let Some(rules) = interception
             .as_mut()
             .filter(|_| intercept::captures_dns(pod))
@@ -375,33 +412,27 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
             .set_pod(&context.uid, Some((&**pod, addresses)));
         let network = manager.network.pod_network.clone();
         let uid = context.uid.clone();
-        let created = tokio::task::spawn_blocking(move || {
+        let path = tokio::task::spawn_blocking(move || {
             let namespace = network.setup_in(&uid, addresses, existing_netns.as_deref())?;
             // Install the traffic interception rules before any container starts, so that no connection bypasses the
             // sidecar.
             if let Some(interception) = interception {
                 interception.apply(&namespace)?;
             }
-            Ok::<_, trireme_network::NetworkError>(namespace)
+            Ok::<_, NetworkError>(namespace)
         })
-        .await;
-        match created {
-            Ok(Ok(path)) => {
-                // NetworkPolicies must also apply before any container starts.
-                if !manifest::is_static(pod) {
-                    // Static pods do not wait for the NetworkPolicy rules, because they must be able to start without
-                    // an API server.
-                    manager
-                        .network
-                        .policies
-                        .wait_until_applied(generation)
-                        .await?;
-                }
-                Ok((Some(path), addresses))
-            }
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(error) => Err(error.to_string()),
+        .await??;
+        // NetworkPolicies must also apply before any container starts.
+        if !manifest::is_static(pod) {
+            // Static pods do not wait for the NetworkPolicy rules, because they must be able to start without
+            // an API server.
+            manager
+                .network
+                .policies
+                .wait_until_applied(generation)
+                .await?;
         }
+        Ok((Some(path), addresses))
     };
 
     let sandbox = async {
@@ -409,7 +440,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         let created = manager.runtime.create_sandbox(&sandbox_spec).await;
         metrics::CGROUP_DURATION
             .observe(&metrics::operation("create"), start.elapsed().as_secs_f64());
-        created.map_err(|error| error.to_string())
+        created
     };
     let (network, sandbox) = if first_user.is_some() {
         // The pod's network namespace must be owned by the pod's user namespace. The sandbox creates the user
@@ -422,9 +453,8 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
 
     let (netns, addresses) = network?;
     let sandbox = sandbox?;
-    huge_pages::limit(pod, &sandbox.cgroup_parent).map_err(|error| error.to_string())?;
-    hosts::write(&manager.context.config, pod, &addresses, &context.directory)
-        .map_err(|error| error.to_string())?;
+    huge_pages::limit(pod, &sandbox.cgroup_parent)?;
+    hosts::write(&manager.context.config, pod, &addresses, &context.directory)?;
     Ok(Sandboxed {
         sandbox: Arc::new(sandbox),
         netns,
@@ -433,17 +463,12 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
 }
 
 /// Removes a pod's sandbox and network, after its containers have been removed.
-pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<(), String> {
+pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<(), SandboxError> {
     let removal = manager.runtime.remove_sandbox(uid);
-    metrics::time("remove_podsandbox", removal)
-        .await
-        .map_err(|error| error.to_string())?;
+    metrics::time("remove_podsandbox", removal).await?;
     let network = manager.network.pod_network.clone();
     let owner = uid.to_owned();
-    match tokio::task::spawn_blocking(move || network.teardown(&owner)).await {
-        Ok(result) => result.map_err(|error| error.to_string())?,
-        Err(error) => return Err(error.to_string()),
-    }
+    tokio::task::spawn_blocking(move || network.teardown(&owner)).await??;
     manager.network.release(uid);
     Ok(())
 }

@@ -84,7 +84,7 @@ impl PodBackend for LinuxPod {
             {
                 tracing::warn!(
                     uid = state.uid,
-                    error,
+                    error = error.to_string(),
                     "failed to clean up a leftover pod sandbox"
                 );
             }

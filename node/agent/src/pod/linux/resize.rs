@@ -8,6 +8,26 @@ use super::execute::Context;
 use crate::host::container_id::container_id;
 use crate::pod::container::{effective_limits, pod_limits};
 
+/// The reason that new resource limits could not be applied.
+#[derive(Debug, thiserror::Error)]
+enum ResizeError {
+    #[error(transparent)]
+    Runtime(#[from] ContainerError),
+    #[error(transparent)]
+    MemoryInUse(#[from] MemoryInUse),
+}
+
+/// The error for a memory limit that would not exceed the current usage of a container or pod.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "cannot decrease memory limits: attempting to set {subject} memory limit ({limit}) below current usage ({used})"
+)]
+struct MemoryInUse {
+    subject: String,
+    limit: u64,
+    used: u64,
+}
+
 /// Updates the cgroup limits of the listed `containers` to the resources that were granted for a resize. `last` marks
 /// the final step of the resize, in which the pod's cgroup also gets its final limits.
 pub(crate) async fn apply_resize(
@@ -26,7 +46,7 @@ pub(crate) async fn apply_resize(
     let unchanged = result.clone();
     let work = move || {
         let outcome = try_apply_resize(&context, &containers, last, &mut result);
-        result.error = outcome.err();
+        result.error = outcome.err().map(|error| error.to_string());
         result
     };
     let joined = tokio::task::spawn_blocking(work).await;
@@ -41,22 +61,21 @@ fn try_apply_resize(
     containers: &[(String, u32)],
     last: bool,
     result: &mut Resized,
-) -> Result<(), String> {
+) -> Result<(), ResizeError> {
     let runtime = &context.manager.runtime;
-    let text = |error: ContainerError| error.to_string();
-    let before = runtime.sandbox_limits(&context.uid).map_err(text)?;
-    let (Some(before), Some(sandboxed)) = (before, &context.sandbox) else {
+
+    let before = runtime.sandbox_limits(&context.uid)?;
+    let Some((before, sandboxed)) = before.zip(context.sandbox.as_ref()) else {
         // The pod has no sandbox, so there are no cgroups to update. The next sandbox and its containers are created
         // with the new limits.
         result.containers = containers.to_vec();
-        (result.widened, result.last) = (true, last);
+        result.widened = true;
+        result.last = last;
         return Ok(());
     };
     let pod_target = pod_limits(&context.pod);
     let widened = max_limits(&before, &pod_target);
-    runtime
-        .resize_sandbox(&context.uid, &widened)
-        .map_err(text)?;
+    runtime.resize_sandbox(&context.uid, &widened)?;
     result.widened = true;
 
     let spec = context.pod.spec.iter();
@@ -72,7 +91,7 @@ fn try_apply_resize(
     // Check the new limits of all containers before applying any of them, so that a rejected limit does not leave the
     // pod partially resized.
     for (name, _, id, limits) in &updates {
-        if let Some(status) = runtime.status(id).map_err(text)? {
+        if let Some(status) = runtime.status(id)? {
             let subject = format!("container {name:?}");
             let cgroup = status.spec.cgroup_path();
             check_memory_limit(memory_usage(cgroup), &status.spec.limits, limits, &subject)?;
@@ -88,13 +107,11 @@ fn try_apply_resize(
             Ok(()) | Err(ContainerError::NotRunning { .. } | ContainerError::NotFound { .. }) => {
                 result.containers.push((name.clone(), attempt));
             }
-            Err(error) => return Err(text(error)),
+            Err(error) => return Err(error.into()),
         }
     }
     if last {
-        runtime
-            .resize_sandbox(&context.uid, &pod_target)
-            .map_err(text)?;
+        runtime.resize_sandbox(&context.uid, &pod_target)?;
         result.last = true;
     }
     Ok(())
@@ -112,12 +129,14 @@ fn check_memory_limit(
     before: &Limits,
     after: &Limits,
     subject: &str,
-) -> Result<(), String> {
+) -> Result<(), MemoryInUse> {
     let is_less = |limit: u64| before.memory_bytes.is_none_or(|before| limit < before);
     match (used, after.memory_bytes) {
-        (Some(used), Some(limit)) if used >= limit && is_less(limit) => Err(format!(
-            "cannot decrease memory limits: attempting to set {subject} memory limit ({limit}) below current usage ({used})"
-        )),
+        (Some(used), Some(limit)) if used >= limit && is_less(limit) => Err(MemoryInUse {
+            subject: subject.to_owned(),
+            limit,
+            used,
+        }),
         _ => Ok(()),
     }
 }
@@ -174,7 +193,7 @@ mod tests {
         assert!(check_memory_limit(Some(10), &none, &ten, "pod").is_err());
         let error = check_memory_limit(Some(10), &twenty, &ten, "container \"a\"").unwrap_err();
         assert_eq!(
-            error,
+            error.to_string(),
             "cannot decrease memory limits: attempting to set container \"a\" memory limit (10) below current usage (10)"
         );
     }

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Container, LinuxContainerUser};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trireme_container::{ContainerError, ContainerState, Exit, Runtime};
-use trireme_image::Image;
+use trireme_image::{Image, ImageError};
 use trireme_node_lifecycle::{
     EventRecord, EventType, ImageOutcome, Report, StartFailure, manifest,
 };
@@ -33,6 +33,19 @@ const LOG_TAIL_MAX_LINES: usize = 80;
 /// after `MAX_POLLS` intervals, which equals the runtime's start timeout.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLLS: u32 = 3000;
+
+/// A failure to use an image that was already pulled.
+#[derive(Debug, thiserror::Error)]
+enum StoredImageError {
+    #[error("image {0:?} has been removed from this node")]
+    Removed(String),
+    #[error(transparent)]
+    Store(#[from] ImageError),
+    #[error(transparent)]
+    RecordLayers(std::io::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// Ensures that a container's image and the images of its image volumes are present.
 pub(crate) async fn ensure_image(
@@ -67,24 +80,22 @@ pub(crate) async fn ensure_image(
 
         let recorded = stored(context, image).await.and_then(|found| {
             volumes::image::record_layers(directory, volume, &found.layers)
-                .map_err(|error| error.to_string())
+                .map_err(StoredImageError::RecordLayers)
         });
         if let Err(cause) = recorded {
-            return failed("ErrImagePull".to_owned(), cause);
+            return failed("ErrImagePull".to_owned(), cause.to_string());
         }
     }
     ensure(context, name, image, policy).await
 }
 
 /// Looks up an image that should already be in the store.
-async fn stored(context: &Context, name: &str) -> Result<Image, String> {
+async fn stored(context: &Context, name: &str) -> Result<Image, StoredImageError> {
     let store = context.manager.images.store().clone();
     let reference = name.to_owned();
     tokio::task::spawn_blocking(move || store.get(&reference))
-        .await
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())?
-        .ok_or_else(|| format!("image {name:?} has been removed from this node"))
+        .await??
+        .ok_or_else(|| StoredImageError::Removed(name.to_owned()))
 }
 
 async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -> ImageOutcome {
@@ -159,12 +170,12 @@ async fn try_start(
     id: &str,
 ) -> Result<Timestamp, StartFailure> {
     let manager = &context.manager;
-    let create = |text: String| StartFailure::Create(text);
+
     let Some(sandboxed) = &context.sandbox else {
-        return Err(create("the pod's sandbox is not ready".to_owned()));
+        return Err(StartFailure::create("the pod's sandbox is not ready"));
     };
     let name = spec.image.as_deref().unwrap_or_default();
-    let image = stored(context, name).await.map_err(create)?;
+    let image = stored(context, name).await.map_err(StartFailure::create)?;
     let namespace = context.pod.metadata.namespace.clone().unwrap_or_default();
     let mut view = manager.network.services.clone();
     let listed = async { view.wait_for(|view| view.listed()).await.is_ok() };
@@ -198,14 +209,15 @@ async fn try_start(
         .devices
         .prepare(&context.uid, &spec.name)
         .await;
-    let mut edits = edits.map_err(StartFailure::Config)?;
+    let mut edits = edits.map_err(StartFailure::config)?;
     let claimed = dra::devices(&context.pod, spec, &context.directory);
-    edits.named.extend(claimed.map_err(StartFailure::Config)?);
-    cdi::resolve(&mut edits, &cdi::DIRECTORIES, &manager.context.config.data).map_err(create)?;
+    edits.named.extend(claimed.map_err(StartFailure::config)?);
+    cdi::resolve(&mut edits, &cdi::DIRECTORIES, &manager.context.config.data)
+        .map_err(StartFailure::create)?;
 
     let log = context.directory.log(&spec.name, attempt);
     let termination_log_path = context.directory.termination_log(&spec.name, attempt);
-    prepare_files(&log, &termination_log_path).map_err(|error| create(error.to_string()))?;
+    prepare_files(&log, &termination_log_path).map_err(StartFailure::create)?;
     let runtime_spec = container::build_spec(
         manager,
         &context.pod,
@@ -221,7 +233,7 @@ async fn try_start(
     .await?;
 
     let Ok(_permit) = manager.starts.acquire().await else {
-        return Err(create("the agent is shutting down".to_owned()));
+        return Err(StartFailure::create("the agent is shutting down"));
     };
     let started_at_instant = std::time::Instant::now();
     let start = manager.runtime.create_and_start(&runtime_spec);
@@ -233,7 +245,7 @@ async fn try_start(
             .runtime
             .delete(id)
             .await
-            .map_err(|error| create(error.to_string()))?;
+            .map_err(StartFailure::create)?;
         started = manager.runtime.create_and_start(&runtime_spec).await;
     }
 
@@ -265,7 +277,7 @@ async fn try_start(
         Err(ContainerError::InvalidSpec { field, message }) if field != "command" => {
             Err(StartFailure::Config(format!("{field}: {message}")))
         }
-        Err(error) => Err(create(error.to_string())),
+        Err(error) => Err(StartFailure::create(error)),
     }
 }
 

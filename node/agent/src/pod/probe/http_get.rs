@@ -1,6 +1,7 @@
 //! The `httpGet` action of probes and lifecycle hooks. Redirects are followed only on the same host.
 
-use super::{Failure, OUTPUT_MAX_BYTES, Target, dial_error, host_port};
+use super::error::{DialError, HttpError, ProbeError};
+use super::{OUTPUT_MAX_BYTES, Target, host_port};
 use crate::network::services::target_port;
 use bytes::Bytes;
 use http::{Request, Response, Uri};
@@ -62,7 +63,8 @@ impl Url<'_> {
             next.port = address
                 .port_u16()
                 .unwrap_or(if next.secure { 443 } else { 80 });
-            (own, path) = ("/", url_path);
+            own = "/";
+            path = url_path;
         }
 
         let full_path = match path.chars().next() {
@@ -89,7 +91,7 @@ pub(super) async fn get(
     action: &HTTPGetAction,
     user_agent: &str,
     timeout: Duration,
-) -> Result<(u16, String), Failure> {
+) -> Result<(u16, String), ProbeError> {
     let path = action.path.as_deref().unwrap_or_default();
     let mut url = Url {
         secure: action.scheme.as_deref() == Some("HTTPS"),
@@ -98,7 +100,7 @@ pub(super) async fn get(
             .as_deref()
             .filter(|it| !it.is_empty())
             .unwrap_or(target.ip),
-        port: target_port(&action.port, target.container).map_err(Failure::Errored)?,
+        port: target_port(&action.port, target.container)?,
         path: format!("/{}", path.strip_prefix('/').unwrap_or(path)),
     };
     let outcome = async {
@@ -112,14 +114,15 @@ pub(super) async fn get(
                 None => return Ok((status, response.into_body())),
             }
         }
-        Err(format!("stopped after {MAX_REQUESTS} redirects"))
+        Err(HttpError::TooManyRedirects(MAX_REQUESTS))
     };
 
-    let timeout_message =
-        "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
     let outcome = tokio::time::timeout(timeout, outcome).await;
-    let outcome = outcome.unwrap_or_else(|_| Err(timeout_message.to_owned()));
-    outcome.map_err(|cause| Failure::Failed(format!("Get \"{url}\": {cause}")))
+    let outcome = outcome.unwrap_or(Err(HttpError::Timeout));
+    outcome.map_err(|cause| ProbeError::HttpGet {
+        url: url.to_string(),
+        cause,
+    })
 }
 
 async fn send_request(
@@ -127,7 +130,7 @@ async fn send_request(
     url: &Url<'_>,
     action: &HTTPGetAction,
     user_agent: &str,
-) -> Result<Response<String>, String> {
+) -> Result<Response<String>, HttpError> {
     let address = url.address();
     let mut request = Request::get(url.path.replace(' ', "%20"));
     let own = action.http_headers.as_deref().unwrap_or_default();
@@ -146,35 +149,34 @@ async fn send_request(
         }
     }
 
-    let request = request
-        .body(Empty::new())
-        .map_err(|error| error.to_string())?;
+    let request = request.body(Empty::new())?;
     let stream = target.connect(&address).await;
-    let stream = stream.map_err(|error| dial_error(&address, &error))?;
+    let stream = stream.map_err(|error| DialError::new(&address, error))?;
     if !url.secure {
         return exchange(stream, request).await;
     }
 
-    let name = rustls_pki_types::ServerName::try_from(url.host.to_owned())
-        .map_err(|error| error.to_string())?;
+    let name = rustls_pki_types::ServerName::try_from(url.host.to_owned())?;
     let stream = tokio_rustls::TlsConnector::from(unverified())
         .connect(name, stream)
         .await;
-    exchange(stream.map_err(|error| error.to_string())?, request).await
+    exchange(stream.map_err(HttpError::TlsHandshake)?, request).await
 }
 
-async fn exchange<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<Response<String>, String>
+async fn exchange<S>(
+    stream: S,
+    request: Request<Empty<Bytes>>,
+) -> Result<Response<String>, HttpError>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| error.to_string())?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let _connection_task = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let response = sender.send_request(request).await;
     let response = response.map_err(|error| match error.is_incomplete_message() {
-        true => "EOF".to_owned(),
-        false => error.to_string(),
+        true => HttpError::IncompleteResponse,
+        false => HttpError::Protocol(error),
     })?;
     let (head, body) = response.into_parts();
     let body = Limited::new(body, OUTPUT_MAX_BYTES).collect().await;

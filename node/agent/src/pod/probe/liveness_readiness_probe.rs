@@ -1,6 +1,7 @@
 //! Runs one liveness, readiness or startup probe.
 
-use super::{Failure, Target, grpc_health, http_get, run, tcp_socket};
+use super::error::ProbeError;
+use super::{Target, grpc_health, http_get, run, tcp_socket};
 use crate::pod::environment;
 use k8s_openapi::api::core::v1::Probe;
 use std::time::Duration;
@@ -34,9 +35,7 @@ pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
                     "Probe terminated redirects, Response body: {body}"
                 ));
             }
-            Ok((status, _)) => Err(Failure::Failed(format!(
-                "HTTP probe failed with statuscode: {status}"
-            ))),
+            Ok((status, _)) => Err(ProbeError::HttpStatus(status)),
             Err(failure) => Err(failure),
         }
     } else if let Some(tcp) = &probe.tcp_socket {
@@ -44,14 +43,13 @@ pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
     } else if let Some(grpc) = &probe.grpc {
         grpc_health(target, grpc, timeout).await
     } else {
-        Err(Failure::Errored(format!(
-            "missing probe handler for {}",
-            target.container.name
-        )))
+        Err(ProbeError::MissingProbeHandler {
+            container: target.container.name.clone(),
+        })
     };
     match result {
         Ok(()) => ProbeOutcome::Success,
-        Err(Failure::Failed(output)) => ProbeOutcome::Failure(output),
-        Err(Failure::Errored(output)) => ProbeOutcome::Unknown(output),
+        Err(error) if error.is_inconclusive() => ProbeOutcome::Unknown(error.to_string()),
+        Err(error) => ProbeOutcome::Failure(error.to_string()),
     }
 }

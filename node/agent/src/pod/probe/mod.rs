@@ -1,12 +1,15 @@
 //! Runs probes and lifecycle hooks.
 
+mod error;
 mod http_get;
 mod liveness_readiness_probe;
 
+pub(crate) use error::DialError;
 pub(crate) use liveness_readiness_probe::probe;
 
 use crate::network::services::target_port;
 use bytes::Bytes;
+use error::{GrpcError, ProbeError};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::{Container, GRPCAction, LifecycleHandler, TCPSocketAction};
@@ -57,13 +60,6 @@ impl Target<'_> {
     }
 }
 
-enum Failure {
-    /// The probe ran and failed.
-    Failed(String),
-    /// The probe could not be run.
-    Errored(String),
-}
-
 /// Formats `HOST:PORT`, with brackets around an IPv6 address.
 pub(crate) fn host_port(host: &str, port: impl std::fmt::Display) -> String {
     match host.contains(':') {
@@ -72,25 +68,14 @@ pub(crate) fn host_port(host: &str, port: impl std::fmt::Display) -> String {
     }
 }
 
-/// Formats a connection error like Go's `net.Dial`.
-pub(crate) fn dial_error(address: &str, error: &std::io::Error) -> String {
-    let cause = match error.kind() {
-        std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-        std::io::ErrorKind::HostUnreachable => "no route to host".to_owned(),
-        std::io::ErrorKind::NetworkUnreachable => "network is unreachable".to_owned(),
-        _ => error.to_string(),
-    };
-    format!("dial tcp {address}: connect: {cause}")
-}
-
 /// Runs a lifecycle hook. Returns the cause if it fails.
 pub(crate) async fn hook(
     target: &Target<'_>,
     handler: &LifecycleHandler,
     timeout: Option<Duration>,
-) -> Result<(), String> {
+) -> Result<(), ProbeError> {
     let timeout = timeout.unwrap_or(DEFAULT_HOOK_TIMEOUT);
-    let result = if let Some(exec) = &handler.exec {
+    if let Some(exec) = &handler.exec {
         let command = exec.command.clone().unwrap_or_default();
         run(target, &command, timeout).await
     } else if let Some(action) = &handler.http_get {
@@ -103,16 +88,11 @@ pub(crate) async fn hook(
         tokio::time::sleep(Duration::from_secs(seconds).min(timeout)).await;
         Ok(())
     } else {
-        Err(Failure::Errored(
-            "cannot run handler: unknown type".to_owned(),
-        ))
-    };
-    result.map_err(|failure| match failure {
-        Failure::Failed(text) | Failure::Errored(text) => text,
-    })
+        Err(ProbeError::UnknownHookHandler)
+    }
 }
 
-async fn run(target: &Target<'_>, command: &[String], timeout: Duration) -> Result<(), Failure> {
+async fn run(target: &Target<'_>, command: &[String], timeout: Duration) -> Result<(), ProbeError> {
     let result = target
         .runtime
         .exec_collect(target.id, command, timeout, OUTPUT_MAX_BYTES)
@@ -124,22 +104,20 @@ async fn run(target: &Target<'_>, command: &[String], timeout: Duration) -> Resu
                 .trim_end()
                 .to_owned();
             if text.is_empty() {
-                let code = output.status.exit_code;
-                return Err(Failure::Failed(format!(
-                    "command {:?} exited with {code}",
-                    command.join(" ")
-                )));
+                return Err(ProbeError::CommandExited {
+                    command: command.join(" "),
+                    code: output.status.exit_code,
+                });
             }
-            Err(Failure::Failed(text))
+            Err(ProbeError::CommandFailed { output: text })
         }
-        Err(ContainerError::Timeout { .. }) => Err(Failure::Failed(format!(
-            "command timed out: {:?} timed out after {}s",
-            command.join(" "),
-            timeout.as_secs()
-        ))),
+        Err(ContainerError::Timeout { .. }) => Err(ProbeError::CommandTimeout {
+            command: command.join(" "),
+            timeout,
+        }),
         // A missing executable counts as a probe failure, not as an error.
-        Err(error @ ContainerError::Start { .. }) => Err(Failure::Failed(error.to_string())),
-        Err(error) => Err(Failure::Errored(error.to_string())),
+        Err(error @ ContainerError::Start { .. }) => Err(ProbeError::CommandNotStarted(error)),
+        Err(error) => Err(ProbeError::Runtime(error)),
     }
 }
 
@@ -147,8 +125,8 @@ async fn tcp_socket(
     target: &Target<'_>,
     action: &TCPSocketAction,
     timeout: Duration,
-) -> Result<(), Failure> {
-    let port = target_port(&action.port, target.container).map_err(Failure::Errored)?;
+) -> Result<(), ProbeError> {
+    let port = target_port(&action.port, target.container)?;
     let host = action
         .host
         .as_deref()
@@ -157,8 +135,8 @@ async fn tcp_socket(
     let address = host_port(host, port);
     match tokio::time::timeout(timeout, target.connect(&address)).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(Failure::Failed(dial_error(&address, &error))),
-        Err(_) => Err(Failure::Failed(format!("dial tcp {address}: i/o timeout"))),
+        Ok(Err(error)) => Err(ProbeError::Dial(DialError::new(&address, error))),
+        Err(_) => Err(ProbeError::DialTimeout { address }),
     }
 }
 
@@ -167,25 +145,23 @@ async fn grpc_health(
     target: &Target<'_>,
     action: &GRPCAction,
     timeout: Duration,
-) -> Result<(), Failure> {
+) -> Result<(), ProbeError> {
     let address = host_port(target.ip, action.port);
     let service = action.service.clone().unwrap_or_default();
     let checked = async {
         let stream = target
             .connect(&address)
             .await
-            .map_err(|error| format!("failed to connect: {}", dial_error(&address, &error)))?;
+            .map_err(|error| GrpcError::Dial(DialError::new(&address, error)))?;
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
-                .await
-                .map_err(|error| error.to_string())?;
+                .await?;
         let connection_task = tokio::spawn(connection);
-        let length =
-            u8::try_from(service.len()).map_err(|_| "service name is too long".to_owned())?;
+        let length = u8::try_from(service.len()).map_err(|_| GrpcError::ServiceNameTooLong)?;
         let mut message = Vec::new();
         if length > 0 {
             if length > 127 {
-                return Err("service name is too long".to_owned());
+                return Err(GrpcError::ServiceNameTooLong);
             }
             message.extend_from_slice(&[0x0a, length]);
             message.extend_from_slice(service.as_bytes());
@@ -198,17 +174,13 @@ async fn grpc_health(
             .uri(format!("http://{address}/grpc.health.v1.Health/Check"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .body(Full::new(Bytes::from(frame)))
-            .map_err(|error| error.to_string())?;
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(|error| error.to_string())?;
+            .body(Full::new(Bytes::from(frame)))?;
+        let response = sender.send_request(request).await?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, OUTPUT_MAX_BYTES)
             .collect()
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(GrpcError::ResponseBody)?;
         connection_task.abort();
         let trailers = body.trailers().cloned().unwrap_or_default();
         let status = trailers
@@ -219,21 +191,18 @@ async fn grpc_health(
             .unwrap_or("2")
             .to_owned();
         if code != "0" {
-            return Err(format!("rpc error: code = {code}"));
+            return Err(GrpcError::Status { code });
         }
         match body.to_bytes().as_ref() {
             // These bytes are a gRPC health response with the status `SERVING`: the flag 0 (uncompressed), the
             // four-byte length 2, and protobuf field 1 with the value 1.
             [0, 0, 0, 0, 2, 8, 1] => Ok(()),
-            _ => Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()),
+            _ => Err(GrpcError::NotServing),
         }
     };
     match tokio::time::timeout(timeout, checked).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => Err(Failure::Failed(error)),
-        Err(_) => Err(Failure::Failed(format!(
-            "timeout: failed to connect service {address:?} within {}s: context deadline exceeded",
-            timeout.as_secs()
-        ))),
+        Ok(Err(error)) => Err(ProbeError::Grpc(error)),
+        Err(_) => Err(ProbeError::GrpcTimeout { address, timeout }),
     }
 }

@@ -1,6 +1,7 @@
 //! Waits for a CSI driver's controller to attach a volume to this node.
 
 use super::MountRequest;
+use super::error::{CsiError, ReadError};
 use crate::context::pod_index::PodSnapshot;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
@@ -35,7 +36,7 @@ fn is_terminating(snapshot: &PodSnapshot) -> bool {
 
 /// Waits until a CSI volume is attached to this node. Returns the attachment metadata that must be passed to the driver
 /// as `publish_context`.
-pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, String>, String> {
+pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, String>, CsiError> {
     let manager = request.manager;
     let volume = request.volume;
     let volume_name = status_name(&volume.driver, &volume.handle);
@@ -64,44 +65,43 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
             None => std::future::pending().await,
         }
     };
-    let describe_wait = || {
-        let attachment = name(request);
-        let driver = &volume.driver;
-        format!(
-            "waiting for the controller of driver {driver} to attach the volume to this node (VolumeAttachment \
-             {attachment})"
-        )
+    let not_attached = || CsiError::NotAttached {
+        driver: volume.driver.clone(),
+        attachment: name(request),
     };
 
     let waiting = async {
         tokio::select! {
             attached = attach_completed => match attached {
                 true => Ok(()),
-                false => Err("the agent is shutting down".to_owned()),
+                false => Err(CsiError::ShuttingDown),
             },
-            () = terminating => Err("the pod is terminating".to_owned()),
-            () = tokio::time::sleep(ATTACH_TIMEOUT) => Err(describe_wait()),
+            () = terminating => Err(CsiError::PodTerminating),
+            () = tokio::time::sleep(ATTACH_TIMEOUT) => Err(not_attached()),
         }
     };
-    request.warn_if_slow(waiting, describe_wait).await?;
+    request
+        .warn_if_slow(waiting, || not_attached().to_string())
+        .await?;
     publish_context(request).await
 }
 
 /// Returns the publish context: the VolumeAttachment's `attachmentMetadata`.
 pub(super) async fn publish_context(
     request: &MountRequest<'_>,
-) -> Result<BTreeMap<String, String>, String> {
+) -> Result<BTreeMap<String, String>, CsiError> {
     let name = name(request);
-    let failed = |cause: String| format!("failed to read VolumeAttachment {name}: {cause}");
+    let failed = |cause| CsiError::ReadAttachment {
+        name: name.clone(),
+        cause,
+    };
     let kind = kinds::VOLUME_ATTACHMENT;
     let object = request.manager.context.client.get(kind, "", &name).await;
-    let attachment = object
-        .map_err(|error| failed(error.to_string()))
-        .and_then(|it| VolumeAttachment::read(it).map_err(|error| failed(error.to_string())))?;
+    let object = object.map_err(|error| failed(ReadError::Api(error)))?;
+    let attachment =
+        VolumeAttachment::read(object).map_err(|error| failed(ReadError::Decode(error)))?;
     if attachment.metadata.deletion_timestamp.is_some() {
-        return Err(format!(
-            "VolumeAttachment {name}: the volume is being detached from this node"
-        ));
+        return Err(CsiError::Detaching(name));
     }
     let status = attachment.status.unwrap_or_default();
     Ok(status.attachment_metadata.unwrap_or_default())

@@ -1,6 +1,6 @@
 //! gRPC client for a CSI driver's Node service.
 
-use crate::plugin_client::{QUERY_TIMEOUT, Socket, call_with_timeout};
+use crate::plugin_client::{PluginError, QUERY_TIMEOUT, Socket, call_with_timeout};
 use std::path::Path;
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -37,7 +37,7 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// Connects to a driver and fetches its capabilities and node info.
-    pub(super) async fn connect(path: &Path) -> Result<(Driver, NodeGetInfoResponse), String> {
+    pub(super) async fn connect(path: &Path) -> Result<(Driver, NodeGetInfoResponse), PluginError> {
         let mut driver = Driver {
             socket: Socket::at(path)?,
             capabilities: Capabilities::default(),
@@ -68,21 +68,27 @@ impl Driver {
         NodeClient::new(self.socket.channel.clone())
     }
 
-    pub(super) async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), String> {
+    pub(super) async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), PluginError> {
         let mut node = self.node();
         let call = node.node_stage_volume(request);
         let result = call_with_timeout("NodeStageVolume", OPERATION_TIMEOUT, call).await;
         result.map(drop)
     }
 
-    pub(super) async fn unstage(&self, request: NodeUnstageVolumeRequest) -> Result<(), String> {
+    pub(super) async fn unstage(
+        &self,
+        request: NodeUnstageVolumeRequest,
+    ) -> Result<(), PluginError> {
         let mut node = self.node();
         let call = node.node_unstage_volume(request);
         let result = call_with_timeout("NodeUnstageVolume", OPERATION_TIMEOUT, call).await;
         result.map(drop)
     }
 
-    pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), String> {
+    pub(super) async fn publish(
+        &self,
+        request: NodePublishVolumeRequest,
+    ) -> Result<(), PluginError> {
         let mut node = self.node();
         let call = node.node_publish_volume(request);
         let result = call_with_timeout("NodePublishVolume", OPERATION_TIMEOUT, call).await;
@@ -92,14 +98,14 @@ impl Driver {
     pub(super) async fn unpublish(
         &self,
         request: NodeUnpublishVolumeRequest,
-    ) -> Result<(), String> {
+    ) -> Result<(), PluginError> {
         let mut node = self.node();
         let call = node.node_unpublish_volume(request);
         let result = call_with_timeout("NodeUnpublishVolume", OPERATION_TIMEOUT, call).await;
         result.map(drop)
     }
 
-    pub(super) async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<(), String> {
+    pub(super) async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<(), PluginError> {
         let mut node = self.node();
         let call = node.node_expand_volume(request);
         let result = call_with_timeout("NodeExpandVolume", OPERATION_TIMEOUT, call).await;

@@ -1,10 +1,12 @@
 //! Node-side volume expansion. After the CSI controller has expanded a volume and updated its PVC, the node calls
 //! `NodeExpandVolume` to resize the file system. The node resizes the file system of a local block device itself.
 
+use super::error::CsiError;
 use super::{MountRequest, lock, secrets, staging};
 use crate::context::pod_index::PodSnapshot;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::kubelet_dir::driver_path;
+use crate::plugin_client::PluginError;
 use crate::volumes::claim::{ResolvedVolume, resolved};
 use crate::volumes::remote::{Entry, Remote};
 use crate::volumes::{VolumeManager, blocking, project_quota, volumes};
@@ -13,6 +15,7 @@ use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use trireme_client::{Change, Informer, InformerOptions, PatchType};
+use trireme_model::quantity::{Quantity, QuantityError};
 use trireme_model::typed::Typed;
 use trireme_model::volumes::claim_of;
 use trireme_model::{kinds, meta};
@@ -23,6 +26,27 @@ use trireme_proto::csi::{CapacityRange, NodeExpandVolumeRequest};
 /// Initial delay before retrying a failed expansion. It doubles each time.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
+
+/// The reason that a volume could not be expanded on this node.
+#[derive(Debug, thiserror::Error)]
+enum ExpandError {
+    #[error(transparent)]
+    Api(#[from] trireme_client::Error),
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    #[error("the PersistentVolume does not specify spec.capacity.storage")]
+    CapacityUnspecified,
+    #[error(transparent)]
+    InvalidCapacity(#[from] QuantityError),
+    #[error("the PersistentVolume has no capacity")]
+    NoLocalCapacity,
+    #[error(transparent)]
+    Csi(#[from] CsiError),
+    #[error(transparent)]
+    Driver(#[from] PluginError),
+    #[error(transparent)]
+    ResizeLocalVolume(#[from] std::io::Error),
+}
 
 /// Starts a watch on the PersistentVolumeClaim of each CSI volume that the pod has mounted, to detect volume expansion.
 /// A watch runs until its volume is unmounted.
@@ -102,7 +126,8 @@ async fn watch_claim(
             () = tokio::time::sleep(backoff), if due.is_some() => backoff = (backoff * 2).min(MAX_BACKOFF),
         }
 
-        let (Some(claim), Some(pod)) = (&due, manager.pods.get(&key.0)) else {
+        let Some(claim) = &due else { continue };
+        let Some(pod) = manager.pods.get(&key.0) else {
             continue;
         };
         let snapshot = pod.snapshot.borrow().clone();
@@ -131,7 +156,7 @@ async fn expand_volume(
     snapshot: &PodSnapshot,
     name: &str,
     claim: &Value,
-) -> Result<(), String> {
+) -> Result<(), ExpandError> {
     let uid = snapshot.pod.metadata.uid.as_deref().unwrap_or_default();
     let directory = PodDirectory::new(&manager.context.config.data, uid);
     let Some(entry) = Entry::read(&directory, name) else {
@@ -142,16 +167,13 @@ async fn expand_volume(
     };
 
     let kind = kinds::PERSISTENT_VOLUME;
-    let persistent = manager.context.client.get(kind, "", &volume.name).await;
-    let persistent = persistent.map_err(|error| error.to_string())?;
-    let capacity = PersistentVolume::read(persistent)
-        .map_err(|error| error.to_string())?
+    let persistent = manager.context.client.get(kind, "", &volume.name).await?;
+    let capacity = PersistentVolume::read(persistent)?
         .spec
         .and_then(|spec| spec.capacity?.remove("storage"))
-        .ok_or("the PersistentVolume does not specify spec.capacity.storage")?
+        .ok_or(ExpandError::CapacityUnspecified)?
         .0;
-    let bytes = trireme_model::quantity::Quantity::parse(&capacity);
-    let bytes = bytes.map_err(|error| error.to_string())?.value();
+    let bytes = Quantity::parse(&capacity)?.value();
     let driver = manager.drivers.get(&volume.driver)?;
     if driver.capabilities.expands {
         let target = entry.record.remote.target_path(&directory);
@@ -191,7 +213,7 @@ fn is_resized_by_node(volume: &ResolvedVolume) -> bool {
 
 fn storage_bytes(resources: &Value) -> Option<i128> {
     Some(
-        trireme_model::quantity::Quantity::parse(resources["storage"].as_str()?)
+        Quantity::parse(resources["storage"].as_str()?)
             .ok()?
             .value(),
     )
@@ -204,21 +226,20 @@ async fn expand_local_volume(
     snapshot: &PodSnapshot,
     volume: ResolvedVolume,
     claim: &Value,
-) -> Result<bool, String> {
+) -> Result<bool, ExpandError> {
     let name = volume.local_volume.as_deref().unwrap_or_default();
     let persistent = manager
         .context
         .client
         .get(kinds::PERSISTENT_VOLUME, "", name)
         .await;
-    let capacity = persistent.map_err(|error| error.to_string())?["spec"]["capacity"].take();
+    let capacity = persistent?["spec"]["capacity"].take();
     if volume.device.is_none() {
         let bytes = storage_bytes(&capacity)
             .and_then(|it| it.try_into().ok())
-            .ok_or("the PersistentVolume has no capacity")?;
-        return blocking(move || project_quota::limit(&volume.path, bytes))
-            .await
-            .map(|()| true);
+            .ok_or(ExpandError::NoLocalCapacity)?;
+        blocking(move || project_quota::limit(&volume.path, bytes)).await?;
+        return Ok(true);
     }
 
     if storage_bytes(&capacity) <= storage_bytes(&claim["status"]["capacity"]) {
@@ -246,7 +267,7 @@ async fn report_expanded(
     snapshot: &PodSnapshot,
     claim: &Value,
     capacity: &str,
-) -> Result<(), String> {
+) -> Result<(), ExpandError> {
     let kind = kinds::PERSISTENT_VOLUME_CLAIM;
     let patch = expanded_status_patch(claim, capacity);
     let namespace = meta::namespace(claim);
@@ -268,6 +289,6 @@ async fn report_expanded(
         }
         // The PVC was modified or deleted. No retry is needed, because the watch reports that change.
         Err(error) if error.is_conflict() || error.is_not_found() => Ok(()),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }

@@ -8,9 +8,12 @@
 mod attachment;
 mod csi_node;
 mod driver;
+mod error;
 pub(crate) mod expand;
 pub(crate) mod registration;
 pub(crate) mod republish;
+
+pub(crate) use error::CsiError;
 
 use super::block;
 use super::ownership::FsGroup;
@@ -23,6 +26,7 @@ use crate::host::machine;
 use crate::host::sync::lock;
 use crate::volumes::VolumeManager;
 use driver::Driver;
+use error::ReadError;
 use k8s_openapi::api::core::v1::{Pod, SecretReference, ServiceAccountTokenProjection};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use serde_json::{Map, json};
@@ -109,11 +113,9 @@ impl Drivers {
         });
     }
 
-    fn get(&self, name: &str) -> Result<Arc<Driver>, String> {
+    fn get(&self, name: &str) -> Result<Arc<Driver>, CsiError> {
         let driver_entry = lock(&self.registered).get(name).cloned();
-        driver_entry.ok_or_else(|| {
-            format!("driver name {name} not found in the list of registered CSI drivers")
-        })
+        driver_entry.ok_or_else(|| CsiError::DriverNotRegistered(name.to_owned()))
     }
 
     /// Locks a volume against other operations until the guard is dropped.
@@ -132,8 +134,11 @@ impl Drivers {
 pub(super) async fn driver_spec(
     manager: &VolumeManager,
     name: &str,
-) -> Result<Option<CSIDriverSpec>, String> {
-    let failed = |cause: String| format!("failed to read CSIDriver {name:?}: {cause}");
+) -> Result<Option<CSIDriverSpec>, CsiError> {
+    let failed = |cause| CsiError::ReadDriverObject {
+        name: name.to_owned(),
+        cause,
+    };
     match manager
         .context
         .client
@@ -142,10 +147,10 @@ pub(super) async fn driver_spec(
     {
         Ok(object) => match CSIDriver::read(object) {
             Ok(driver) => Ok(Some(driver.spec)),
-            Err(error) => Err(failed(error.to_string())),
+            Err(error) => Err(failed(ReadError::Decode(error))),
         },
         Err(error) if error.is_not_found() => Ok(None),
-        Err(error) => Err(failed(error.to_string())),
+        Err(error) => Err(failed(ReadError::Api(error))),
     }
 }
 
@@ -167,7 +172,7 @@ fn staging(manager: &VolumeManager, driver: &Driver, volume: &CsiVolume) -> Opti
 async fn secrets(
     manager: &VolumeManager,
     reference: Option<&SecretReference>,
-) -> Result<BTreeMap<String, String>, String> {
+) -> Result<BTreeMap<String, String>, CsiError> {
     let Some(reference) = reference else {
         return Ok(BTreeMap::new());
     };
@@ -178,8 +183,10 @@ async fn secrets(
         .client
         .get(kinds::SECRET, namespace, name)
         .await;
-    let secret = secret.map_err(|error| {
-        format!("failed to get secret {namespace}/{name} for the CSI driver: {error}")
+    let secret = secret.map_err(|cause| CsiError::ReadSecret {
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        cause,
     })?;
     let content = object_cache::content(ReferenceKind::Secret, &secret).into_iter();
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
@@ -196,7 +203,7 @@ pub(super) struct MountRequest<'a> {
 }
 
 impl MountRequest<'_> {
-    pub async fn mount(&self, entry: &mut Entry) -> Result<(), String> {
+    pub async fn mount(&self, entry: &mut Entry) -> Result<(), CsiError> {
         let manager = self.manager;
         let volume = self.volume;
         let driver = manager.drivers.get(&volume.driver)?;
@@ -229,7 +236,7 @@ impl MountRequest<'_> {
 
         self.publish(&driver, publish_context).await?;
         if volume.block {
-            block::require_block_device(self.target).map_err(|error| error.to_string())?;
+            block::require_block_device(self.target)?;
         }
         let group = FsGroup::of(self.pod).filter(|_| {
             !driver.capabilities.applies_fs_group && volume.needs_fs_group(self.driver_spec)
@@ -237,16 +244,17 @@ impl MountRequest<'_> {
         if let Some(group) = group {
             let path = self.target.to_owned();
             let applied = blocking(move || group.apply(&path)).await;
-            applied.map_err(|error| format!("applyFSGroup failed: {error}"))?;
+            applied.map_err(CsiError::FsGroup)?;
         }
 
         // Record the mount as `Mounted` only after `NodeStageVolume` has succeeded. Other pods that use the volume take
         // a `Mounted` record as proof that it is staged, and skip staging.
-        entry.set_step(Step::Mounted)
+        entry.set_step(Step::Mounted)?;
+        Ok(())
     }
 
     /// Publishes a mounted volume again, for drivers that set `requiresRepublish`.
-    async fn republish(&self, entry: &Entry) -> Result<(), String> {
+    async fn republish(&self, entry: &Entry) -> Result<(), CsiError> {
         let driver = self.manager.drivers.get(&self.volume.driver)?;
         let publish_context = match entry.record.attached {
             true => attachment::publish_context(self).await?,
@@ -263,7 +271,7 @@ impl MountRequest<'_> {
         &self,
         driver: &Driver,
         publish_context: BTreeMap<String, String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), CsiError> {
         let manager = self.manager;
         let volume = self.volume;
         let node = &manager.context.config.data;
@@ -296,7 +304,8 @@ impl MountRequest<'_> {
         self.warn_if_slow(driver.publish(request), || {
             format!("waiting for driver {} to publish the volume", volume.driver)
         })
-        .await
+        .await?;
+        Ok(())
     }
 
     fn capability(&self, driver: &Driver) -> VolumeCapability {
@@ -321,7 +330,7 @@ impl MountRequest<'_> {
     }
 
     /// Returns the pod's tokens for the driver's `tokenRequests`, as JSON keyed by audience.
-    async fn tokens(&self) -> Result<Option<String>, String> {
+    async fn tokens(&self) -> Result<Option<String>, CsiError> {
         let requests = self.driver_spec.and_then(|it| it.token_requests.as_ref());
         let mut tokens = Map::new();
         for request in requests.into_iter().flatten() {
@@ -368,7 +377,7 @@ pub(super) async fn unmount(
     volume: &CsiVolume,
     entry: &Entry,
     path: &Path,
-) -> Result<(), String> {
+) -> Result<(), CsiError> {
     let driver = match manager.drivers.get(&volume.driver) {
         Ok(driver) => driver,
         Err(missing) => {
@@ -376,7 +385,7 @@ pub(super) async fn unmount(
             return match is_from_previous_boot
                 && manager.drivers.started_at.elapsed() > REREGISTRATION_TIMEOUT
             {
-                true => entry.remove(),
+                true => Ok(entry.remove()?),
                 false => Err(missing),
             };
         }
@@ -408,14 +417,15 @@ pub(super) async fn unmount(
         let _ = std::fs::remove_dir(&staging);
         let _ = staging.parent().map(std::fs::remove_dir);
     }
-    entry.remove()
+
+    entry.remove()?;
+    Ok(())
 }
 
 /// Fails if the path is still mounted. Some drivers report success without unmounting.
-fn require_unmounted(path: &Path) -> Result<(), String> {
-    match is_mounted(path) {
-        Ok(false) => Ok(()),
-        Ok(true) => Err(format!("{} is still mounted", path.display())),
-        Err(error) => Err(error.to_string()),
+fn require_unmounted(path: &Path) -> Result<(), CsiError> {
+    match is_mounted(path)? {
+        true => Err(CsiError::StillMounted(path.to_owned())),
+        false => Ok(()),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::csi_node::{self, DriverInfos};
 use super::driver::Driver;
+use super::error::CsiError;
 use super::{driver_spec, lock};
 use crate::volumes::VolumeManager;
 use std::path::Path;
@@ -22,14 +23,14 @@ pub(crate) async fn connect(
     name: &str,
     versions: &[String],
     endpoint: &Path,
-) -> Result<ConnectedDriver, String> {
+) -> Result<ConnectedDriver, CsiError> {
     let is_supported =
         |version: &String| version.trim_start_matches('v').split('.').next() == Some("1");
     if !versions.iter().any(is_supported) {
-        return Err(format!(
-            "driver {name:?} supports CSI versions [{}], but this node requires version 1",
-            versions.join(", ")
-        ));
+        return Err(CsiError::UnsupportedVersions {
+            name: name.to_owned(),
+            versions: versions.to_vec(),
+        });
     }
     let (driver, info) = Driver::connect(endpoint).await?;
     // Ignore errors, since the CSIDriver object is not needed for registration.

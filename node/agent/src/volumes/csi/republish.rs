@@ -60,12 +60,11 @@ async fn republish_pod(manager: &VolumeManager, snapshot: PodSnapshot) {
             request.republish(&entry).await
         };
 
-        let republished: Result<(), String> = republished.await;
-        if let Err(error) = republished {
+        if let Err(error) = republished.await {
             tracing::warn!(
                 uid,
                 volume = name,
-                error,
+                error = error.to_string(),
                 "failed to republish a CSI volume"
             );
         }
