@@ -1,4 +1,4 @@
-//! Fatal errors of the node agent.
+//! Fatal errors of the node agent, and the file error that its components share.
 
 use std::path::{Path, PathBuf};
 

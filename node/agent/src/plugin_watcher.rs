@@ -115,7 +115,8 @@ fn sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
             .into_iter()
             .flatten()
             .flatten();
-        for entry in entries.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b".")) {
+        for entry in entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."))
+        {
             let Ok(metadata) = entry.metadata() else {
                 continue;
             };
@@ -209,7 +210,8 @@ impl Plugins {
             let Some(name) = &plugin.name else { continue };
             tracing::info!(driver = %name, "driver deregistered");
             match name {
-                DriverName::Csi(_) if self.plugins.values().any(|it| it.name == plugin.name) => {}
+                DriverName::Csi(_)
+                    if self.plugins.values().any(|other| other.name == plugin.name) => {}
                 DriverName::Csi(name) => self.storage.deregister(&watcher.volumes, name),
                 DriverName::Dra(_) => watcher.dra.claims.deregister_driver(&path),
             }
@@ -252,7 +254,7 @@ impl Plugins {
                 tracing::warn!(socket = %path.display(), error = error.to_string(), "failed to register a driver");
                 if plugin
                     .name
-                    .take_if(|it| matches!(it, DriverName::Dra(_)))
+                    .take_if(|name| matches!(name, DriverName::Dra(_)))
                     .is_some()
                 {
                     watcher.dra.claims.deregister_driver(&path);
@@ -301,7 +303,7 @@ pub(crate) async fn run(watcher: Arc<PluginWatcher>, shutdown: CancellationToken
             let is_registered = plugins
                 .plugins
                 .get(&path)
-                .is_some_and(|it| it.name.is_some());
+                .is_some_and(|plugin| plugin.name.is_some());
             queries.spawn(async move {
                 let result = match is_registered {
                     true => query_driver(&watcher, &path).await,

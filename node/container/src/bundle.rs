@@ -50,7 +50,8 @@ pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf
     let mut volumes = spec.mounts.iter().zip(binds);
     volumes.any(|(mount, bind)| {
         let source = bind.as_ref();
-        mount.destination == Path::new("/dev") && source.is_some_and(|it| it.join("null").exists())
+        mount.destination == Path::new("/dev")
+            && source.is_some_and(|source| source.join("null").exists())
     })
 }
 
@@ -104,7 +105,8 @@ pub(crate) fn config(
     }));
     mounts.extend(cover);
     if let Some(label) = &spec.selinux.files {
-        let needs_label = |it: &&mut Value| it["type"] == "tmpfs" || it["type"] == "devpts";
+        let needs_label =
+            |mount: &&mut Value| mount["type"] == "tmpfs" || mount["type"] == "devpts";
         for mount in mounts.iter_mut().filter(needs_label) {
             if let Some(options) = mount["options"].as_array_mut() {
                 options.push(format!("context={label}").into());
@@ -157,7 +159,7 @@ pub(crate) fn config(
             "rootfsPropagation": propagation,
             "cgroupsPath": spec.cgroup_path(),
             "resources": {"devices": device_rules},
-            "devices": devices.iter().map(|(node, _)| node).filter(|it| is_created(it)).collect::<Vec<_>>(),
+            "devices": devices.iter().map(|(node, _)| node).filter(|node| is_created(node)).collect::<Vec<_>>(),
             "sysctl": spec.sysctls,
             "seccomp": seccomp::filter(&spec.seccomp, &capabilities)?,
             "maskedPaths": paths(MASKED_PATHS),
@@ -297,7 +299,7 @@ fn cgroup_v1_mounts(spec: &ContainerSpec) -> Vec<Value> {
     let is_hidden = spec
         .mounts
         .iter()
-        .any(|it| destination.starts_with(&it.destination));
+        .any(|mount| destination.starts_with(&mount.destination));
     if hierarchy::is_unified() || is_hidden {
         return Vec::new();
     }

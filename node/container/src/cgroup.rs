@@ -198,21 +198,21 @@ impl Cgroup {
         let mut v1_files = self
             .directories()
             .into_iter()
-            .map(|it| it.join(format!("hugetlb.{size}.limit_in_bytes")));
-        let mut file = v1_files.find(|it| it.exists());
+            .map(|directory| directory.join(format!("hugetlb.{size}.limit_in_bytes")));
+        let mut file = v1_files.find(|path| path.exists());
         if file.is_none()
             && let Some(directory) = self.unified()
         {
             let parents: Vec<_> = directory
                 .ancestors()
                 .skip(1)
-                .map(|it| it.join("cgroup.subtree_control"))
-                .take_while(|it| it.exists())
+                .map(|parent| parent.join("cgroup.subtree_control"))
+                .take_while(|path| path.exists())
                 .collect();
             for control in parents.iter().rev() {
                 let _ = fs::write(control, "+hugetlb");
             }
-            file = Some(directory.join(format!("hugetlb.{size}.max"))).filter(|it| it.exists());
+            file = Some(directory.join(format!("hugetlb.{size}.max"))).filter(|path| path.exists());
         }
         // Like the kubelet, do without the limit on a kernel that lacks the controller.
         let Some(file) = file else { return Ok(()) };

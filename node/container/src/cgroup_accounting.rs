@@ -42,7 +42,7 @@ impl Cgroup {
                 .next()
                 .and_then(|name| self.controller(name));
             directory
-                .and_then(|it| std::fs::read_to_string(it.join(file)).ok())
+                .and_then(|directory| std::fs::read_to_string(directory.join(file)).ok())
                 .unwrap_or_default()
         };
         Accounting {
@@ -85,7 +85,8 @@ fn parse(unified: bool, read: impl Fn(&str) -> String) -> Accounting {
         cpu_quota_us: number("cpu.cfs_quota_us", 0),
         cpu_period_us: number("cpu.cfs_period_us", 0),
         cpu_throttled_us: value(&cpu, "throttled_time") / 1000,
-        memory_limit_bytes: number("memory.limit_in_bytes", 0).filter(|it| *it < UNLIMITED_BYTES),
+        memory_limit_bytes: number("memory.limit_in_bytes", 0)
+            .filter(|bytes| *bytes < UNLIMITED_BYTES),
         memory_cache_bytes: value(&memory, "total_cache"),
         memory_swap_bytes: value(&memory, "total_swap"),
         devices: parse_blkio(

@@ -46,7 +46,7 @@ mod tests {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let line = status.lines().find(|line| line.starts_with("RssFile:"));
         let number = line.and_then(|line| line.split_whitespace().nth(1));
-        number.and_then(|it| it.parse().ok()).unwrap()
+        number.and_then(|text| text.parse().ok()).unwrap()
     }
 
     #[test]

@@ -26,7 +26,10 @@ fn resolve_symlinks(volume: &Path, sub_path: &Path) -> io::Result<PathBuf> {
     reject_parent_components(sub_path)?;
     let volume = volume.canonicalize()?;
     let mut resolved = PathBuf::new();
-    for component in sub_path.components().filter(|it| *it != Component::RootDir) {
+    for component in sub_path
+        .components()
+        .filter(|component| *component != Component::RootDir)
+    {
         resolved.push(component);
         let path = volume.join(&resolved);
         if path.is_symlink() {

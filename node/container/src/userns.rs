@@ -14,7 +14,10 @@ pub fn supports_user_namespaces() -> bool {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let max_namespaces = read("/proc/sys/user/max_user_namespaces");
     is_supported_kernel(&read("/proc/sys/kernel/osrelease"))
-        && max_namespaces.trim().parse().is_ok_and(|it: u64| it > 0)
+        && max_namespaces
+            .trim()
+            .parse()
+            .is_ok_and(|count: u64| count > 0)
 }
 
 fn is_supported_kernel(release: &str) -> bool {

@@ -64,7 +64,10 @@ pub fn requests(pod: &Pod) -> Requests {
     let total = spec.containers.iter().map(requests_of).fold(sidecars, add);
     let mut total = max(total, peak);
     // Pod-level requests replace the total computed from the containers.
-    let pod_level = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
+    let pod_level = spec
+        .resources
+        .as_ref()
+        .and_then(|resources| resources.requests.as_ref());
     if let Some(cpu) = amount(pod_level, "cpu") {
         total.cpu_milli = cpu.milli();
     }
@@ -186,7 +189,8 @@ pub(crate) fn check_fit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), M
 fn host_ports(pod: &Pod) -> impl Iterator<Item = (&str, &str, i32)> {
     let containers = pod.spec.iter().flat_map(|spec| {
         let init = spec.init_containers.iter().flatten();
-        let sidecars = init.filter(|it| it.restart_policy.as_deref() == Some("Always"));
+        let sidecars =
+            init.filter(|container| container.restart_policy.as_deref() == Some("Always"));
         spec.containers.iter().chain(sidecars)
     });
     containers

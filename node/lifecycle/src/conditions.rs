@@ -47,7 +47,7 @@ pub(crate) fn conditions(
     if let Some(outcome) = runtime
         .outcome
         .as_ref()
-        .filter(|it| eviction::is_node_pressure_eviction(it))
+        .filter(|outcome| eviction::is_node_pressure_eviction(outcome))
     {
         let state = ConditionState(true, "TerminationByKubelet", outcome.message.clone());
         computed.push(("DisruptionTarget", state));

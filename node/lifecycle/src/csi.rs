@@ -114,7 +114,7 @@ impl CsiVolume {
             };
         };
         let modes = driver.volume_lifecycle_modes.clone().unwrap_or_default();
-        match modes.iter().any(|it| it == mode) {
+        match modes.iter().any(|supported| supported == mode) {
             true => Ok(()),
             false => Err(VolumeModeError::Unsupported {
                 mode,
@@ -191,7 +191,7 @@ pub fn may_mount(node: &Node, name: &str) -> bool {
     };
     let mut used = status.volumes_in_use.iter().flatten();
     let mut attached = status.volumes_attached.iter().flatten();
-    used.any(|it| it == name) && attached.any(|it| it.name == name)
+    used.any(|volume| volume == name) && attached.any(|volume| volume.name == name)
 }
 
 /// The values of a PVC's `status.allocatedResourceStatuses` that mean that the CSI controller has expanded the volume,
@@ -209,7 +209,9 @@ pub fn needs_node_expansion(claim: &PersistentVolumeClaim) -> bool {
     let state = states.and_then(|states| states.get("storage"));
     let mut conditions = status.conditions.iter().flatten();
     state.is_some_and(|state| NODE_RESIZE_STATES.contains(&state.as_str()))
-        || conditions.any(|it| it.type_ == "FileSystemResizePending" && it.status == "True")
+        || conditions.any(|condition| {
+            condition.type_ == "FileSystemResizePending" && condition.status == "True"
+        })
 }
 
 /// Returns the status patch for a PVC whose file system was expanded to `capacity`.
@@ -217,7 +219,11 @@ pub fn expanded_status_patch(claim: &Value, capacity: &str) -> Value {
     let conditions = claim.pointer("/status/conditions");
     let conditions = conditions.and_then(Value::as_array).into_iter().flatten();
     let remaining: Vec<&Value> = conditions
-        .filter(|it| !RESIZE_CONDITIONS.iter().any(|name| it["type"] == *name))
+        .filter(|condition| {
+            !RESIZE_CONDITIONS
+                .iter()
+                .any(|name| condition["type"] == *name)
+        })
         .collect();
     json!({
         "metadata": {"resourceVersion": claim["metadata"]["resourceVersion"]},

@@ -209,7 +209,10 @@ impl Ledger {
                 now.duration_since(since).as_secs() > DISCONNECT_GRACE_PERIOD_S
             })
         };
-        let expired = self.resources.iter().filter(|(_, it)| is_expired(it));
+        let expired = self
+            .resources
+            .iter()
+            .filter(|(_, resource)| is_expired(resource));
         expired.map(|(name, _)| name.clone()).collect()
     }
 
@@ -238,9 +241,10 @@ impl Ledger {
     /// Returns two counts for each device plugin resource: the number of all its devices (capacity) and the number of
     /// healthy devices (allocatable).
     pub fn counts(&self) -> BTreeMap<String, (usize, usize)> {
-        let amount = |it: &Resource| (it.devices.len(), it.healthy().len());
+        let amount = |resource: &Resource| (resource.devices.len(), resource.healthy().len());
         let all = self.resources.iter();
-        all.map(|(name, it)| (name.clone(), amount(it))).collect()
+        all.map(|(name, resource)| (name.clone(), amount(resource)))
+            .collect()
     }
 
     fn in_use(&self, resource: &str) -> DeviceIds {

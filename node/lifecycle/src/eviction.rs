@@ -85,7 +85,7 @@ pub enum ThresholdError {
 impl Thresholds {
     /// Returns how much of a resource's `capacity` must stay available.
     pub fn minimum(&self, signal: Signal, capacity: u64) -> u64 {
-        match self.0.iter().find(|it| it.0 == signal) {
+        match self.0.iter().find(|(other, _)| *other == signal) {
             Some((_, Threshold::Amount(amount))) => *amount,
             Some((_, Threshold::Percent(percent))) => {
                 u64::try_from(u128::from(capacity) * u128::from(*percent) / 100).unwrap_or(u64::MAX)
@@ -220,7 +220,9 @@ fn requested(pod: &Pod, signal: Signal) -> u64 {
         Signal::Memory => u64::try_from(admit::requests(pod).memory_bytes).unwrap_or(0),
         Signal::Disk => {
             let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-            containers.filter_map(|it| amount(it, false, STORAGE)).sum()
+            containers
+                .filter_map(|container| amount(container, false, STORAGE))
+                .sum()
         }
         Signal::Inodes | Signal::Processes => 0,
     }
@@ -238,7 +240,12 @@ pub(crate) fn is_node_pressure_eviction(outcome: &Outcome) -> bool {
 /// largest usage above the request.
 pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(usize, Outcome)> {
     let signal = shortage.signal;
-    let priority = |pod: &Pod| pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0);
+    let priority = |pod: &Pod| {
+        pod.spec
+            .as_ref()
+            .and_then(|spec| spec.priority)
+            .unwrap_or(0)
+    };
     let candidates = pods
         .iter()
         .enumerate()
@@ -288,9 +295,11 @@ pub fn check_storage_limits(pod: &Pod, usage: &Usage) -> Option<Outcome> {
         let limit = volume
             .empty_dir
             .as_ref()
-            .and_then(|it| it.size_limit.as_ref());
+            .and_then(|empty_dir| empty_dir.size_limit.as_ref());
         let Some(limit) = limit else { continue };
-        let max_bytes = Quantity::parse(&limit.0).ok().map(|it| it.value());
+        let max_bytes = Quantity::parse(&limit.0)
+            .ok()
+            .map(|quantity| quantity.value());
         let used = usage.volume_bytes.get(&volume.name).copied().unwrap_or(0);
         if max_bytes.is_some_and(|max_bytes| max_bytes > 0 && i128::from(used) > max_bytes) {
             let message = format!(
@@ -326,12 +335,12 @@ pub fn check_storage_limits(pod: &Pod, usage: &Usage) -> Option<Outcome> {
 /// Returns true if the pod has an ephemeral storage limit or an emptyDir size limit.
 pub fn has_storage_limit(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| {
-        let limited = |it: &Container| amount(it, true, STORAGE).is_some();
+        let limited = |container: &Container| amount(container, true, STORAGE).is_some();
         let volumes = spec.volumes.iter().flatten();
         spec.containers.iter().any(limited)
             || volumes
                 .filter_map(|volume| volume.empty_dir.as_ref())
-                .any(|it| it.size_limit.is_some())
+                .any(|empty_dir| empty_dir.size_limit.is_some())
     })
 }
 
@@ -467,15 +476,16 @@ mod tests {
         const MI: u64 = 1 << 20;
         assert_eq!(eviction_message(MI, MI), None);
         assert!(
-            eviction_message(0, MI + 1).is_some_and(|it| it.contains("EmptyDir volume \"cache\""))
+            eviction_message(0, MI + 1)
+                .is_some_and(|message| message.contains("EmptyDir volume \"cache\""))
         );
         assert!(
             eviction_message(2 * MI + 1, 0)
-                .is_some_and(|it| it.starts_with("Container c exceeded"))
+                .is_some_and(|message| message.starts_with("Container c exceeded"))
         );
         assert!(
             eviction_message(2 * MI, MI)
-                .is_some_and(|it| it.contains("total limit of containers 2Mi"))
+                .is_some_and(|message| message.contains("total limit of containers 2Mi"))
         );
         assert!(has_storage_limit(&limited) && !has_storage_limit(&requesting("1Mi", 0)));
     }

@@ -41,7 +41,7 @@ pub fn app_armor(pod: &Pod, container: &Container) -> Profile {
     let pod_context = pod
         .spec
         .as_ref()
-        .and_then(|it| it.security_context.as_ref());
+        .and_then(|spec| spec.security_context.as_ref());
     let field = container_context
         .and_then(|context| context.app_armor_profile.as_ref())
         .or(pod_context.and_then(|context| context.app_armor_profile.as_ref()));
@@ -82,7 +82,12 @@ pub fn admit(pod: &Pod, host: Modules) -> Result<(), Outcome> {
             .flatten()
             .chain(&spec.containers)
     };
-    let needs_profile = |it| matches!(app_armor(pod, it), Profile::Default | Profile::Named(_));
+    let needs_profile = |container| {
+        matches!(
+            app_armor(pod, container),
+            Profile::Default | Profile::Named(_)
+        )
+    };
     if !host.app_armor && containers().any(needs_profile) {
         let explanation = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
         return reject("AppArmor", explanation);

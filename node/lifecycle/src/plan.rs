@@ -97,7 +97,10 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
 
     // During an in-place resize, do not start containers until the pod cgroup's limits have been raised to fit their
     // new resources.
-    let awaits_pod_resize = runtime.resizing.as_ref().is_some_and(|it| !it.widened);
+    let awaits_pod_resize = runtime
+        .resizing
+        .as_ref()
+        .is_some_and(|resizing| !resizing.widened);
     if blocked || awaits_pod_resize {
         return;
     }
@@ -145,7 +148,7 @@ fn start_if_due(
     // image.
     let spec_image = container.image.as_deref().unwrap_or_default();
     let image_changed =
-        |image: &Option<String>| image.as_deref().is_some_and(|it| it != spec_image);
+        |image: &Option<String>| image.as_deref().is_some_and(|image| image != spec_image);
     if let Some(exit) = record.last_exit.as_ref().filter(|_| !record.replace) {
         let again = match found.class {
             // An init container runs again in a new sandbox, regardless of its exit code.

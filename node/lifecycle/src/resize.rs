@@ -50,8 +50,11 @@ pub(crate) fn allocated_resources(
     found: &SpecContainer,
     runtime: &PodRuntime,
 ) -> ResourceRequirements {
-    let own = runtime.allocated.as_ref().map(|it| &it.containers);
-    let recorded = own.and_then(|it| it.get(&found.container.name));
+    let own = runtime
+        .allocated
+        .as_ref()
+        .map(|allocated| &allocated.containers);
+    let recorded = own.and_then(|containers| containers.get(&found.container.name));
     let requested = found.container.resources.as_ref();
     recorded.or(requested).cloned().unwrap_or_default()
 }
@@ -80,7 +83,7 @@ pub fn pending_request(pod: &Pod, runtime: &PodRuntime) -> Option<Allocation> {
 
 /// Returns true if the pod has a resize request that the node has not evaluated yet.
 pub(crate) fn awaits_admission(pod: &Pod, runtime: &PodRuntime) -> bool {
-    let rejected_generation = runtime.pending.as_ref().map(|it| it.generation);
+    let rejected_generation = runtime.pending.as_ref().map(|pending| pending.generation);
     rejected_generation != Some(pod.metadata.generation) && pending_request(pod, runtime).is_some()
 }
 
@@ -93,18 +96,18 @@ pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Resiz
         })
     };
     let status = node.status.as_ref();
-    let allocatable = status.and_then(|it| it.allocatable.as_ref());
+    let allocatable = status.and_then(|status| status.allocatable.as_ref());
     let requested = admit::requests(pod);
     let rows = [
         (
             "cpu",
             requested.cpu_milli,
-            amount(allocatable, "cpu").map(|it| it.milli()),
+            amount(allocatable, "cpu").map(|quantity| quantity.milli()),
         ),
         (
             "memory",
             requested.memory_bytes,
-            amount(allocatable, "memory").map(|it| it.value()),
+            amount(allocatable, "memory").map(|quantity| quantity.value()),
         ),
     ];
     for (name, requested, capacity) in rows {
@@ -133,8 +136,8 @@ pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> Resi
     let current = admit::requests(allocated);
     let is_increase =
         requested.cpu_milli > current.cpu_milli || requested.memory_bytes > current.memory_bytes;
-    let priority = pod.spec.as_ref().and_then(|it| it.priority);
-    let since = runtime.pending.as_ref().map(|it| it.since);
+    let priority = pod.spec.as_ref().and_then(|spec| spec.priority);
+    let since = runtime.pending.as_ref().map(|pending| pending.since);
     (
         is_increase,
         Reverse(priority.unwrap_or(0)),
@@ -150,7 +153,7 @@ fn request_and_limit(
     pod_level: Option<&ResourceRequirements>,
     name: &str,
 ) -> (Option<Quantity>, Option<Quantity>) {
-    let limit = |it: &ResourceRequirements| amount(it.limits.as_ref(), name);
+    let limit = |resources: &ResourceRequirements| amount(resources.limits.as_ref(), name);
     (
         amount(own.requests.as_ref(), name),
         limit(own).or_else(|| pod_level.and_then(limit)),
@@ -172,7 +175,10 @@ pub(crate) fn needs_restart(
     let Some(granted) = allocated.containers.get(&container.name) else {
         return false;
     };
-    let before = runtime.resizing.as_ref().and_then(|it| it.whole.as_ref());
+    let before = runtime
+        .resizing
+        .as_ref()
+        .and_then(|resizing| resizing.whole.as_ref());
     let policies = container.resize_policy.iter().flatten();
     policies
         .filter(|policy| policy.restart_policy == "RestartContainer")
@@ -252,7 +258,8 @@ pub(crate) fn conditions(pod: &Pod, runtime: &PodRuntime) -> Vec<PodCondition> {
     }
     if let Some(resizing) = &runtime.resizing {
         let failure = resizing.failure.as_ref();
-        let (reason, message) = failure.map_or(("", ""), |it| (&*it.reason, &*it.message));
+        let (reason, message) =
+            failure.map_or(("", ""), |failure| (&*failure.reason, &*failure.message));
         list.push(condition(IN_PROGRESS, reason, message, resizing.generation));
     }
     list
@@ -269,15 +276,16 @@ fn summary(
     let mut reported = Map::new();
     if let Some(spec) = &pod.spec {
         let init = spec.init_containers.iter().flatten();
-        let sidecars = init.filter(|it| it.restart_policy.as_deref() == Some("Always"));
+        let sidecars =
+            init.filter(|container| container.restart_policy.as_deref() == Some("Always"));
         let lists = [
             ("initContainers", sidecars.collect::<Vec<_>>()),
             ("containers", spec.containers.iter().collect()),
         ];
         for (list, containers) in lists {
-            let one = |it: &&Container| {
-                let resources = allocation.containers.get(&it.name)?;
-                Some(json!({"name": it.name, "resources": resources}))
+            let one = |container: &&Container| {
+                let resources = allocation.containers.get(&container.name)?;
+                Some(json!({"name": container.name, "resources": resources}))
             };
             let all: Vec<Value> = containers.iter().filter_map(one).collect();
             if !all.is_empty() {
@@ -305,9 +313,10 @@ impl PodRuntime {
     ) -> Option<EventRecord> {
         if let Some(rejection) = rejection {
             let before = self.pending.take();
-            let recorded = before.filter(|it| it.generation == generation);
-            let since = recorded.as_ref().map_or(now, |it| it.since);
-            let reported = recorded.is_some_and(|it| it.refusal.reason == rejection.reason);
+            let recorded = before.filter(|pending| pending.generation == generation);
+            let since = recorded.as_ref().map_or(now, |pending| pending.since);
+            let reported =
+                recorded.is_some_and(|pending| pending.refusal.reason == rejection.reason);
             let ResizeRejection { reason, message } = &rejection;
             let event = (!reported).then(|| {
                 let resize_summary = summary(pod, &requested, generation, Some(message));
@@ -341,8 +350,8 @@ impl PodRuntime {
         let before = self.resizing.take();
         self.resizing = Some(Resizing {
             generation,
-            begun: before.as_ref().is_some_and(|it| it.begun),
-            whole: before.map_or(old.whole, |it| it.whole),
+            begun: before.as_ref().is_some_and(|resizing| resizing.begun),
+            whole: before.map_or(old.whole, |resizing| resizing.whole),
             widened: false,
             failure: None,
         });
@@ -371,7 +380,7 @@ impl PodRuntime {
             if running == attempt {
                 let current = result.allocation.containers.get(name);
                 record.still = current
-                    .filter(|it| granted.containers.get(name) != Some(*it))
+                    .filter(|resources| granted.containers.get(name) != Some(*resources))
                     .cloned();
             }
         }
@@ -389,14 +398,16 @@ impl PodRuntime {
         let reported = |error: Option<&str>| summary(pod, &granted, generation, error);
         if let Some(error) = result.error {
             let before = resizing.failure.as_ref();
-            let new = before.is_none_or(|it| it.message != error);
+            let new = before.is_none_or(|failure| failure.message != error);
             let event = new.then(|| {
                 let message = format!("Pod resize error: {}", reported(Some(&error)));
                 EventRecord::warning("ResizeError", message, None)
             });
             resizing.failure = Some(Failure {
                 reason: "Error".to_owned(),
-                failures: before.map_or(0, |it| it.failures).saturating_add(1),
+                failures: before
+                    .map_or(0, |failure| failure.failures)
+                    .saturating_add(1),
                 message: error,
                 at: now,
             });
@@ -404,7 +415,11 @@ impl PodRuntime {
         }
 
         resizing.failure = None;
-        let is_complete = result.last && !self.containers.values().any(|it| it.has_old_resources());
+        let is_complete = result.last
+            && !self
+                .containers
+                .values()
+                .any(|record| record.has_old_resources());
         is_complete.then(|| {
             let message = format!("Pod resize completed: {}", reported(None));
             self.resizing = None;

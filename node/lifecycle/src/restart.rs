@@ -14,7 +14,7 @@ const ACTION: &str = "RestartAllContainers";
 pub(crate) fn has_rule(containers: &[SpecContainer]) -> bool {
     let rules = containers
         .iter()
-        .flat_map(|it| &it.container.restart_policy_rules);
+        .flat_map(|found| &found.container.restart_policy_rules);
     rules.flatten().any(|rule| rule.action == ACTION)
 }
 
@@ -29,9 +29,9 @@ impl PodRuntime {
         exit_code: i32,
     ) {
         let containers = spec::containers(pod);
-        let exited = containers.iter().find(|it| it.container.name == name);
+        let exited = containers.iter().find(|found| found.container.name == name);
         let rule_action =
-            exited.and_then(|it| spec::matching_rule_action(&it.container, exit_code));
+            exited.and_then(|found| spec::matching_rule_action(&found.container, exit_code));
         let record = self.container(name);
         let is_current = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == exited_attempt);
 

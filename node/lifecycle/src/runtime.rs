@@ -348,7 +348,12 @@ impl Allocation {
             return Allocation::default();
         };
         let init = spec.init_containers.iter().flatten();
-        let own = |it: &Container| (it.name.clone(), it.resources.clone().unwrap_or_default());
+        let own = |container: &Container| {
+            (
+                container.name.clone(),
+                container.resources.clone().unwrap_or_default(),
+            )
+        };
         Allocation {
             whole: spec.resources.clone(),
             containers: init.chain(&spec.containers).map(own).collect(),
@@ -481,12 +486,12 @@ impl PodRuntime {
     /// Returns a container's state, or the default state if it has none yet.
     pub fn container(&self, name: &str) -> ContainerRuntime {
         let known = self.containers.get(name);
-        known.map(|it| (**it).clone()).unwrap_or_default()
+        known.map(|record| (**record).clone()).unwrap_or_default()
     }
 
     /// Returns true if any container is starting or running.
     pub fn any_alive(&self) -> bool {
-        self.containers.values().any(|it| it.alive())
+        self.containers.values().any(|record| record.alive())
     }
 
     /// Saves the parts of a newly computed pod status that later evaluations of the pod need: the pod conditions, and

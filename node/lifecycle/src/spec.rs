@@ -99,9 +99,9 @@ pub(crate) fn has_claims(pod: &Pod) -> bool {
     let mut claims = pod
         .spec
         .iter()
-        .flat_map(|it| it.resource_claims.iter().flatten());
+        .flat_map(|spec| spec.resource_claims.iter().flatten());
     let mut status = pod.status.iter();
-    claims.next().is_some() || status.any(|it| it.extended_resource_claim_status.is_some())
+    claims.next().is_some() || status.any(|status| status.extended_resource_claim_status.is_some())
 }
 
 /// Returns true if a container that exited with this code is restarted.

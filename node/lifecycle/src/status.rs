@@ -176,7 +176,9 @@ fn container_status(
         name: found.container.name.clone(),
         image,
         image_id,
-        allocated_resources: allocated.as_ref().and_then(|it| it.requests.clone()),
+        allocated_resources: allocated
+            .as_ref()
+            .and_then(|resources| resources.requests.clone()),
         resources: allocated.map(|allocated| actual.unwrap_or(allocated)),
         container_id: id
             .filter(|id| !id.is_empty())
@@ -192,7 +194,7 @@ fn container_status(
 }
 
 fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
-    let read_only = mount.read_only.filter(|it| *it);
+    let read_only = mount.read_only.filter(|read_only| *read_only);
     let recursive = match mount.recursive_read_only.as_deref() {
         Some("Enabled" | "IfPossible") => "Enabled",
         _ => "Disabled",
@@ -249,7 +251,11 @@ pub(crate) fn status(
     // Reporting a terminal phase (`Succeeded` or `Failed`) makes the pod's ResourceClaims available to other pods. Do
     // not report a terminal phase until the DRA drivers have unprepared the claims.
     if has_ended && spec::has_claims(pod) && runtime.volumes != VolumeState::Absent {
-        phase = match pod.status.as_ref().and_then(|it| it.phase.as_deref()) {
+        phase = match pod
+            .status
+            .as_ref()
+            .and_then(|status| status.phase.as_deref())
+        {
             Some("Succeeded" | "Failed") => phase,
             Some("Running") => "Running",
             _ => "Pending",
@@ -285,8 +291,11 @@ pub(crate) fn status(
         start_time: runtime.start_time.map(api_time),
         // Keep the QoS class that the API server assigned, because the API server rejects the whole status update if
         // the class differs.
-        qos_class: (pod.status.as_ref().and_then(|it| it.qos_class.clone()))
-            .or_else(|| (!rejected).then(|| qos::class(pod).to_owned())),
+        qos_class: (pod
+            .status
+            .as_ref()
+            .and_then(|status| status.qos_class.clone()))
+        .or_else(|| (!rejected).then(|| qos::class(pod).to_owned())),
         observed_generation: pod.metadata.generation.filter(|_| is_observed),
         init_container_statuses: init,
         container_statuses: app,
@@ -295,7 +304,10 @@ pub(crate) fn status(
     };
     if let Some(allocated) = resize::allocated_pod_resources(pod, runtime).filter(|_| !rejected) {
         status.allocated_resources = allocated.requests.clone();
-        let before = runtime.resizing.as_ref().and_then(|it| it.whole.clone());
+        let before = runtime
+            .resizing
+            .as_ref()
+            .and_then(|resizing| resizing.whole.clone());
         status.resources = Some(before.unwrap_or(allocated));
     }
 

@@ -131,8 +131,8 @@ pub(crate) fn plan(
     builder: &mut PlanBuilder,
 ) {
     let Some(termination) = &runtime.termination else {
-        // The `Terminate` action has only just been planned, and the agent has not started it. Termination continues the
-        // next time that the pod is evaluated.
+        // The `Terminate` action has only just been planned, and the agent has not started it. Termination continues
+        // the next time that the pod is evaluated.
         return;
     };
     stop_all(

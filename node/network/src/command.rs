@@ -18,7 +18,7 @@ pub(crate) fn run(program: &str, arguments: &[&str], input: &str) -> Result<Stri
         let _ = child
             .stdin
             .take()
-            .map(|mut it| it.write_all(input.as_bytes()));
+            .map(|mut stdin| stdin.write_all(input.as_bytes()));
         let output = child.wait_with_output()?;
         let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
         match output.status.success() {

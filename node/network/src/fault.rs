@@ -43,9 +43,11 @@ fn per_peer(peers: &[Peer], side: char, statement: &str) -> String {
                 }: &Peer| {
         let interface = if side == 's' { "iifname" } else { "oifname" };
         let family = if address.is_ipv4() { "ip" } else { "ip6" };
-        let prefix = prefix.map(|it| format!("/{it}")).unwrap_or_default();
+        let prefix = prefix
+            .map(|prefix| format!("/{prefix}"))
+            .unwrap_or_default();
         let port = port
-            .map(|it| format!("meta l4proto {{ tcp, udp }} th {side}port {it}"))
+            .map(|port| format!("meta l4proto {{ tcp, udp }} th {side}port {port}"))
             .unwrap_or_default();
         format!(
             "{LEASED} {interface} != lo {family} {side}addr {address}{prefix} {port} {statement}\n"

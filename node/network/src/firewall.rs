@@ -122,8 +122,8 @@ pub fn input_filters() -> Result<Vec<String>, NetworkError> {
         .into_iter()
         .flat_map(|family| dropping_chains(family, &text));
     let names = chains
-        .filter(|it| it.input)
-        .map(|it| format!("{} {} {}", it.family, it.table, it.name));
+        .filter(|chain| chain.input)
+        .map(|chain| format!("{} {} {}", chain.family, chain.table, chain.name));
     Ok(names
         .chain(
             legacy::rules::<Ipv4Addr>()

@@ -213,7 +213,11 @@ mod tests {
     fn keeps_first_address_of_each_family() {
         let read = |texts: &[&str]| {
             let all = Addresses::read(texts.iter().copied())?.iter();
-            Some(all.map(|it| it.to_string()).collect::<Vec<_>>().join(" "))
+            Some(
+                all.map(|address| address.to_string())
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            )
         };
         let found = read(&["", "fd42::5", "fd42::6", "10.42.0.5", "10.42.0.6"]);
         assert_eq!(found.as_deref(), Some("fd42::5 10.42.0.5"));

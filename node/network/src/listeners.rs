@@ -69,7 +69,8 @@ fn port_if_accepting(reply: &[u8], address: IpAddr) -> Option<u16> {
     let accepts = match bound {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => address.is_ipv4(),
         any if any.is_unspecified() => {
-            address.is_ipv6() || !attributes(rest).any(|it| it == (INET_DIAG_SKV6ONLY, &[1]))
+            address.is_ipv6()
+                || !attributes(rest).any(|attribute| attribute == (INET_DIAG_SKV6ONLY, &[1]))
         }
         specific => specific == address,
     };

@@ -197,7 +197,7 @@ impl NodeRoutes {
         // Network probes use the first address of the pod CIDR, also on a node that has no tunnel to carry it.
         let address = self
             .ipv4
-            .and_then(|it| AddressPool::node_address(it.pod_cidr));
+            .and_then(|ipv4| AddressPool::node_address(ipv4.pod_cidr));
         set_local_address(&mut netlink, address.filter(|_| !tunnel_used))?;
         Ok(report)
     }
@@ -457,8 +457,8 @@ fn remove_tunnels(netlink: &mut Netlink, except: Option<&str>) -> Result<(), Net
 /// Makes an address local without assigning it to an interface, so that the kernel never selects it as a source.
 fn set_local_address(netlink: &mut Netlink, address: Option<Ipv4Addr>) -> Result<(), NetworkError> {
     let link = netlink.link("lo")?.index;
-    let desired = address.map(|it| Route {
-        destination: Cidr::single(it),
+    let desired = address.map(|address| Route {
+        destination: Cidr::single(address),
         gateway: None,
         link,
     });
@@ -467,7 +467,7 @@ fn set_local_address(netlink: &mut Netlink, address: Option<Ipv4Addr>) -> Result
             netlink.delete_route_in(libc::RT_TABLE_LOCAL, &route)?;
         }
     }
-    desired
-        .iter()
-        .try_for_each(|it| netlink.add_route_in(libc::RT_TABLE_LOCAL, it, RouteDetail::default()))
+    desired.iter().try_for_each(|route| {
+        netlink.add_route_in(libc::RT_TABLE_LOCAL, route, RouteDetail::default())
+    })
 }

@@ -11,7 +11,7 @@ use crate::service::nft;
 /// Redirects the virtual IP to `server`, or removes the redirection.
 pub fn redirect(address: Ipv4Addr, server: Option<SocketAddr>) -> Result<(), NetworkError> {
     let mut script = "add table ip trireme_api\ndelete table ip trireme_api\n".to_owned();
-    if let Some((ip, port)) = server.map(|it| (it.ip(), it.port())) {
+    if let Some((ip, port)) = server.map(|server| (server.ip(), server.port())) {
         script += &format!(
             "table ip trireme_api {{
   chain to_server {{ tcp dport {port} dnat to {ip}; icmp type echo-request dnat to {ip}; }}

@@ -29,7 +29,7 @@ fn is_key(text: &str) -> bool {
         && text
             .bytes()
             .take(42)
-            .all(|it| it.is_ascii_alphanumeric() || b"+/".contains(&it))
+            .all(|byte| byte.is_ascii_alphanumeric() || b"+/".contains(&byte))
 }
 
 impl Keys {
@@ -40,15 +40,15 @@ impl Keys {
             self.private
         );
         for peer in peers {
-            let Some(key) = self.peers.get(&peer.node).filter(|it| is_key(it)) else {
+            let Some(key) = self.peers.get(&peer.node).filter(|key| is_key(key)) else {
                 continue;
             };
             let address = peer.addresses.first;
             let allowed = [
                 Some(address.to_string()),
-                peer.addresses.second.map(|it| it.to_string()),
-                peer.ipv4.map(|it| it.to_string()),
-                peer.ipv6.map(|it| it.to_string()),
+                peer.addresses.second.map(|address| address.to_string()),
+                peer.ipv4.map(|cidr| cidr.to_string()),
+                peer.ipv6.map(|cidr| cidr.to_string()),
             ];
             let allowed = allowed.into_iter().flatten().collect::<Vec<_>>().join(",");
             config += &format!(

@@ -138,8 +138,10 @@ impl Proxy {
             let bytes = read(body).await?;
             let patched = serde_json::from_slice(&bytes)
                 .ok()
-                .and_then(|it| trireme_model::patch::merge(&it, patch).ok());
-            body = Either::Right(Full::new(patched.map_or(bytes, |it| it.to_string().into())));
+                .and_then(|document| trireme_model::patch::merge(&document, patch).ok());
+            body = Either::Right(Full::new(
+                patched.map_or(bytes, |document| document.to_string().into()),
+            ));
         }
         if let Either::Right(_) = body {
             headers.remove(header::CONTENT_LENGTH);
@@ -154,7 +156,7 @@ fn read(body: Body) -> futures_util::future::BoxFuture<'static, Result<Bytes>> {
     Box::pin(
         Limited::new(body, MAX_PATCHED_BODY_BYTES)
             .collect()
-            .map_ok(|it| it.to_bytes()),
+            .map_ok(|collected| collected.to_bytes()),
     )
 }
 

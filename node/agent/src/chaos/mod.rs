@@ -153,7 +153,10 @@ impl Injection {
         &self,
         name: &str,
     ) -> Result<running_containers::RunningContainer, InjectionError> {
-        let found = self.containers().into_iter().find(|it| it.name == name);
+        let found = self
+            .containers()
+            .into_iter()
+            .find(|container| container.name == name);
         found.ok_or_else(|| InjectionError::ContainerNotRunning(name.to_owned()))
     }
 
@@ -223,7 +226,7 @@ impl Injection {
                 let metadata = &pod.metadata;
                 let key = format!("{RESULT_PREFIX}{}", self.id);
                 let [namespace, name] = [&metadata.namespace, &metadata.name]
-                    .map(|it| it.as_deref().unwrap_or_default());
+                    .map(|field| field.as_deref().unwrap_or_default());
                 let patch = json!({"metadata": {"resourceVersion": metadata.resource_version, "annotations": {key: result}}});
                 let client = &self.manager.context.client;
                 if let Err(error) = client
@@ -269,7 +272,7 @@ impl Injection {
             {
                 let containers = containers
                     .iter()
-                    .map(|it| self.container(it))
+                    .map(|name| self.container(name))
                     .collect::<Result<_, _>>()?;
                 self.kill(containers).await
             }

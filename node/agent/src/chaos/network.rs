@@ -23,7 +23,7 @@ async fn in_pod_network(
     work: impl AsyncFnOnce(&Injection) -> Result<(), InjectionError> + Send + 'static,
 ) -> Result<(), InjectionError> {
     let pod = injection.pod();
-    if pod.spec.as_ref().and_then(|it| it.host_network) == Some(true) {
+    if pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true) {
         return Err(InjectionError::HostNetwork);
     }
     let path = injection
@@ -71,8 +71,8 @@ async fn resolve(peers: &[String]) -> Result<Vec<Peer>, InjectionError> {
                     host: host.to_owned(),
                     cause,
                 })?;
-        resolved.extend(found.map(|it| Peer {
-            address: it.ip(),
+        resolved.extend(found.map(|socket_address| Peer {
+            address: socket_address.ip(),
             prefix,
             port,
         }));
@@ -108,7 +108,7 @@ pub(super) async fn intercept(
 ) -> Result<(), InjectionError> {
     let address = injection.handle.snapshot.borrow().status.pod_ip.clone();
     let address: IpAddr = address
-        .and_then(|it| it.parse().ok())
+        .and_then(|ip| ip.parse().ok())
         .ok_or(InjectionError::NoPodIp)?;
     in_pod_network(injection, async move |injection| {
         let listener =

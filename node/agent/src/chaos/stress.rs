@@ -32,10 +32,12 @@ pub(super) async fn run(injection: &Injection, stress: &Stress) -> Result<(), In
     let first = pod
         .spec
         .iter()
-        .flat_map(|it| &it.containers)
+        .flat_map(|spec| &spec.containers)
         .take(stress.containers.is_empty().into());
-    let names: std::collections::BTreeSet<_> =
-        first.map(|it| &it.name).chain(&stress.containers).collect();
+    let names: std::collections::BTreeSet<_> = first
+        .map(|container| &container.name)
+        .chain(&stress.containers)
+        .collect();
     for name in names {
         children.push(spawn(injection, stress, name).await?);
     }
@@ -57,12 +59,13 @@ async fn spawn(
     let container = injection.container(name)?;
     let spec = trireme_node_lifecycle::containers(&injection.pod())
         .into_iter()
-        .find(|it| it.container.name == name);
-    let limit =
-        spec.and_then(|it| Quantity::parse(&it.container.resources?.limits?.get("memory")?.0).ok());
+        .find(|found| found.container.name == name);
+    let limit = spec.and_then(|found| {
+        Quantity::parse(&found.container.resources?.limits?.get("memory")?.0).ok()
+    });
     let available = limit.map_or_else(
         || injection.manager.context.node_memory_bytes(),
-        |it| it.value(),
+        |limit| limit.value(),
     );
     let work = Work {
         cpu_workers: stress.cpu_workers,

@@ -169,7 +169,7 @@ impl ObjectCache {
         if let Some(mut state) = state {
             let listed =
                 tokio::time::timeout(INITIAL_LIST_TIMEOUT, state.wait_for(Option::is_some)).await;
-            cached = listed.ok().and_then(|it| it.ok()?.clone());
+            cached = listed.ok().and_then(|state| state.ok()?.clone());
         }
         // The watch may lag behind. If the object is not in the cache, ask the API server before reporting the object
         // as missing.

@@ -40,7 +40,7 @@ impl ContainerEdits {
         let cdi_names = response
             .cdi_devices
             .into_iter()
-            .map(|it| it.name)
+            .map(|device| device.name)
             .chain(listed)
             .collect();
 

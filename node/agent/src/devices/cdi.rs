@@ -123,7 +123,10 @@ struct CdiMount {
 }
 
 fn read(file: &Path) -> Result<Value, SpecFileError> {
-    if file.metadata().is_ok_and(|it| it.len() > FILE_MAX_BYTES) {
+    if file
+        .metadata()
+        .is_ok_and(|metadata| metadata.len() > FILE_MAX_BYTES)
+    {
         return Err(SpecFileError::TooLarge);
     }
     let bytes = std::fs::read(file)?;
@@ -153,7 +156,7 @@ pub(crate) fn resolve(
             let device = content["devices"]
                 .as_array()?
                 .iter()
-                .find(|it| it["name"] == device_name)?;
+                .find(|device| device["name"] == device_name)?;
             Some((path, content, device))
         });
         let Some((path, content, device)) = found.next() else {
@@ -168,7 +171,10 @@ pub(crate) fn resolve(
             file: path.clone(),
             cause,
         };
-        if let Some((other, ..)) = found.next().filter(|it| it.0.parent() == path.parent()) {
+        if let Some((other, ..)) = found
+            .next()
+            .filter(|(other, ..)| other.parent() == path.parent())
+        {
             return Err(failed(DefinitionError::Duplicate(other.clone())));
         }
 
@@ -194,7 +200,7 @@ fn apply_edits(
 ) -> Result<(), DefinitionError> {
     let edits = Option::<Edits>::deserialize(edits)?;
     let edits = edits.unwrap_or_default();
-    let non_empty = |text: Option<String>| text.filter(|it| !it.is_empty());
+    let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
     for variable in edits.env.unwrap_or_default() {
         let (name, value) = variable
             .split_once('=')
@@ -208,7 +214,7 @@ fn apply_edits(
         let container_path = PathBuf::from(&node.path);
         resolved
             .nodes
-            .retain(|it| it.container_path != container_path);
+            .retain(|existing| existing.container_path != container_path);
         resolved.nodes.push(Device {
             container_path,
             host_path: non_empty(node.host_path).unwrap_or(node.path).into(),
@@ -217,13 +223,20 @@ fn apply_edits(
     }
 
     for mount in edits.mounts.unwrap_or_default() {
-        if let Some(other) = non_empty(mount.r#type).filter(|it| it != "bind" && it != "none") {
+        if let Some(other) = non_empty(mount.r#type).filter(|kind| kind != "bind" && kind != "none")
+        {
             return Err(DefinitionError::UnsupportedMountType(other));
         }
-        let has = |option: &str| mount.options.iter().flatten().any(|it| it == option);
+        let has = |option: &str| {
+            mount
+                .options
+                .iter()
+                .flatten()
+                .any(|listed| listed == option)
+        };
         resolved
             .mounts
-            .retain(|it| it.destination != mount.container_path);
+            .retain(|existing| existing.destination != mount.container_path);
         resolved.mounts.push(Mount {
             destination: mount.container_path,
             source: MountSource::Bind {
@@ -254,7 +267,7 @@ fn apply_edits(
     Ok(())
 }
 
-/// Returns the spec files and their content, and a message about a file that cannot be read.
+/// Returns the spec files and their content, and the last file that could not be read, if any.
 fn read_specs(directories: &[impl AsRef<Path>]) -> (Vec<(PathBuf, Value)>, Option<UnreadableSpec>) {
     let mut files = Vec::new();
     let mut unreadable = None;
@@ -266,7 +279,7 @@ fn read_specs(directories: &[impl AsRef<Path>]) -> (Vec<(PathBuf, Value)>, Optio
     for path in entries.map(|entry| entry.path()) {
         if path
             .extension()
-            .is_some_and(|it| it == "json" || it == "yaml")
+            .is_some_and(|extension| extension == "json" || extension == "yaml")
         {
             match read(&path) {
                 Ok(content) => files.push((path, content)),
@@ -310,8 +323,8 @@ fn select(
         let kind = spec["kind"].as_str().unwrap_or_default();
         for device in spec["devices"].as_array().into_iter().flatten() {
             let annotation = |key: &str| {
-                [device, spec].into_iter().find_map(|it| {
-                    it["annotations"].get(format!("org.mobyproject.buildkit.device.{key}"))
+                [device, spec].into_iter().find_map(|owner| {
+                    owner["annotations"].get(format!("org.mobyproject.buildkit.device.{key}"))
                 })
             };
             let name = format!("{kind}={}", device["name"].as_str().unwrap_or_default());
@@ -321,7 +334,7 @@ fn select(
                 || annotation("class").is_some_and(|class| *class == request.name);
             if is_selected
                 && !is_allowed
-                && !annotation("autoallow").is_some_and(|it| it == true || it == "true")
+                && !annotation("autoallow").is_some_and(|value| value == true || value == "true")
             {
                 return Err(CdiError::NotAllowed { name });
             }
@@ -360,7 +373,7 @@ devices:
         let of = |names: &[&str]| {
             let named = names
                 .iter()
-                .map(|it| format!("example.com/card={it}"))
+                .map(|name| format!("example.com/card={name}"))
                 .collect();
             let mut resolved = ContainerEdits {
                 named,

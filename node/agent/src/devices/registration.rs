@@ -206,7 +206,7 @@ fn validate_registration(
         return Err(InvalidRequest::ResourceName(resource.to_owned()));
     }
     let mut parts = Path::new(endpoint).components();
-    let is_inside = !endpoint.is_empty() && parts.all(|it| matches!(it, Component::Normal(_)));
+    let is_inside = !endpoint.is_empty() && parts.all(|part| matches!(part, Component::Normal(_)));
     match is_inside {
         true => Ok(()),
         false => Err(InvalidRequest::Endpoint(endpoint.to_owned())),

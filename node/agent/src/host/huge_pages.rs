@@ -79,12 +79,15 @@ impl Pool {
 
         let mut running = 0u64;
         let mut peak = 0;
-        let init = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .map(|it| (it, it.restart_policy.as_deref() == Some("Always")));
-        for (container, keeps_running) in init.chain(spec.containers.iter().map(|it| (it, true))) {
+        let init = spec.init_containers.iter().flatten().map(|container| {
+            (
+                container,
+                container.restart_policy.as_deref() == Some("Always"),
+            )
+        });
+        for (container, keeps_running) in
+            init.chain(spec.containers.iter().map(|container| (container, true)))
+        {
             let total = running.saturating_add(limit(&container.resources).unwrap_or(0));
             peak = peak.max(total);
             if keeps_running {
@@ -99,7 +102,7 @@ impl Pool {
 pub(crate) fn limit(pod: &Pod, cgroup: &str) -> Result<(), ContainerError> {
     pools()
         .iter()
-        .filter(|it| it.total_bytes > 0)
+        .filter(|pool| pool.total_bytes > 0)
         .try_for_each(|pool| {
             Cgroup::new(cgroup)
                 .limit_huge_pages(&format!("{}B", pool.size()), pool.limit_bytes(pod))
@@ -109,9 +112,9 @@ pub(crate) fn limit(pod: &Pod, cgroup: &str) -> Result<(), ContainerError> {
 /// Returns the page size for an `emptyDir` with the medium `HugePages` or `HugePages-SIZE`.
 pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<String, PageSizeError> {
     let mut matching = pools();
-    matching.retain(|it| {
-        it.limit_bytes(pod) > 0
-            && (medium == "HugePages" || medium.eq_ignore_ascii_case(&it.resource()))
+    matching.retain(|pool| {
+        pool.limit_bytes(pod) > 0
+            && (medium == "HugePages" || medium.eq_ignore_ascii_case(&pool.resource()))
     });
     match &matching[..] {
         [only] => Ok(only.size()),

@@ -85,7 +85,10 @@ fn file_name(prefix: &str, pod: &str, suffix: &str) -> String {
 
 /// Makes `link` a symlink to the directory `target`. If `link` is a directory, it is moved to `target`.
 fn redirect(link: &Path, target: &Path) -> io::Result<()> {
-    if link.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+    if link
+        .symlink_metadata()
+        .is_ok_and(|metadata| metadata.is_dir())
+    {
         // Exchange the directory and the symlink atomically, because a shim may be rotating a log in the directory.
         let _ = fs::remove_file(target);
         symlink(target, target)?;
@@ -175,7 +178,7 @@ mod tests {
     fn linked_logs(data: &Path) -> Vec<String> {
         let links = fs::read_dir(log_dir(data).join(CONTAINERS)).unwrap();
         let mut logs: Vec<_> = links
-            .map(|it| fs::read_to_string(it.unwrap().path()).unwrap())
+            .map(|link| fs::read_to_string(link.unwrap().path()).unwrap())
             .collect();
         logs.sort();
         logs

@@ -12,7 +12,7 @@ pub(crate) fn for_pods(path: &Path, forwarder: std::net::IpAddr) -> String {
     let is_reachable = |text: &str| {
         trireme_network::dns::upstreams(text, forwarder)
             .first()
-            .map(|it| !it.ip().is_loopback())
+            .map(|upstream| !upstream.ip().is_loopback())
     };
     let text = read(path);
     if is_reachable(&text) != Some(false) {
@@ -24,7 +24,7 @@ pub(crate) fn for_pods(path: &Path, forwarder: std::net::IpAddr) -> String {
     }
     let others: Vec<_> = text
         .lines()
-        .filter(|it| !it.trim_start().starts_with("nameserver"))
+        .filter(|line| !line.trim_start().starts_with("nameserver"))
         .collect();
     format!("nameserver {forwarder}\n{}", others.join("\n"))
 }

@@ -32,7 +32,7 @@ const PROXY_USER: (&str, u32) = ("istio-proxy", trireme_network::intercept::PROX
 pub(crate) fn proxy_binary(executable: &Path) -> PathBuf {
     let standalone = Some(executable.with_file_name(PROXY_BINARY));
     standalone
-        .filter(|it| it.is_file())
+        .filter(|path| path.is_file())
         .unwrap_or_else(|| SELF_EXE.into())
 }
 

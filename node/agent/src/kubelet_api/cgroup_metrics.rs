@@ -18,55 +18,63 @@ pub(super) fn encode(cgroups: &[(Labels, Accounting)], encoder: &mut Encoder<'_>
         "container_cpu_cfs_periods_total",
         Counter,
         "CFS periods in which a container with a CPU limit was runnable.",
-        |it| it.cpu_quota_us.map(|_| it.cpu_periods as f64),
+        |stats| stats.cpu_quota_us.map(|_| stats.cpu_periods as f64),
     );
     write(
         "container_cpu_cfs_throttled_periods_total",
         Counter,
         "CFS periods in which the container reached its CPU limit.",
-        |it| it.cpu_quota_us.map(|_| it.cpu_throttled_periods as f64),
+        |stats| {
+            stats
+                .cpu_quota_us
+                .map(|_| stats.cpu_throttled_periods as f64)
+        },
     );
     write(
         "container_cpu_cfs_throttled_seconds_total",
         Counter,
         "Time for which the container was throttled.",
-        |it| it.cpu_quota_us.map(|_| it.cpu_throttled_us as f64 / 1e6),
+        |stats| {
+            stats
+                .cpu_quota_us
+                .map(|_| stats.cpu_throttled_us as f64 / 1e6)
+        },
     );
     write(
         "container_spec_cpu_quota",
         Gauge,
         "CPU limit, in microseconds per CFS period.",
-        |it| Some(it.cpu_quota_us? as f64),
+        |stats| Some(stats.cpu_quota_us? as f64),
     );
     write(
         "container_spec_cpu_period",
         Gauge,
         "CFS period, in microseconds.",
-        |it| Some(it.cpu_period_us? as f64),
+        |stats| Some(stats.cpu_period_us? as f64),
     );
     write(
         "container_spec_memory_limit_bytes",
         Gauge,
         "Memory limit, or 0 if there is none.",
-        |it| Some(it.memory_limit_bytes.unwrap_or(0) as f64),
+        |stats| Some(stats.memory_limit_bytes.unwrap_or(0) as f64),
     );
     write(
         "container_memory_cache",
         Gauge,
         "Size of the page cache, in bytes.",
-        |it| Some(it.memory_cache_bytes as f64),
+        |stats| Some(stats.memory_cache_bytes as f64),
     );
     write(
         "container_memory_swap",
         Gauge,
         "Swap usage, in bytes.",
-        |it| Some(it.memory_swap_bytes as f64),
+        |stats| Some(stats.memory_swap_bytes as f64),
     );
     write(
         "container_oom_events_total",
         Counter,
         "Processes that the OOM killer has killed.",
-        |it| Some(it.oom_kills as f64),
+        |stats| Some(stats.oom_kills as f64),
     );
 
     let mut devices = Vec::new();
@@ -84,22 +92,22 @@ pub(super) fn encode(cgroups: &[(Labels, Accounting)], encoder: &mut Encoder<'_>
     write(
         "container_fs_reads_total",
         "Reads from a block device.",
-        |it| it.reads,
+        |device| device.reads,
     );
     write(
         "container_fs_writes_total",
         "Writes to a block device.",
-        |it| it.writes,
+        |device| device.writes,
     );
     write(
         "container_fs_reads_bytes_total",
         "Bytes read from a block device.",
-        |it| it.read_bytes,
+        |device| device.read_bytes,
     );
     write(
         "container_fs_writes_bytes_total",
         "Bytes written to a block device.",
-        |it| it.written_bytes,
+        |device| device.written_bytes,
     );
 }
 

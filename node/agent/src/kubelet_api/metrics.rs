@@ -27,7 +27,8 @@ impl Page {
 
     /// Appends the CPU and memory usage of each container.
     fn containers(&mut self, usage: &UsageSnapshot) {
-        let cpu = containers(usage).map(|(labels, it)| (labels, seconds(it.stats.cpu_usage_ns)));
+        let cpu = containers(usage)
+            .map(|(labels, container)| (labels, seconds(container.stats.cpu_usage_ns)));
         self.family(
             "container_cpu_usage_seconds_total",
             MetricType::Counter,
@@ -35,7 +36,7 @@ impl Page {
             cpu,
         );
         let memory = containers(usage)
-            .map(|(labels, it)| (labels, it.stats.memory_working_set_bytes as f64));
+            .map(|(labels, container)| (labels, container.stats.memory_working_set_bytes as f64));
         self.family(
             "container_memory_working_set_bytes",
             MetricType::Gauge,
@@ -164,7 +165,8 @@ pub(crate) fn resource(usage: &UsageSnapshot) -> String {
         "container_start_time_seconds",
         MetricType::Gauge,
         "Start time of the container since the Unix epoch, in seconds.",
-        containers(usage).map(|(labels, it)| (labels, it.started.as_millisecond() as f64 / 1e3)),
+        containers(usage)
+            .map(|(labels, container)| (labels, container.started.as_millisecond() as f64 / 1e3)),
     );
     if let Some(load) = &usage.node {
         let node = |value: f64| [(Labels::new(), value)];
@@ -329,22 +331,26 @@ pub(crate) fn cadvisor(usage: &UsageSnapshot, cores: usize) -> String {
     type Number = fn(&Interface) -> u64;
 
     let network: [(&str, Number); 6] = [
-        ("container_network_receive_bytes_total", |it| {
-            it.received.bytes
+        ("container_network_receive_bytes_total", |interface| {
+            interface.received.bytes
         }),
-        ("container_network_receive_packets_total", |it| {
-            it.received.packets
+        ("container_network_receive_packets_total", |interface| {
+            interface.received.packets
         }),
-        ("container_network_receive_packets_dropped_total", |it| {
-            it.received.dropped
+        (
+            "container_network_receive_packets_dropped_total",
+            |interface| interface.received.dropped,
+        ),
+        ("container_network_transmit_bytes_total", |interface| {
+            interface.sent.bytes
         }),
-        ("container_network_transmit_bytes_total", |it| it.sent.bytes),
-        ("container_network_transmit_packets_total", |it| {
-            it.sent.packets
+        ("container_network_transmit_packets_total", |interface| {
+            interface.sent.packets
         }),
-        ("container_network_transmit_packets_dropped_total", |it| {
-            it.sent.dropped
-        }),
+        (
+            "container_network_transmit_packets_dropped_total",
+            |interface| interface.sent.dropped,
+        ),
     ];
     for (name, number) in network {
         let samples = usage.pods.iter().flat_map(|pod| {

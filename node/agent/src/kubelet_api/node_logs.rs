@@ -38,8 +38,8 @@ fn serve_path(root: &Path, path: &str) -> io::Result<Response<Body>> {
     let file = safe_open::open(root, path)?;
     if file.metadata()?.is_file() {
         let chunks = ReaderStream::new(tokio::fs::File::from_std(file));
-        let frames =
-            chunks.filter_map(|chunk| std::future::ready(chunk.ok().map(|it| Ok(Frame::data(it)))));
+        let frames = chunks
+            .filter_map(|chunk| std::future::ready(chunk.ok().map(|bytes| Ok(Frame::data(bytes)))));
         return Ok(text(StatusCode::OK, "").map(|_| StreamBody::new(frames).boxed_unsync()));
     }
     let mut lines = Vec::new();

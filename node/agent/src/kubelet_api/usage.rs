@@ -175,7 +175,9 @@ impl Usage {
         let is_running = |id: &String| {
             let mut pods = usage.pods.iter();
             id == "/"
-                || pods.any(|pod| *id == pod.uid || pod.containers.iter().any(|it| it.id == *id))
+                || pods.any(|pod| {
+                    *id == pod.uid || pod.containers.iter().any(|container| container.id == *id)
+                })
         };
         self.samples().retain(|id, _| is_running(id));
         usage

@@ -42,36 +42,37 @@ impl VolumeStats {
         gauge(
             "kubelet_volume_stats_capacity_bytes",
             "Size of the volume's file system.",
-            |it| it.f_blocks.saturating_mul(it.f_frsize),
+            |stats| stats.f_blocks.saturating_mul(stats.f_frsize),
         );
         gauge(
             "kubelet_volume_stats_available_bytes",
             "Available bytes in the volume's file system.",
-            |it| it.f_bavail.saturating_mul(it.f_frsize),
+            |stats| stats.f_bavail.saturating_mul(stats.f_frsize),
         );
         gauge(
             "kubelet_volume_stats_used_bytes",
             "Used bytes in the volume's file system.",
-            |it| {
-                it.f_blocks
-                    .saturating_sub(it.f_bfree)
-                    .saturating_mul(it.f_frsize)
+            |stats| {
+                stats
+                    .f_blocks
+                    .saturating_sub(stats.f_bfree)
+                    .saturating_mul(stats.f_frsize)
             },
         );
         gauge(
             "kubelet_volume_stats_inodes",
             "Inodes in the volume's file system.",
-            |it| it.f_files,
+            |stats| stats.f_files,
         );
         gauge(
             "kubelet_volume_stats_inodes_free",
             "Free inodes in the volume's file system.",
-            |it| it.f_ffree,
+            |stats| stats.f_ffree,
         );
         gauge(
             "kubelet_volume_stats_inodes_used",
             "Used inodes in the volume's file system.",
-            |it| it.f_files.saturating_sub(it.f_ffree),
+            |stats| stats.f_files.saturating_sub(stats.f_ffree),
         );
     }
 
@@ -84,7 +85,7 @@ impl VolumeStats {
     ) -> Option<T> {
         let semaphore = {
             let mut permits = lock(&self.permits);
-            permits.retain(|_, it| Arc::strong_count(it) > 1);
+            permits.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
             permits
                 .entry(path.clone())
                 .or_insert_with(|| Arc::new(Semaphore::new(1)))
@@ -113,7 +114,7 @@ fn mounted_claims(data: &Path, pods: &PodIndex) -> BTreeMap<Labels, PathBuf> {
         }
         let metadata = &snapshot.pod.metadata;
         let [namespace, pod, uid] = [&metadata.namespace, &metadata.name, &metadata.uid]
-            .map(|it| it.as_deref().unwrap_or_default());
+            .map(|field| field.as_deref().unwrap_or_default());
         let directory = PodDirectory::new(data, uid);
         for volume in volumes::volumes(&snapshot.pod) {
             if let Some(name) = claim_of(pod, volume)

@@ -57,12 +57,13 @@ pub(crate) fn captures_dns(pod: &Pod) -> bool {
         .spec
         .iter()
         .flat_map(|spec| spec.init_containers.iter().flatten());
-    let proxies = containers.filter(|it| {
-        it.name == PROXY_CONTAINER && it.image.as_deref() == Some("trireme.local/proxy")
+    let proxies = containers.filter(|container| {
+        container.name == PROXY_CONTAINER
+            && container.image.as_deref() == Some("trireme.local/proxy")
     });
     proxies
-        .flat_map(|it| it.env.iter().flatten())
-        .any(|it| it.name == DNS_CAPTURE && it.value.as_deref() == Some("true"))
+        .flat_map(|proxy| proxy.env.iter().flatten())
+        .any(|variable| variable.name == DNS_CAPTURE && variable.value.as_deref() == Some("true"))
 }
 
 #[cfg(test)]

@@ -60,13 +60,13 @@ impl NodeNetwork {
         Some(Settings {
             backend: annotation(BACKEND_ANNOTATION).unwrap_or_else(|| "auto".to_owned()),
             mtu: annotation(MTU_ANNOTATION)
-                .and_then(|it| it.parse().ok())
-                .filter(|it| *it > 0),
+                .and_then(|text| text.parse().ok())
+                .filter(|mtu| *mtu > 0),
             is_tunnelled: node
                 .metadata
                 .labels
                 .iter()
-                .any(|all| all.get(TUNNEL_LABEL).is_some_and(|it| it == "true")),
+                .any(|all| all.get(TUNNEL_LABEL).is_some_and(|value| value == "true")),
             key: annotation(KEY_ANNOTATION),
         })
     }
@@ -94,8 +94,8 @@ impl NodeNetwork {
             "auto" if !settings.is_tunnelled => Backend::Auto(
                 peers
                     .iter()
-                    .filter(|it| it.1.is_tunnelled)
-                    .map(|it| it.0.clone())
+                    .filter(|(_, peer)| peer.is_tunnelled)
+                    .map(|(name, _)| name.clone())
                     .collect(),
             ),
             "auto" | "vxlan" => Backend::Vxlan,

@@ -41,7 +41,7 @@ impl NodeNetwork {
         let node = self.context.node.borrow();
         let annotations = node.iter().flat_map(|node| &node.metadata.annotations);
         let text = annotations.filter_map(|all| all.get(ADDITIONAL_CIDRS_ANNOTATION));
-        text.flat_map(|it| it.split(','))
+        text.flat_map(|list| list.split(','))
             .flat_map(str::parse)
             .collect()
     }
@@ -138,7 +138,7 @@ pub(crate) async fn watch_pod_cidrs(
             // when it resumes, and gets an address in both IP families.
             network
                 .pod_network
-                .set_mtu(network.settings().and_then(|it| it.mtu));
+                .set_mtu(network.settings().and_then(|settings| settings.mtu));
             ipv6::update_from_node(&network, current).await;
         }
 

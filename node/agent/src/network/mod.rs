@@ -86,7 +86,7 @@ impl NodeNetwork {
         let mut findings = lock(&self.findings);
         if findings.get(reason) != finding.as_ref() {
             findings.remove(reason);
-            findings.extend(finding.map(|it| (reason, it)));
+            findings.extend(finding.map(|finding| (reason, finding)));
             self.context.node_changed.notify_one();
         }
     }
@@ -95,8 +95,8 @@ impl NodeNetwork {
     pub fn condition(&self, name: &str) -> Option<(&'static str, String)> {
         lock(&self.findings)
             .iter()
-            .find(|(_, it)| it.0 == name)
-            .map(|(reason, it)| (*reason, it.1.clone()))
+            .find(|(_, finding)| finding.0 == name)
+            .map(|(reason, finding)| (*reason, finding.1.clone()))
     }
 
     /// Sets or clears the error of a network component. The node is not ready while any component has an error.

@@ -38,10 +38,10 @@ pub(super) type Peers = BTreeMap<Ipv4Addr, (String, Ipv4Addr)>;
 
 pub(super) fn peers<'a>(routes: impl Iterator<Item = &'a PeerRoute>) -> Peers {
     routes
-        .filter_map(|it| {
+        .filter_map(|route| {
             Some((
-                Address::from_ip(it.addresses.first)?,
-                (it.node.clone(), AddressPool::node_address(it.ipv4?)?),
+                Address::from_ip(route.addresses.first)?,
+                (route.node.clone(), AddressPool::node_address(route.ipv4?)?),
             ))
         })
         .collect()
@@ -121,7 +121,7 @@ impl Prober {
             let samples = self
                 .probe(targets, nonces.hash_one(round).to_be_bytes())
                 .await;
-            self.is_connected = samples.iter().any(|it| it.reaches_pods);
+            self.is_connected = samples.iter().any(|sample| sample.reaches_pods);
             self.select_tunnel(&samples).await;
             self.report(&samples);
         }
@@ -132,9 +132,9 @@ impl Prober {
         let peers = self.network.routed_peers.borrow();
         let next = peers
             .range(*cursor..)
-            .find(|it| it.0 > cursor)
+            .find(|&(address, _)| address > cursor)
             .or(peers.first_key_value());
-        *cursor = next.map_or(*cursor, |it| *it.0);
+        *cursor = next.map_or(*cursor, |(address, _)| *address);
         let chosen = [
             peers.range(..self.address).next_back(),
             peers.range(self.address..).next(),
@@ -195,26 +195,32 @@ impl Prober {
                 })
             });
         samples
-            .filter(|it| it.flags & HAS_ROUTE != 0 || it.seen_as != self.address)
+            .filter(|sample| sample.flags & HAS_ROUTE != 0 || sample.seen_as != self.address)
             .collect()
     }
 
     /// Labels this node for tunnelling if it reaches the pods of no peer in its own subnet.
     async fn select_tunnel(&mut self, samples: &[Sample]) {
-        let Some(settings) = self.network.settings().filter(|it| it.backend == "auto") else {
+        let Some(settings) = self
+            .network
+            .settings()
+            .filter(|settings| settings.backend == "auto")
+        else {
             return;
         };
-        if self.direct_failures == 0 && samples.iter().all(|it| it.reaches_pods) {
+        if self.direct_failures == 0 && samples.iter().all(|sample| sample.reaches_pods) {
             return;
         }
 
-        let addresses: Vec<_> = samples.iter().map(|it| it.address).collect();
+        let addresses: Vec<_> = samples.iter().map(|sample| sample.address).collect();
         let Ok(Ok(links)) = tokio::task::spawn_blocking(move || segment::links_to(addresses)).await
         else {
             return;
         };
-        let neighbours = samples.iter().filter(|it| links.contains_key(&it.address));
-        match neighbours.map(|it| it.reaches_pods).max() {
+        let neighbours = samples
+            .iter()
+            .filter(|sample| links.contains_key(&sample.address));
+        match neighbours.map(|sample| sample.reaches_pods).max() {
             None => return,
             Some(true) => (self.direct_failures, self.has_tried_tunnel) = (0, false),
             Some(false) => self.direct_failures += 1,
@@ -248,7 +254,9 @@ impl Prober {
         } else {
             self.failures + 1
         };
-        let witness = samples.iter().max_by_key(|it| it.flags & IS_CONNECTED);
+        let witness = samples
+            .iter()
+            .max_by_key(|sample| sample.flags & IS_CONNECTED);
         let finding = witness.filter(|_| self.failures >= CONDITION_ROUNDS).map(|peer| {
             if peer.seen_as != self.address {
                 return (UNAVAILABLE, format!("node {} sees this node as {}, not {}: nodes must reach each other without NAT", peer.name, peer.seen_as, self.address));
@@ -258,10 +266,10 @@ impl Prober {
             (condition, format!("node {} responds, but not through the pod network: allow the pod CIDR, UDP port 8472 (VXLAN) and UDP port 51820 (WireGuard) between the nodes", peer.name))
         });
         // Keep the first message, so that probing each peer in turn does not update the Node every second.
-        if finding.as_ref().is_none_or(|it| {
+        if finding.as_ref().is_none_or(|finding| {
             self.network
                 .condition(UNAVAILABLE)
-                .or(self.network.condition(it.0))
+                .or(self.network.condition(finding.0))
                 .is_none()
         }) {
             self.network.set_finding("PeersUnreachable", finding);

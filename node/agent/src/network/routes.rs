@@ -101,7 +101,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         let Some(settings) = settings.as_ref().filter(|_| listed) else {
             continue;
         };
-        let list: Vec<PeerRoute> = peers.values().map(|it| it.route.clone()).collect();
+        let list: Vec<PeerRoute> = peers.values().map(|peer| peer.route.clone()).collect();
         let mut routes = NodeRoutes::new(network.context.config.internal_ip);
         if let Some((pods, (_, services))) = ipv4 {
             routes = routes.with_ipv4(pods, services);
@@ -123,7 +123,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         if matches!(written, Ok(Ok(_))) {
             network
                 .routed_peers
-                .send_replace(probe::peers(peers.values().map(|it| &it.route)));
+                .send_replace(probe::peers(peers.values().map(|peer| &peer.route)));
         }
 
         delay = match written {

@@ -61,7 +61,7 @@ pub(super) fn allocatable(machine: &Machine, config: &AgentConfig) -> Value {
     let mut less = config.reserved;
     less.memory_bytes += huge_pages::pools()
         .iter()
-        .map(|it| it.total_bytes)
+        .map(|pool| pool.total_bytes)
         .sum::<u64>();
     less.memory_bytes = less.memory_bytes.saturating_add(
         config

@@ -114,7 +114,10 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         // Remove unused images before evicting a pod.
         image_gc::remove_unused_images(&manager.image_gc).await;
         let again = thresholds.shortages(&observe_signals(data));
-        match again.into_iter().find(|it| it.signal == shortage.signal) {
+        match again
+            .into_iter()
+            .find(|current| current.signal == shortage.signal)
+        {
             Some(remaining) => shortage = remaining,
             None => return false,
         }
@@ -204,7 +207,8 @@ fn measure_now(manager: &EvictionManager, snapshot: &PodSnapshot, files: bool) -
         let volumes = volumes::volumes(&snapshot.pod);
         for volume in volumes.filter(|volume| {
             let source = volume.empty_dir.as_ref();
-            source.is_some_and(|it| it.medium.as_deref().unwrap_or_default().is_empty())
+            source
+                .is_some_and(|empty_dir| empty_dir.medium.as_deref().unwrap_or_default().is_empty())
         }) {
             let bytes = tree.bytes(&volumes::host_path(&directory, volume));
             usage.volume_bytes.insert(volume.name.clone(), bytes);

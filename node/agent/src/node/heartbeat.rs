@@ -131,7 +131,7 @@ async fn renew_lease(context: &Heartbeat, interval: Duration) -> Result<Value, E
     let client = &context.client;
     let name = &context.name;
     let node = context.node.borrow().clone();
-    let uid = node.as_ref().and_then(|it| it.metadata.uid.as_deref());
+    let uid = node.as_ref().and_then(|node| node.metadata.uid.as_deref());
     let lease = lease(name, uid, interval);
     match client
         .patch(LEASE, LEASE_NAMESPACE, name, "", PatchType::Merge, &lease)

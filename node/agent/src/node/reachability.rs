@@ -90,7 +90,7 @@ mod tests {
     fn only_a_directly_reached_minority_is_reported() {
         let members = ["a", "b", "c", "d", "e"].map(String::from);
         let report = |count: usize, reached: &[&str]| {
-            let reached = reached.iter().map(|it| (*it).to_owned()).collect();
+            let reached = reached.iter().map(|server| (*server).to_owned()).collect();
             minority(&members[..count], &reached)
         };
         assert_eq!(report(3, &["b"]).as_deref(), Some("b"));

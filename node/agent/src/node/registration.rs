@@ -61,7 +61,11 @@ fn pressures(reporter: &StatusReporter) -> Pressures {
         .config
         .eviction
         .shortages(&eviction::observe_signals(&reporter.context.config.data));
-    let has_shortage = |signals: &[Signal]| shortages.iter().any(|it| signals.contains(&it.signal));
+    let has_shortage = |signals: &[Signal]| {
+        shortages
+            .iter()
+            .any(|shortage| signals.contains(&shortage.signal))
+    };
     Pressures {
         memory: has_shortage(&[Signal::Memory]),
         disk: has_shortage(&[Signal::Disk, Signal::Inodes]),
@@ -190,12 +194,12 @@ fn status(
     for name in [pod_network::UNAVAILABLE, pod_network::DEGRADED] {
         // Other controllers can set `NetworkUnavailable` too, so clear only what this agent has set.
         let mut present = old
-            .and_then(|it| it["status"]["conditions"].as_array())
+            .and_then(|node| node["status"]["conditions"].as_array())
             .into_iter()
             .flatten();
-        let is_own = present.any(|it| {
-            it["type"] == name
-                && (name == pod_network::DEGRADED || it["reason"] == "PeersUnreachable")
+        let is_own = present.any(|condition| {
+            condition["type"] == name
+                && (name == pod_network::DEGRADED || condition["reason"] == "PeersUnreachable")
         });
         match reporter.network.condition(name) {
             Some((reason, message)) => {

@@ -37,7 +37,7 @@ async fn terminate(mut pod: PodHandle) {
         .await;
     let _ = pod
         .snapshot
-        .wait_for(|it| is_terminal(Some(&it.status)) && !it.runtime.any_alive())
+        .wait_for(|snapshot| is_terminal(Some(&snapshot.status)) && !snapshot.runtime.any_alive())
         .await;
 }
 
@@ -60,9 +60,9 @@ pub(crate) async fn terminate_pods(pods: &PodIndex, network: &NodeNetwork, grace
                 .metadata
                 .annotations
                 .iter()
-                .any(|it| it.contains_key(trireme_model::mirror_pod::HASH));
-            let is_critical =
-                snapshot.pod.spec.as_ref().and_then(|it| it.priority) >= Some(CRITICAL_PRIORITY);
+                .any(|annotations| annotations.contains_key(trireme_model::mirror_pod::HASH));
+            let is_critical = snapshot.pod.spec.as_ref().and_then(|spec| spec.priority)
+                >= Some(CRITICAL_PRIORITY);
             is_critical == critical && !is_static && !is_terminal(Some(&snapshot.status))
         });
         if timeout_at(start + limit, join_all(group.into_iter().map(terminate)))

@@ -55,7 +55,7 @@ impl Worker {
         }
 
         // Remove containers whose exit is already recorded, and other leftovers of earlier attempts.
-        for ((name, attempt), state) in found.iter().filter(|it| !current.contains(it.0)) {
+        for ((name, attempt), state) in found.iter().filter(|&(key, _)| !current.contains(key)) {
             if is_live(state) {
                 let id = container_id(&uid, name, *attempt);
                 tracing::warn!(id, "removing an unexpected running container");

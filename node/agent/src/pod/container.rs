@@ -114,7 +114,10 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
     };
 
     // Pod-level limits are shared by all containers.
-    let own = spec.resources.as_ref().and_then(|it| it.limits.as_ref());
+    let own = spec
+        .resources
+        .as_ref()
+        .and_then(|resources| resources.limits.as_ref());
     let pod_cpu = amount(own, "cpu").and_then(|cpu| quota(cpu.milli()));
     let pod_memory = amount(own, "memory").and_then(|memory| u64::try_from(memory.value()).ok());
     let quota = pod_cpu.or_else(|| sum(&|l| l.cpu_quota_us));
@@ -132,7 +135,7 @@ fn oom_score(pod: &Pod, container: &Container, node_memory_bytes: i128) -> i32 {
     let priority = pod
         .spec
         .as_ref()
-        .and_then(|it| it.priority_class_name.as_deref());
+        .and_then(|spec| spec.priority_class_name.as_deref());
     match qos::class(pod) {
         _ if priority == Some("system-node-critical") => -997,
         "Guaranteed" => -997,

@@ -195,8 +195,8 @@ fn from_file(
     directory: &PodDirectory,
 ) -> io::Result<Option<String>> {
     let optional = selector.optional == Some(true);
-    let volume =
-        volumes::volumes(pod).find(|it| it.name == selector.volume_name && it.empty_dir.is_some());
+    let volume = volumes::volumes(pod)
+        .find(|volume| volume.name == selector.volume_name && volume.empty_dir.is_some());
     let volume =
         volume.ok_or_else(|| io::Error::other("the pod has no emptyDir volume with this name"))?;
     let file = match safe_open::open(&volumes::host_path(directory, volume), &selector.path) {

@@ -20,7 +20,7 @@ pub(crate) fn hostname_and_fqdn(pod: &Pod, node: &str, domain: &str) -> (String,
     }
     if let Some(name) = spec
         .and_then(|s| s.hostname_override.clone())
-        .filter(|it| !it.is_empty())
+        .filter(|name| !name.is_empty())
     {
         return (name, String::new());
     }

@@ -231,7 +231,7 @@ impl Watcher {
         let mut others = self.files.iter().filter(|(other, _)| *other != path);
         let found = others.find(|(_, file)| {
             let pod = file.pod.as_ref();
-            pod.is_some_and(|it| it[1] == namespace && it[2] == name)
+            pod.is_some_and(|identity| identity[1] == namespace && identity[2] == name)
         });
         found.map(|(other, _)| other.as_path())
     }
@@ -240,7 +240,7 @@ impl Watcher {
 fn identity(pod: &Pod) -> [String; 3] {
     let metadata = &pod.metadata;
     let all = [&metadata.uid, &metadata.namespace, &metadata.name];
-    all.map(|it| it.clone().unwrap_or_default())
+    all.map(|field| field.clone().unwrap_or_default())
 }
 
 /// Lists the candidate manifest files. Names that start with a dot are skipped, because such names are used for

@@ -138,7 +138,7 @@ impl MirrorSyncer {
                 }
             }
             Some(MirrorEvent::Deleted(uid)) => {
-                self.cached = self.cached.take().filter(|it| meta::uid(it) != uid)
+                self.cached = self.cached.take().filter(|cached| meta::uid(cached) != uid)
             }
             None => {}
         }

@@ -34,7 +34,7 @@ pub(crate) struct StaticPods {
 }
 
 fn name_of(pod: &Pod) -> Name {
-    let text = |it: &Option<String>| it.clone().unwrap_or_default();
+    let text = |field: &Option<String>| field.clone().unwrap_or_default();
     (text(&pod.metadata.namespace), text(&pod.metadata.name))
 }
 

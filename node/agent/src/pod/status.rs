@@ -129,14 +129,14 @@ async fn next_status(desired: &mut watch::Receiver<VersionedStatus>) -> Versione
 
 fn is_ready(status: &PodStatus) -> bool {
     let mut conditions = status.conditions.iter().flatten();
-    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn images(pod: &Pod) -> impl Iterator<Item = &Option<String>> {
     pod.spec
         .iter()
         .flat_map(|spec| &spec.containers)
-        .map(|it| &it.image)
+        .map(|container| &container.image)
 }
 
 struct Task {
@@ -168,8 +168,11 @@ impl Task {
             if let Some(until) = self.image_change_deadline.take_if(|_| !is_ready(&status)) {
                 // Wait until the pod is ready again or the deadline for its image change passes. In both cases, the
                 // next iteration writes the latest status.
-                let _ =
-                    tokio::time::timeout_at(until, desired.wait_for(|(_, it)| is_ready(it))).await;
+                let _ = tokio::time::timeout_at(
+                    until,
+                    desired.wait_for(|(_, status)| is_ready(status)),
+                )
+                .await;
                 continue;
             }
 
@@ -295,7 +298,7 @@ fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
     // Delete the resize conditions and the ambient mesh condition if the new status no longer has them. A strategic
     // merge patch would otherwise keep them.
     for name in [resize::PENDING, resize::IN_PROGRESS, ambient::CONDITION] {
-        let has_condition = |list: &[Value]| list.iter().any(|it| it["type"] == name);
+        let has_condition = |list: &[Value]| list.iter().any(|condition| condition["type"] == name);
         if has_condition(&old) && !has_condition(&new) {
             changed.push(json!({"type": name, "$patch": "delete"}));
         }

@@ -52,8 +52,8 @@ pub fn pod_failure_end(pod: &Pod, now: Timestamp) -> Option<Timestamp> {
     let faults = Fault::active(pod.metadata.annotations.as_ref(), now);
     faults
         .iter()
-        .filter(|(_, it)| it.action == trireme_chaos::Action::PodFailure)
-        .map(|(_, it)| it.until)
+        .filter(|(_, fault)| fault.action == trireme_chaos::Action::PodFailure)
+        .map(|(_, fault)| fault.until)
         .max()
 }
 
@@ -185,7 +185,7 @@ impl Worker {
             }
 
             if let Some(end) = pod_failure_end(&self.state.pod, now) {
-                plan.wake_at = Some(plan.wake_at.map_or(end, |it| it.min(end)));
+                plan.wake_at = Some(plan.wake_at.map_or(end, |wake_at| wake_at.min(end)));
                 plan.actions
                     .retain(|action| !matches!(action, Action::Start { .. }));
             }

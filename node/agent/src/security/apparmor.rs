@@ -37,7 +37,7 @@ pub(crate) async fn profile(
     data: &Path,
 ) -> Result<Option<String>, AppArmorError> {
     let context = container.security_context.as_ref();
-    let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
+    let is_privileged = context.is_some_and(|context| context.privileged == Some(true));
     match lsm::app_armor(pod, container) {
         Profile::Named(name) if is_missing(&name) => Err(AppArmorError::NotLoaded(name)),
         Profile::Named(name) => Ok(Some(name)),

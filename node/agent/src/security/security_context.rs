@@ -69,7 +69,12 @@ pub(crate) fn identity(
     // setgid binary, and then access files whose permissions deny access to that group.
     let mut groups = vec![gid];
     if !strict {
-        groups.extend(resolved.supplemental_gids.iter().filter(|it| **it != gid));
+        groups.extend(
+            resolved
+                .supplemental_gids
+                .iter()
+                .filter(|group| **group != gid),
+        );
     }
 
     let more = pod_context

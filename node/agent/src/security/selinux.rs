@@ -170,7 +170,7 @@ fn policy() -> Result<Policy, ContextsError> {
     // Check that the labels are valid. On Debian 12, the contexts file names SELinux types that the installed policy
     // does not define.
     let labels = [&policy.process, &policy.files, &policy.layers];
-    let unknown = labels.into_iter().find(|it| !is_valid_label(it));
+    let unknown = labels.into_iter().find(|label| !is_valid_label(label));
     match unknown {
         Some(label) => Err(ContextsError::InvalidLabel(label.clone())),
         None => Ok(policy),

@@ -232,7 +232,7 @@ pub(super) async fn prepare(
     };
 
     let spec = persistent.spec.as_ref();
-    let is_relabelable = spec.is_some_and(|it| it.csi.is_some() || it.local.is_some());
+    let is_relabelable = spec.is_some_and(|spec| spec.csi.is_some() || spec.local.is_some());
     let found = ResolvedVolume {
         path,
         read_only,
@@ -240,7 +240,7 @@ pub(super) async fn prepare(
         block,
         takes_labels: is_relabelable && !read_only && !block,
         local_volume: spec
-            .filter(|it| it.local.is_some() && !block)
+            .filter(|spec| spec.local.is_some() && !block)
             .map(|_| bound.to_owned()),
     };
 
@@ -297,11 +297,19 @@ fn bound_volume<'a>(
         return Err(ClaimError::ClaimDeleted);
     }
     let mut owners = metadata.owner_references.iter().flatten();
-    if volume.ephemeral.is_some() && !owners.any(|it| Some(&it.uid) == pod.metadata.uid.as_ref()) {
+    if volume.ephemeral.is_some()
+        && !owners.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
+    {
         return Err(ClaimError::NotOwner);
     }
-    let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
-    let name = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
+    let phase = claim
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    let name = claim
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.volume_name.as_deref());
     let phase = phase.unwrap_or_default();
     let name = name.unwrap_or_default();
     if phase != "Bound" || name.is_empty() {
@@ -360,7 +368,10 @@ fn is_block(volume: &PersistentVolume) -> bool {
 /// Checks that the volume is bound to this claim and that its volume mode is supported.
 fn check(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), ClaimError> {
     let spec = volume.spec.as_ref().ok_or(ClaimError::NoSpec)?;
-    let holder = spec.claim_ref.as_ref().and_then(|it| it.uid.as_deref());
+    let holder = spec
+        .claim_ref
+        .as_ref()
+        .and_then(|claim_ref| claim_ref.uid.as_deref());
     if holder != claim.metadata.uid.as_deref() {
         return Err(ClaimError::BoundToOtherClaim);
     }
@@ -379,11 +390,12 @@ fn source(
     let metadata = &volume.metadata;
     let spec = volume.spec.as_ref().ok_or(ClaimError::NoSpec)?;
     let local = spec.local.as_ref().filter(|_| !is_block(volume));
-    if let Some(local) = local.filter(|it| block::require_block_device(Path::new(&it.path)).is_ok())
+    if let Some(local) =
+        local.filter(|local| block::require_block_device(Path::new(&local.path)).is_ok())
     {
         let disk = LocalDevice {
             path: PathBuf::from(&local.path),
-            fs_type: local.fs_type.clone().filter(|it| !it.is_empty()),
+            fs_type: local.fs_type.clone().filter(|fs_type| !fs_type.is_empty()),
             options: spec.mount_options.clone().unwrap_or_default(),
         };
         return Ok(Source::Disk(
@@ -392,7 +404,11 @@ fn source(
         ));
     }
 
-    if spec.mount_options.as_ref().is_some_and(|it| !it.is_empty()) {
+    if spec
+        .mount_options
+        .as_ref()
+        .is_some_and(|options| !options.is_empty())
+    {
         return Err(ClaimError::UnsupportedMountOptions);
     }
     if let Some(source) = &spec.host_path {

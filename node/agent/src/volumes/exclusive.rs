@@ -13,7 +13,7 @@ pub(super) fn is_exclusive(claim: &PersistentVolumeClaim) -> bool {
     let mut modes = claim
         .spec
         .iter()
-        .flat_map(|it| it.access_modes.iter().flatten());
+        .flat_map(|spec| spec.access_modes.iter().flatten());
     modes.any(|mode| mode == "ReadWriteOncePod")
 }
 

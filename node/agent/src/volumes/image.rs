@@ -11,7 +11,7 @@ fn record(directory: &PodDirectory, volume: &str) -> PathBuf {
 
 /// Returns the pod's image volumes with their names.
 pub(crate) fn all(pod: &Pod) -> impl Iterator<Item = (&str, &ImageVolumeSource)> {
-    super::volumes(pod).filter_map(|it| Some((it.name.as_str(), it.image.as_ref()?)))
+    super::volumes(pod).filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?)))
 }
 
 /// Returns the layer directories of a pod's image volume, or `None` if its image has not been resolved yet.

@@ -35,7 +35,10 @@ pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<
 /// label, the whole tree is therefore done and is skipped.
 pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     let path = path.canonicalize()?;
-    if SYSTEM_DIRS.iter().any(|it| path == Path::new(it)) {
+    if SYSTEM_DIRS
+        .iter()
+        .any(|directory| path == Path::new(directory))
+    {
         return Err(io::Error::other(
             "relabelling a system directory is not allowed",
         ));

@@ -49,7 +49,10 @@ impl LocalDevice {
             return Ok(());
         }
         let fs_type = self.fs_type.as_deref().unwrap_or("ext4");
-        if !fs_type.chars().all(|it| it.is_ascii_alphanumeric()) {
+        if !fs_type
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric())
+        {
             return Err(io::Error::other(format!("invalid fsType {fs_type:?}")));
         }
         tracing::info!(device = %device.display(), fs_type, "formatting a blank local volume");
@@ -64,7 +67,11 @@ impl LocalDevice {
         let mut command = Command::new("mount");
         command
             .args(["-t", self.fs_type.as_deref().unwrap_or("auto")])
-            .args(self.options.iter().flat_map(|it| ["-o", it.as_str()]));
+            .args(
+                self.options
+                    .iter()
+                    .flat_map(|option| ["-o", option.as_str()]),
+            );
         run(command.arg("--").arg(&self.path).arg(target))
     }
 

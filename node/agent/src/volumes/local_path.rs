@@ -108,7 +108,10 @@ impl Records {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         // A newly provisioned volume is named `pvc-<claim UID>`. A volume with any other name was recreated from a
         // manifest, so it is not new and has held data before.
-        let claim = volume.spec.as_ref().and_then(|it| it.claim_ref.as_ref());
+        let claim = volume
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.claim_ref.as_ref());
         if name.strip_prefix("pvc-") != claim.and_then(|claim| claim.uid.as_deref()) {
             return false;
         }
@@ -121,7 +124,10 @@ impl Records {
 /// volume has never held data, even if the node's records list it as preexisting. That can happen if it was provisioned
 /// shortly before the node first listed its volumes, for example during an upgrade of the node.
 fn is_first_consumer(volume: &PersistentVolume, pod: &Pod) -> bool {
-    let started = pod.status.as_ref().and_then(|it| it.start_time.as_ref());
+    let started = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.start_time.as_ref());
     let pod_created = pod.metadata.creation_timestamp.as_ref();
     let created = pod_created.zip(volume.metadata.creation_timestamp.as_ref());
     started.is_none() && created.is_some_and(|(pod, volume)| pod.0 <= volume.0)

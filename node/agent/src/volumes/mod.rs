@@ -479,7 +479,11 @@ pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
     let root = directory.volumes();
     // Unmount first, so that no file is deleted through a mount.
     let mounts = trireme_container::mount_points()?;
-    for mount in mounts.iter().rev().filter(|it| it.path.starts_with(&root)) {
+    for mount in mounts
+        .iter()
+        .rev()
+        .filter(|mount| mount.path.starts_with(&root))
+    {
         // Ignore errors. The path may already be unmounted, and the check below finds any mount that remains.
         let _ = umount2(&mount.path, MntFlags::MNT_DETACH);
     }

@@ -60,8 +60,8 @@ impl Export {
     /// retries and reports errors itself. The `bg` option is removed: with `bg`, `mount.nfs` reports success before the
     /// volume is mounted, and the pod would then write to the node's local disk.
     fn mount_options(&self) -> String {
-        let all = self.options.iter().flat_map(|it| it.split(','));
-        let options = all.filter(|it| *it != "bg" && !it.starts_with("retry="));
+        let all = self.options.iter().flat_map(|list| list.split(','));
+        let options = all.filter(|option| *option != "bg" && !option.starts_with("retry="));
         options.chain(["retry=0"]).collect::<Vec<_>>().join(",")
     }
 

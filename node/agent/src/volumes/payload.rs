@@ -165,16 +165,20 @@ async fn project(
 /// Returns `runAsUser` if it is the same for all of the pod's containers.
 fn sole_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
-    let pod_user = spec.security_context.as_ref().and_then(|it| it.run_as_user);
+    let pod_user = spec
+        .security_context
+        .as_ref()
+        .and_then(|context| context.run_as_user);
     let all = spec
         .init_containers
         .iter()
         .flatten()
         .chain(&spec.containers);
-    let mut users = all.map(|it| {
-        it.security_context
+    let mut users = all.map(|container| {
+        container
+            .security_context
             .as_ref()
-            .and_then(|it| it.run_as_user)
+            .and_then(|context| context.run_as_user)
             .or(pod_user)
     });
     let first = users.next()??;

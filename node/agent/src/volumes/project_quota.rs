@@ -62,7 +62,8 @@ fn quotactl(
 }
 
 pub(super) fn is_limited(path: &Path) -> bool {
-    File::open(path).is_ok_and(|it| attributes(&it).is_ok_and(|it| it.project >= FIRST_ID))
+    File::open(path)
+        .is_ok_and(|file| attributes(&file).is_ok_and(|attributes| attributes.project >= FIRST_ID))
 }
 
 /// Sets a directory's size limit, if its file system has project quotas. Only an empty directory can get its first limit,
@@ -83,7 +84,8 @@ pub(super) fn limit(path: &Path, bytes: u64) -> io::Result<()> {
         let mut candidates =
             (FIRST_ID + directory.metadata()?.ino() as u32 % FIRST_ID..).take(MAX_ID_ATTEMPTS);
         let free = candidates.find(|id| {
-            !quotactl(&directory, libc::Q_GETQUOTA, *id, 0).is_ok_and(|it| it.dqb_curinodes > 0)
+            !quotactl(&directory, libc::Q_GETQUOTA, *id, 0)
+                .is_ok_and(|quota| quota.dqb_curinodes > 0)
         });
         own.project = free.ok_or_else(|| io::Error::other("found no free project ID"))?;
         own.flags |= FS_XFLAG_PROJINHERIT;

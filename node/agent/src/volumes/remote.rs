@@ -190,7 +190,7 @@ impl Entry {
             return Vec::new();
         };
         let is_same = |entry: &Entry| match &entry.record.remote {
-            Remote::Driver(it) => (&it.driver, &it.handle) == (&volume.driver, &volume.handle),
+            Remote::Driver(other) => other.driver == volume.driver && other.handle == volume.handle,
             Remote::Nfs(_) => false,
         };
         let entries = all_entries(node).into_iter();
@@ -247,7 +247,9 @@ pub(super) async fn mount(
         Remote::Nfs(_) => false,
     };
 
-    let renewed = driver_spec.as_ref().and_then(|it| it.requires_republish);
+    let renewed = driver_spec
+        .as_ref()
+        .and_then(|spec| spec.requires_republish);
     let mut entry = Entry {
         record: Record {
             remote: remote.clone(),

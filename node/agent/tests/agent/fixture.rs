@@ -283,7 +283,7 @@ impl Fixture {
         };
         if tokio::time::timeout(TIMEOUT, recorded).await.is_err() {
             let all = self.api.list(kinds::EVENT);
-            let all: Vec<&Value> = all.iter().map(|it| &it["message"]).collect();
+            let all: Vec<&Value> = all.iter().map(|event| &event["message"]).collect();
             panic!(
                 "timed out waiting for a {reason} event for {name} that contains {text:?}: {all:#?}"
             );

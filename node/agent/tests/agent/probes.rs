@@ -122,7 +122,7 @@ async fn probes_and_hooks_handle_success_redirects_and_timeouts() {
     let has_both = |all: &Vec<String>| {
         ["/started", "/stops"]
             .iter()
-            .all(|path| all.iter().any(|it| it == path))
+            .all(|path| all.iter().any(|requested| requested == path))
     };
     requests.clone().wait_for(has_both).await.unwrap();
     fixture.finish().await;

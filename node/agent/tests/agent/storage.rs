@@ -42,7 +42,7 @@ impl CsiFixture {
         let driver =
             tokio::spawn(async move { driver.serve().await.expect("serve the CSI driver") });
         let is_registered = |node: Option<&Value>| {
-            node.is_some_and(|it| it["spec"]["drivers"][0]["name"] == DRIVER)
+            node.is_some_and(|node| node["spec"]["drivers"][0]["name"] == DRIVER)
         };
         fixture
             .api
@@ -121,10 +121,12 @@ async fn eventually(description: &str, mut is_done: impl FnMut() -> bool) {
 async fn wait_for_event(fixture: &Fixture, reason: &str, expected: &str) {
     eventually(&format!("{reason} {expected}"), || {
         let events = fixture.api.list(kinds::EVENT).into_iter();
-        events.filter(|it| it["reason"] == reason).any(|it| {
-            let message = it["message"].as_str();
-            message.is_some_and(|message| message.contains(expected))
-        })
+        events
+            .filter(|event| event["reason"] == reason)
+            .any(|event| {
+                let message = event["message"].as_str();
+                message.is_some_and(|message| message.contains(expected))
+            })
     })
     .await;
 }
@@ -143,7 +145,7 @@ async fn drivers_mount_volumes_for_pods() {
         .api
         .wait("node ID annotation", kinds::NODE, "", NODE, |node| {
             let marks = node.map(|node| &node["metadata"]["annotations"]);
-            marks.is_some_and(|it| it["csi.volume.kubernetes.io/nodeid"] == ids.as_str())
+            marks.is_some_and(|marks| marks["csi.volume.kubernetes.io/nodeid"] == ids.as_str())
         })
         .await;
     csi.claim("shared");
@@ -162,7 +164,7 @@ async fn drivers_mount_volumes_for_pods() {
     assert_eq!(csi.calls("NodeStageVolume"), ["shared"]);
     let published = csi.calls("NodePublishVolume");
     for expected in ["colour=red", "pod.name=two", "ephemeral=true"] {
-        let is_present = published.iter().any(|it| it.contains(expected));
+        let is_present = published.iter().any(|call| call.contains(expected));
         assert!(is_present, "{expected}: {published:?}");
     }
 
@@ -182,7 +184,7 @@ async fn drivers_mount_volumes_for_pods() {
     // A driver that exits is deregistered.
     csi.driver.abort();
     let has_no_drivers =
-        |node: Option<&Value>| node.is_some_and(|it| it["spec"]["drivers"] == json!([]));
+        |node: Option<&Value>| node.is_some_and(|node| node["spec"]["drivers"] == json!([]));
     let kind = kinds::CSI_NODE;
     fixture
         .api
@@ -258,8 +260,9 @@ async fn nothing_is_mounted_before_it_is_attached() {
     csi.pod("web", &pvc_volume("disk"));
 
     let name = status_name(DRIVER, "disk");
-    let used =
-        |node: Option<&Value>| node.is_some_and(|it| it["status"]["volumesInUse"] == json!([name]));
+    let used = |node: Option<&Value>| {
+        node.is_some_and(|node| node["status"]["volumesInUse"] == json!([name]))
+    };
     api.wait("the volume is in volumesInUse", kinds::NODE, "", NODE, used)
         .await;
     assert_eq!(csi.calls("NodeStageVolume"), Vec::<String>::new());
@@ -282,7 +285,8 @@ async fn nothing_is_mounted_before_it_is_attached() {
     assert_eq!(csi.calls("NodeStageVolume"), ["disk device=sdb"]);
     csi.fixture.delete("web").await;
 
-    let free = |node: Option<&Value>| node.is_some_and(|it| it["status"]["volumesInUse"].is_null());
+    let free =
+        |node: Option<&Value>| node.is_some_and(|node| node["status"]["volumesInUse"].is_null());
     api.wait(
         "the volume is removed from volumesInUse",
         kinds::NODE,
@@ -313,7 +317,7 @@ async fn file_system_is_expanded_with_volume() {
     wait_for_event(&csi.fixture, "FileSystemResizeFailed", "no room").await;
     csi.clear_fault("NodeExpandVolume");
     let done = |claim: Option<&Value>| {
-        claim.is_some_and(|it| it["status"]["capacity"]["storage"] == "2Gi")
+        claim.is_some_and(|claim| claim["status"]["capacity"]["storage"] == "2Gi")
     };
     let claim = api.wait("expanded", kind, "default", "data", done).await;
     assert!(claim["status"]["allocatedResourceStatuses"]["storage"].is_null());
@@ -352,7 +356,7 @@ async fn pods_get_raw_block_volumes() {
     let disk = csi.home.join("volumes/disk/disk");
     eventually("the pod wrote to the disk", || {
         let mut begin = [0; 4];
-        let read = std::fs::File::open(&disk).and_then(|mut it| it.read_exact(&mut begin));
+        let read = std::fs::File::open(&disk).and_then(|mut file| file.read_exact(&mut begin));
         read.is_ok() && begin == *b"kept"
     })
     .await;

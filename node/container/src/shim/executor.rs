@@ -148,7 +148,7 @@ impl Executor for ProgramExecutor {
 /// rather than just before `execve`, because OCI hooks that run in between also need the container's label.
 fn apply_selinux_label(spec: &Spec) -> Result<(), ExecError> {
     let process = spec.process().as_ref();
-    let Some(label) = process.and_then(|it| it.selinux_label().as_ref()) else {
+    let Some(label) = process.and_then(|process| process.selinux_label().as_ref()) else {
         return Ok(());
     };
     selinux::set_exec_label(label).map_err(|cause| ExecError::SeLinuxLabel {

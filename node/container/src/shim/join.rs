@@ -212,7 +212,7 @@ fn enter(
 fn become_user(process: &Process) -> nix::Result<()> {
     let user = process.user();
     let groups = user.additional_gids().iter().flatten();
-    let groups: Vec<Gid> = groups.map(|it| Gid::from_raw(*it)).collect();
+    let groups: Vec<Gid> = groups.map(|gid| Gid::from_raw(*gid)).collect();
     let uid = Uid::from_raw(user.uid());
     let gid = Gid::from_raw(user.gid());
     setgroups(&groups)?;

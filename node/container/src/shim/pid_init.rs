@@ -21,7 +21,8 @@ pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
         return 1;
     }
 
-    let entered = users.map(|users| File::open(users).and_then(|it| namespaces::enter_userns(&it)));
+    let entered = users
+        .map(|users| File::open(users).and_then(|namespace| namespaces::enter_userns(&namespace)));
     if let Some(Err(e)) = entered {
         eprintln!("failed to enter the pod's user namespace: {e}");
         return 1;

@@ -214,8 +214,8 @@ fn prepare_binds(
             }
             MountSource::Layers { layers, sub_path } => {
                 let name = format!("volume-{index}");
-                let [upper, work, root] =
-                    ["upper", "work", "root"].map(|it| directory.join(&name).join(it));
+                let [upper, work, root] = ["upper", "work", "root"]
+                    .map(|subdirectory| directory.join(&name).join(subdirectory));
                 let label = spec.selinux.files.as_deref();
                 overlay::mount(&staging.layers(&name, layers)?, &upper, &work, &root, label)?;
                 let tree = subpath::clone_existing(&root, &sub_path.clone().unwrap_or_default())?;

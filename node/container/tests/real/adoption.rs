@@ -156,7 +156,7 @@ async fn adoption_waits_for_starting_shim() {
     let pid_file = fixture.directory.join("stopped");
     let mut slow = config(&fixture.directory, &fixture.cgroup_root);
     let shim = std::mem::replace(&mut slow.shim_binary, "/bin/sh".into());
-    let [pid_file_text, shim] = [&pid_file, &shim].map(|it| it.display().to_string());
+    let [pid_file_text, shim] = [&pid_file, &shim].map(|path| path.display().to_string());
     slow.shim_args
         .splice(..0, ["-c".into(), script.into(), pid_file_text, shim]);
 
@@ -166,7 +166,7 @@ async fn adoption_waits_for_starting_shim() {
         let pid = loop {
             let pid = std::fs::read_to_string(&pid_file).unwrap_or_default();
             let state = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim()));
-            if state.is_ok_and(|it| it.contains(") T ")) {
+            if state.is_ok_and(|stat| stat.contains(") T ")) {
                 break pid.trim().parse().expect("pid");
             }
             tokio::task::yield_now().await;

@@ -48,7 +48,7 @@ async fn limits_change_without_a_restart() {
     };
     let expected = |mib: u64, cpu: u64| {
         let numbers = [mib * MIB, cpu * 100_000, cpu * 1024];
-        let [memory, quota, shares] = numbers.map(|it| it.to_string());
+        let [memory, quota, shares] = numbers.map(|number| number.to_string());
         (memory, quota, shares)
     };
     assert_eq!(read_limits(&container_cgroup), expected(32, 1));

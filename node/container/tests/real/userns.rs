@@ -54,7 +54,7 @@ async fn root_is_unprivileged_on_host() {
     let texts = fixture.log("own");
     let texts: Vec<&str> = texts
         .iter()
-        .filter_map(|it| it.strip_prefix("stdout F "))
+        .filter_map(|line| line.strip_prefix("stdout F "))
         .collect();
     let map = format!(" 0 {FIRST_HOST_ID} 65536");
     assert_eq!(

@@ -43,7 +43,9 @@ impl Label {
 impl fmt::Display for Label {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}:{}:{}", self.user, self.role, self.kind)?;
-        self.level.iter().try_for_each(|it| write!(out, ":{it}"))
+        self.level
+            .iter()
+            .try_for_each(|level| write!(out, ":{level}"))
     }
 }
 
@@ -102,7 +104,9 @@ impl Policy {
     ) -> Result<Labels, InvalidSeLinuxOption> {
         let explicit = options(pod, container);
         let part = |field: &'static str, text: Option<&String>, punctuation: &'static str| {
-            let fits = |it: char| it.is_ascii_alphanumeric() || punctuation.contains(it);
+            let fits = |character: char| {
+                character.is_ascii_alphanumeric() || punctuation.contains(character)
+            };
             match text.filter(|text| !text.is_empty()) {
                 Some(text) if !text.chars().all(fits) => Err(InvalidSeLinuxOption {
                     field,
@@ -113,13 +117,31 @@ impl Policy {
             }
         };
 
-        let user = part("user", explicit.and_then(|it| it.user.as_ref()), "_.-")?;
-        let role = part("role", explicit.and_then(|it| it.role.as_ref()), "_.-")?;
-        let kind = part("type", explicit.and_then(|it| it.type_.as_ref()), "_.-")?;
+        let user = part(
+            "user",
+            explicit.and_then(|options| options.user.as_ref()),
+            "_.-",
+        )?;
+        let role = part(
+            "role",
+            explicit.and_then(|options| options.role.as_ref()),
+            "_.-",
+        )?;
+        let kind = part(
+            "type",
+            explicit.and_then(|options| options.type_.as_ref()),
+            "_.-",
+        )?;
         let level = |of: Option<&SELinuxOptions>| {
-            part("level", of.and_then(|it| it.level.as_ref()), "_.-:,")
+            part(
+                "level",
+                of.and_then(|options| options.level.as_ref()),
+                "_.-:,",
+            )
         };
-        let own = self.sensitivity().map(|it| format!("{it}:c{low},c{high}"));
+        let own = self
+            .sensitivity()
+            .map(|sensitivity| format!("{sensitivity}:c{low},c{high}"));
         let level = level(explicit)?.or(level(pod_options(pod))?).or(own);
         let files = Label {
             user: user.clone().unwrap_or_else(|| self.files.user.clone()),
@@ -134,13 +156,13 @@ impl Policy {
         };
 
         let context = container.security_context.as_ref();
-        let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
+        let is_privileged = context.is_some_and(|context| context.privileged == Some(true));
         // SELinux policies do not allow a confined container to access the host's PID or IPC namespace. A container in
         // a pod with `hostPID` or `hostIPC` therefore runs unconfined, unless it has `seLinuxOptions`.
         let shares_host_namespace = pod
             .spec
             .as_ref()
-            .is_some_and(|it| it.host_pid == Some(true) || it.host_ipc == Some(true));
+            .is_some_and(|spec| spec.host_pid == Some(true) || spec.host_ipc == Some(true));
         let is_unconfined = is_privileged || (shares_host_namespace && explicit.is_none());
         Ok(Labels {
             process: (!is_unconfined).then_some(process),
@@ -158,7 +180,7 @@ impl Policy {
         categories: Categories,
         includes: impl Fn(&Container) -> bool,
     ) -> Option<Label> {
-        let all = containers(pod).into_iter().map(|it| it.container);
+        let all = containers(pod).into_iter().map(|found| found.container);
         let mut labels = all
             .filter(includes)
             .filter_map(|container| self.labels(pod, &container, categories).ok())
@@ -190,7 +212,7 @@ pub fn options<'a>(pod: &'a Pod, container: &'a Container) -> Option<&'a SELinux
     let own = container.security_context.as_ref();
     let own = own.and_then(|context| context.se_linux_options.as_ref());
     own.or(pod_options(pod))
-        .filter(|it| **it != SELinuxOptions::default())
+        .filter(|options| **options != SELinuxOptions::default())
 }
 
 /// Returns the pairs of SELinux MCS categories that the pod or its containers set explicitly in `seLinuxOptions.level`.
@@ -203,7 +225,9 @@ pub fn explicit_categories(pod: &Pod) -> BTreeSet<Categories> {
         Some([one.min(other), one.max(other)])
     };
     let all = containers(pod);
-    let explicit = all.iter().filter_map(|it| options(pod, &it.container));
+    let explicit = all
+        .iter()
+        .filter_map(|found| options(pod, &found.container));
     explicit.chain(pod_options(pod)).filter_map(pair).collect()
 }
 
@@ -240,7 +264,9 @@ mod tests {
         let pod = pod(spec);
         let policy = Policy::read(contexts).unwrap();
         let labels = policy.labels(&pod, &containers(&pod)[0].container, [1, 2])?;
-        let process = labels.process.map_or("-".to_owned(), |it| it.to_string());
+        let process = labels
+            .process
+            .map_or("-".to_owned(), |label| label.to_string());
         Ok(format!("{process} {}", labels.files))
     }
 
@@ -297,11 +323,11 @@ mod tests {
             {"name": "other", "securityContext": {"seLinuxOptions": {"level": "s0:c9,c3"}}},
             {"name": "privileged", "securityContext": {"privileged": true}}]}));
         let common = |names: &[&str]| {
-            let includes = |it: &Container| names.contains(&it.name.as_str());
+            let includes = |container: &Container| names.contains(&container.name.as_str());
             let label = Policy::read(CONTEXTS)
                 .unwrap()
                 .shared_label(&pod, [1, 2], includes);
-            label.map(|it| it.level.unwrap())
+            label.map(|label| label.level.unwrap())
         };
         assert_eq!(common(&["a", "b"]).unwrap(), "s0:c1,c2");
         assert_eq!(common(&["other", "privileged"]).unwrap(), "s0:c9,c3");

@@ -33,7 +33,7 @@ fn manifest_becomes_static_pod() {
     assert!(
         tolerations
             .iter()
-            .any(|it| it.effect.as_deref() == Some("NoExecute"))
+            .any(|toleration| toleration.effect.as_deref() == Some("NoExecute"))
     );
     let uid = metadata.uid.as_deref().expect("a uid");
     let annotations = metadata.annotations.as_ref().expect("annotations");

@@ -141,7 +141,7 @@ fn check_and_begin(
 
             if let Action::Resize { .. } = &action {
                 let open = actual.in_flight.iter();
-                let resizes = open.filter(|it| matches!(it, Action::Resize { .. }));
+                let resizes = open.filter(|action| matches!(action, Action::Resize { .. }));
                 prop_assert_eq!(resizes.count(), 1, "two resizes are in progress");
                 actual.granted = runtime.allocated.clone().unwrap_or_default();
             }

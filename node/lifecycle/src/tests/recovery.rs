@@ -45,7 +45,12 @@ fn adoption_restarts_nothing() {
 fn interrupted_sandbox_setup_is_cleaned_up() {
     let mut harness = Harness::new(pod(json!({"containers": [{"name": "app", "image": "x"}]})));
     for _ in 0..2 {
-        assert!(harness.actions().iter().any(|it| it == "CreateSandbox"));
+        assert!(
+            harness
+                .actions()
+                .iter()
+                .any(|action| action == "CreateSandbox")
+        );
         harness.runtime.adopt(|_, _| false);
     }
     harness.delete(30);
@@ -55,8 +60,12 @@ fn interrupted_sandbox_setup_is_cleaned_up() {
 #[test]
 fn interrupted_volume_setup_is_cleaned_up() {
     let mut harness = Harness::new(pod(json!({"containers": [{"name": "app", "image": "x"}]})));
-    let prepares =
-        |harness: &mut Harness| harness.actions().iter().any(|it| it == "PrepareVolumes");
+    let prepares = |harness: &mut Harness| {
+        harness
+            .actions()
+            .iter()
+            .any(|action| action == "PrepareVolumes")
+    };
     assert!(prepares(&mut harness));
     harness.runtime.adopt(|_, _| false);
     assert!(prepares(&mut harness));

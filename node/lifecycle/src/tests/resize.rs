@@ -24,7 +24,11 @@ fn resizable_pod() -> Harness {
 
 impl Harness {
     fn request_resize(&mut self, container: usize, resources: Value) {
-        let generation = self.pod.metadata.generation.map(|it| it + 1);
+        let generation = self
+            .pod
+            .metadata
+            .generation
+            .map(|generation| generation + 1);
         self.pod.metadata.generation = generation;
         let containers = &mut self.pod.spec.as_mut().unwrap().containers;
         containers[container].resources = Some(serde_json::from_value(resources).unwrap());
@@ -44,7 +48,7 @@ impl Harness {
     fn resized(&mut self, containers: &[(&str, u32)], last: bool, error: Option<&str>) {
         let resized = containers
             .iter()
-            .map(|(name, it)| ((*name).to_owned(), *it));
+            .map(|(name, attempt)| ((*name).to_owned(), *attempt));
         self.report(Report::Resized(Box::new(Resized {
             allocation: self.runtime.allocated.clone().unwrap(),
             containers: resized.collect(),
@@ -153,7 +157,7 @@ fn failed_resize_is_retried() {
     let errors = harness
         .events()
         .iter()
-        .filter(|it| it.contains("ResizeError"))
+        .filter(|event| event.contains("ResizeError"))
         .count();
     assert_eq!(errors, 1, "the error must be reported once");
 

@@ -39,13 +39,13 @@ fn both_addresses_are_reported() {
         .pod_ips
         .unwrap()
         .into_iter()
-        .map(|it| it.ip)
+        .map(|entry| entry.ip)
         .collect();
     let host_ips: Vec<String> = status
         .host_ips
         .unwrap()
         .into_iter()
-        .map(|it| it.ip)
+        .map(|entry| entry.ip)
         .collect();
     assert_eq!(pod_ips, ["10.42.0.5", "fd42::5"]);
     assert_eq!(host_ips, ["192.168.1.2", "fd00::2"]);

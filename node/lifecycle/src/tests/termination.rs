@@ -178,7 +178,7 @@ fn rejected_pod_fails_without_container_statuses() {
     };
     let holder = port("10.0.0.1", "TCP");
     let beside = |other: &k8s_openapi::api::core::v1::Pod| {
-        admit::admit(&node, &[&holder], other).map_err(|it| it.reason)
+        admit::admit(&node, &[&holder], other).map_err(|outcome| outcome.reason)
     };
     assert_eq!(beside(&port("10.0.0.1", "UDP")), Ok(()));
     assert_eq!(beside(&port("10.0.0.2", "TCP")), Ok(()));

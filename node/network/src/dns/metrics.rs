@@ -62,7 +62,7 @@ pub(super) struct Measurement {
 
 impl Measurement {
     pub fn start(protocol: &str, client: SocketAddr, query: &Message, bytes: usize) -> Measurement {
-        let record_type = match query.queries.first().map(|it| it.query_type()) {
+        let record_type = match query.queries.first().map(|question| question.query_type()) {
             None | Some(RecordType::Unknown(_)) => "other",
             Some(known) => known.into(),
         };
@@ -80,7 +80,7 @@ impl Measurement {
             query
                 .edns
                 .as_ref()
-                .is_some_and(|it| it.flags().dnssec_ok)
+                .is_some_and(|edns| edns.flags().dnssec_ok)
                 .into(),
         );
         REQUEST_SIZE.observe(&labels, bytes as f64);

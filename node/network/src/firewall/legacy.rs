@@ -12,7 +12,7 @@ pub(super) fn rules<A: Address>() -> String {
         "/proc/thread-self/net/{}_tables_names",
         A::NFT_FAMILY
     ));
-    match tables.is_ok_and(|it| it.contains("filter")) {
+    match tables.is_ok_and(|names| names.contains("filter")) {
         true => command::run(&program::<A>(), &["-w", "5", "-S"], "").unwrap_or_default(),
         false => String::new(),
     }
@@ -61,6 +61,6 @@ pub(super) fn withdraw<A: Address>(comment: &str) -> Result<(), NetworkError> {
     let suffix = format!(" -m comment --comment \"{comment}\" -j ACCEPT");
     rules::<A>()
         .lines()
-        .filter_map(|it| it.strip_prefix("-A ")?.strip_suffix(&suffix))
+        .filter_map(|line| line.strip_prefix("-A ")?.strip_suffix(&suffix))
         .try_for_each(|rule| change::<A>("-D", rule, comment))
 }

@@ -101,7 +101,7 @@ impl TwoNodes {
                 node: "peer".into(),
                 addresses: Addresses {
                     first: nodes[other].node_ip.into(),
-                    second: own[other].map(|it| ip6(it).into()),
+                    second: own[other].map(|address| ip6(address).into()),
                 },
                 ipv4: Some(cidr(&format!("10.42.{other}.0/24"))),
                 ipv6: Some(cidr6(&format!("fd42:0:0:{other}::/64"))),

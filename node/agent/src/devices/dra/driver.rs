@@ -36,7 +36,7 @@ pub(crate) struct Driver {
 impl Driver {
     /// Creates a client for the driver at `endpoint`, which advertises `services`.
     pub fn at(endpoint: &Path, services: &[String]) -> Result<Driver, DriverError> {
-        let has = |name: &str| services.iter().any(|it| it == name);
+        let has = |name: &str| services.iter().any(|service| service == name);
         let is_v1beta1 = !has("v1.DRAPlugin");
         if is_v1beta1 && !has("v1beta1.DRAPlugin") {
             return Err(DriverError::UnsupportedServices {

@@ -136,8 +136,15 @@ struct PreparedDevice {
 impl ClaimCheckpoint {
     fn all(directory: &PodDirectory) -> Vec<ClaimCheckpoint> {
         let entries = std::fs::read_dir(directory.resource_claims());
-        let files = entries.into_iter().flatten().flatten().map(|it| it.path());
-        let json_files = files.filter(|file| file.extension().is_some_and(|it| it == "json"));
+        let files = entries
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        let json_files = files.filter(|file| {
+            file.extension()
+                .is_some_and(|extension| extension == "json")
+        });
         json_files
             .filter_map(|file| checkpoint::read_json(&file))
             .collect()
@@ -178,7 +185,7 @@ pub(crate) async fn prepare(
     if let Some(extended) = pod
         .status
         .as_ref()
-        .and_then(|it| it.extended_resource_claim_status.as_ref())
+        .and_then(|status| status.extended_resource_claim_status.as_ref())
     {
         claims.push((extended.resource_claim_name.as_str(), true));
     }
@@ -220,7 +227,7 @@ async fn prepare_one(
         uid: claim.metadata.uid.clone().unwrap_or_default(),
         drivers: results_of(&claim)
             .iter()
-            .map(|it| it.driver.clone())
+            .map(|result| result.driver.clone())
             .collect(),
         devices: Vec::new(),
     };
@@ -256,7 +263,7 @@ pub(crate) fn devices(
     for used in container
         .resources
         .iter()
-        .flat_map(|it| &it.claims)
+        .flat_map(|resources| &resources.claims)
         .flatten()
     {
         let claim = claims_of(pod).find(|(entry, _)| entry.name == used.name);
@@ -267,16 +274,16 @@ pub(crate) fn devices(
     for extended in pod
         .status
         .iter()
-        .flat_map(|it| &it.extended_resource_claim_status)
+        .flat_map(|status| &status.extended_resource_claim_status)
     {
         let mappings = extended
             .request_mappings
             .iter()
-            .filter(|it| it.container_name == container.name);
-        claims.extend(mappings.map(|it| {
+            .filter(|mapping| mapping.container_name == container.name);
+        claims.extend(mappings.map(|mapping| {
             (
                 extended.resource_claim_name.as_str(),
-                it.request_name.as_str(),
+                mapping.request_name.as_str(),
             )
         }));
     }
@@ -285,7 +292,7 @@ pub(crate) fn devices(
     for (claim, request) in claims {
         let claim_state = ClaimCheckpoint::all(directory)
             .into_iter()
-            .find(|it| it.name == claim);
+            .find(|saved| saved.name == claim);
         let claim_state = claim_state.ok_or_else(|| DraError::NotPrepared(claim.to_owned()))?;
         // A subrequest of a prioritized list is named `request/subrequest`.
         let matches_request =

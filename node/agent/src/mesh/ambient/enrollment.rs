@@ -48,7 +48,7 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, Enrollm
     let api = services
         .services
         .get(&("default".to_owned(), "kubernetes".to_owned()));
-    let api = api.and_then(|it| it.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
+    let api = api.and_then(|service| service.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
     let api = api.ok_or(EnrollmentError::ApiServiceUnknown)?;
     let file = |name: &str| std::fs::read_to_string(member.etc.join(name)).unwrap_or_default();
     let settings = json!({
@@ -61,8 +61,8 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, Enrollm
             "POD_NAME": pod.metadata.name,
             "POD_NAMESPACE": pod.metadata.namespace,
             "INSTANCE_IP": member.ip,
-            "ISTIO_PROMETHEUS_ANNOTATIONS": pod.metadata.annotations.as_ref().and_then(|it| it.get(ambient::APPLICATION_METRICS)),
-            "SERVICE_ACCOUNT": pod.spec.as_ref().map(|it| &it.service_account_name),
+            "ISTIO_PROMETHEUS_ANNOTATIONS": pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(ambient::APPLICATION_METRICS)),
+            "SERVICE_ACCOUNT": pod.spec.as_ref().map(|spec| &spec.service_account_name),
             "CLUSTER_DOMAIN": ambient.context.config.cluster_domain,
             "DISCOVERY_ADDRESS": SocketAddr::new(api, API_PORT).to_string(),
             "ISTIO_META_NODE_NAME": ambient.context.config.name,
@@ -98,8 +98,8 @@ impl ProxyConfig {
         if exists(directory) {
             return Ok(());
         }
-        let bundle_paths = SYSTEM_CA_BUNDLES.map(|it| Path::new("/").join(it));
-        if let Some(found) = bundle_paths.iter().find(|it| it.is_file()) {
+        let bundle_paths = SYSTEM_CA_BUNDLES.map(|path| Path::new("/").join(path));
+        if let Some(found) = bundle_paths.iter().find(|path| path.is_file()) {
             let copy = root.join(SYSTEM_CA_BUNDLES[0]);
             create_private_dir(copy.parent().unwrap_or(&root))?;
             std::fs::copy(found, copy)?;

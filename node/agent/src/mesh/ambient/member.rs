@@ -104,7 +104,10 @@ impl Member {
         let directory = ambient.enrollment_dir(&self.name);
         let mut outcome = Err(EnrollmentError::NamespaceRemoved);
         ambient.enrollments.send_if_modified(|all| {
-            let Some(entry) = all.get_mut(&self.uid).filter(|it| it.name == self.name) else {
+            let Some(entry) = all
+                .get_mut(&self.uid)
+                .filter(|entry| entry.name == self.name)
+            else {
                 return false;
             };
             let before = entry.stage.clone();
@@ -194,7 +197,7 @@ impl Member {
 
     async fn wait_until_served(&self) -> Result<(), EnrollmentError> {
         let mut status = self.ambient.proxy_status.subscribe();
-        let served = status.wait_for(|it| it.check_serving(&self.name).is_ok());
+        let served = status.wait_for(|status| status.check_serving(&self.name).is_ok());
         // Return the proxy's latest status whether or not the wait timed out.
         let _ = timeout(PROXY_READY_TIMEOUT, served).await;
         status.borrow().check_serving(&self.name)
@@ -203,7 +206,7 @@ impl Member {
     async fn leave(&self) -> Result<(), EnrollmentError> {
         self.in_network(Interception::remove).await?;
         self.ambient
-            .release_if(&self.uid, |it| it.name == self.name);
+            .release_if(&self.uid, |entry| entry.name == self.name);
         self.wake_worker().await;
         Ok(())
     }

@@ -101,16 +101,16 @@ fn candidate(pod: &Pod) -> Candidate<'_> {
     let spec = pod.spec.as_ref();
     let first = spec
         .into_iter()
-        .flat_map(|it| &it.init_containers)
+        .flat_map(|spec| &spec.init_containers)
         .flatten();
-    let mut containers = first.chain(spec.into_iter().flat_map(|it| &it.containers));
+    let mut containers = first.chain(spec.into_iter().flat_map(|spec| &spec.containers));
     Candidate {
         namespace: pod.metadata.namespace.as_deref().unwrap_or_default(),
         label: labels
             .and_then(|all| all.get(ambient::LABEL))
             .map(String::as_str),
-        host_network: spec.is_some_and(|it| it.host_network == Some(true)),
-        has_proxy: containers.any(|it| it.name == ambient::PROXY_CONTAINER),
+        host_network: spec.is_some_and(|spec| spec.host_network == Some(true)),
+        has_proxy: containers.any(|container| container.name == ambient::PROXY_CONTAINER),
         is_static: manifest::is_static(pod),
     }
 }
@@ -143,7 +143,7 @@ fn restore_enrollments(
             continue;
         }
         let marked = std::fs::metadata(entry.path().join(INTERCEPTED));
-        let marked = marked.and_then(|it| it.modified()).ok();
+        let marked = marked.and_then(|metadata| metadata.modified()).ok();
         let (stage, since) = match marked.and_then(|at| at.try_into().ok()) {
             Some(since) => (Stage::Served, since),
             None => (Stage::Joining(None), trireme_client::now()),
@@ -167,12 +167,12 @@ impl Ambient {
         let is_known = |uid: &str| {
             records
                 .iter()
-                .any(|(it, checkpoint)| it == uid && checkpoint.is_some())
+                .any(|(recorded_uid, checkpoint)| recorded_uid == uid && checkpoint.is_some())
         };
         let enrollments = restore_enrollments(&directory.join("pods"), is_known);
-        let names = enrollments.values().map(|it| it.name.clone());
+        let names = enrollments.values().map(|entry| entry.name.clone());
         let configs = names
-            .filter(|it| enrollment::exists(&directory.join("pods").join(it)))
+            .filter(|name| enrollment::exists(&directory.join("pods").join(name)))
             .collect();
         let namespaces = checkpoint::read_json(&directory.join(namespaces::FILE));
         Ambient {
@@ -275,7 +275,7 @@ pub(crate) struct WorkerState<'a> {
 
 /// Makes the pod join or leave the mesh according to its current labels and sandbox.
 pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
-    let network = worker.sandbox.and_then(|it| it.netns.as_ref());
+    let network = worker.sandbox.and_then(|sandbox| sandbox.netns.as_ref());
     let ip = match &worker.runtime.sandbox {
         SandboxState::Ready { ip } => Some(ip),
         _ => None,
@@ -300,14 +300,15 @@ pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
     if let Some(membership) = worker.membership.as_ref().filter(|_| is_enrolled) {
         membership
             .desired
-            .send_if_modified(|it| std::mem::replace(it, desired) != desired);
+            .send_if_modified(|current| std::mem::replace(current, desired) != desired);
         return;
     }
 
     *worker.membership = (is_enrolled || desired == DesiredMembership::Enrolled).then(|| {
         let mut containers = worker.runtime.containers.values();
         let member = Member {
-            is_running: containers.any(|it| matches!(it.instance, Instance::Running { .. })),
+            is_running: containers
+                .any(|container| matches!(container.instance, Instance::Running { .. })),
             name: ambient.enroll(worker.uid),
             uid: worker.uid.to_owned(),
             ambient: ambient.clone(),
@@ -343,7 +344,7 @@ pub(crate) async fn wait_until_intercepted(
             .enrollments
             .borrow()
             .get(uid)
-            .map(|it| it.stage.clone())
+            .map(|entry| entry.stage.clone())
     };
     let mut enrollments = ambient.enrollments.subscribe();
     let mut namespaces = ambient.namespaces.subscribe();
@@ -400,7 +401,10 @@ mod tests {
             }
         }
         let found = restore_enrollments(pods.path(), |uid| uid != "gone");
-        let found: Vec<_> = found.values().map(|it| (&*it.name, &it.stage)).collect();
+        let found: Vec<_> = found
+            .values()
+            .map(|entry| (&*entry.name, &entry.stage))
+            .collect();
         assert_eq!(
             found,
             [

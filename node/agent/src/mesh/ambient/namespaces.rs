@@ -30,7 +30,7 @@ async fn list(ambient: &Ambient) -> Result<BTreeSet<String>, Error> {
     Ok(list
         .items
         .iter()
-        .map(|it| meta::name(it).to_owned())
+        .map(|namespace| meta::name(namespace).to_owned())
         .collect())
 }
 
@@ -65,8 +65,8 @@ pub(super) async fn watch_namespaces(ambient: &Ambient) {
     let mut is_complete = false;
     while let Some(change) = changes.recv().await {
         match change {
-            Change::Upsert(it) => drop(names.insert(meta::name(&it).to_owned())),
-            Change::Delete(it) => drop(names.remove(meta::name(&it))),
+            Change::Upsert(namespace) => drop(names.insert(meta::name(&namespace).to_owned())),
+            Change::Delete(namespace) => drop(names.remove(meta::name(&namespace))),
             Change::Progress { .. } => is_complete = true,
         }
         if is_complete && *ambient.namespaces.borrow() != names {
@@ -86,7 +86,9 @@ async fn apply(ambient: &Ambient, names: &BTreeSet<String>) {
     let before = ambient.namespaces.send_replace(names.clone());
     for handle in ambient.pods.all() {
         let namespace = handle.snapshot.borrow().pod.metadata.namespace.clone();
-        if namespace.is_some_and(|it| before.contains(&it) != names.contains(&it)) {
+        if namespace
+            .is_some_and(|namespace| before.contains(&namespace) != names.contains(&namespace))
+        {
             // Sending fails only if the worker has just exited.
             let _ = handle.mailbox.send(PodMessage::MeshChanged).await;
         }

@@ -64,7 +64,7 @@ pub(super) async fn supervise(ambient: &Ambient) {
     loop {
         // Wait until at least one pod has a proxy configuration. The wait cannot fail, because `ambient` owns the
         // sender.
-        let _ = configs.wait_for(|it| !it.is_empty()).await;
+        let _ = configs.wait_for(|names| !names.is_empty()).await;
         let started = Instant::now();
         let result = connect_or_start(ambient).await;
         let is_needed = !configs.borrow().is_empty();

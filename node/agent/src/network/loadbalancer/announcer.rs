@@ -207,7 +207,7 @@ impl State {
         self.reopen_ms = now_ms + REOPEN_INTERVAL_MS;
         if self.peer_socket.is_none() {
             let socket = UdpSocket::bind(address);
-            let socket = socket.and_then(|it| it.set_nonblocking(true).map(|()| it));
+            let socket = socket.and_then(|socket| socket.set_nonblocking(true).map(|()| socket));
             match socket {
                 Ok(socket) => self.peer_socket = Some(socket),
                 Err(error) => {
@@ -366,7 +366,11 @@ impl State {
     }
 
     fn handle_arp(&mut self, link: u32, packet: &Packet) -> Vec<Effect> {
-        let Some(local_mac) = self.links.get(&link).and_then(|it| it.hardware().ok()) else {
+        let Some(local_mac) = self
+            .links
+            .get(&link)
+            .and_then(|socket| socket.hardware().ok())
+        else {
             return Vec::new();
         };
         let is_here = |address: &Ipv4Addr| {
@@ -425,7 +429,7 @@ impl State {
     }
 
     fn send_arp(&self, link: u32, packet: &Packet) {
-        if let Some(Err(error)) = self.links.get(&link).map(|it| it.send(packet)) {
+        if let Some(Err(error)) = self.links.get(&link).map(|socket| socket.send(packet)) {
             tracing::debug!(link, %error, "failed to send an ARP packet");
         }
     }

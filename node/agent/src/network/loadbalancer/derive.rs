@@ -32,7 +32,7 @@ impl Candidate {
         let status = &node["status"];
         let condition = |name: &str| {
             let mut all = status["conditions"].as_array()?.iter();
-            all.find(|it| it["type"] == name)?["status"].as_str()
+            all.find(|condition| condition["type"] == name)?["status"].as_str()
         };
         let usable = condition("Ready") == Some("True")
             && condition("NetworkUnavailable") != Some("True")
@@ -42,8 +42,9 @@ impl Candidate {
             return None;
         }
         let addresses = status["addresses"].as_array()?.iter();
-        let mut addresses = addresses.filter(|it| it["type"] == "InternalIP");
-        let address: Ipv4Addr = addresses.find_map(|it| it["address"].as_str()?.parse().ok())?;
+        let mut addresses = addresses.filter(|address| address["type"] == "InternalIP");
+        let address: Ipv4Addr =
+            addresses.find_map(|address| address["address"].as_str()?.parse().ok())?;
         let port = status["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
         let port = port.and_then(|port| u16::try_from(port).ok());
         let labels = node["metadata"]["labels"].as_object();
@@ -147,7 +148,10 @@ pub(super) fn assignments(
         }
         let assignment = Assignment {
             rank: rank as u8,
-            predecessors: all[..rank].iter().map(|(_, it)| it.address).collect(),
+            predecessors: all[..rank]
+                .iter()
+                .map(|(_, candidate)| candidate.address)
+                .collect(),
             links: match interfaces {
                 Some(indexes) => indexes,
                 None => vec![*on_link?],
@@ -174,20 +178,25 @@ fn allowed_announcers<'a>(
         .values()
         .find(|pool| pool.contains(address.into()));
     let advertisements = config.advertisements.values();
-    let advertisements = advertisements.filter(|it| pool.is_some_and(|pool| it.covers(pool)));
+    let advertisements =
+        advertisements.filter(|advertisement| pool.is_some_and(|pool| advertisement.covers(pool)));
     let advertisements: Vec<&'a L2Advertisement> = advertisements.collect();
     let applicable: Vec<&L2Advertisement> = advertisements
         .iter()
         .copied()
-        .filter(|it| it.allows(&local_node.labels))
+        .filter(|advertisement| advertisement.allows(&local_node.labels))
         .collect();
     if applicable.is_empty() && !advertisements.is_empty() {
         return None;
     }
 
-    let any_interface = applicable.iter().any(|it| it.spec.interfaces.is_empty());
+    let any_interface = applicable
+        .iter()
+        .any(|advertisement| advertisement.spec.interfaces.is_empty());
     let interfaces = (!applicable.is_empty() && !any_interface).then(|| {
-        let names = applicable.iter().flat_map(|it| &it.spec.interfaces);
+        let names = applicable
+            .iter()
+            .flat_map(|advertisement| &advertisement.spec.interfaces);
         let interfaces: BTreeSet<u32> = names
             .filter_map(|name| links.by_name.get(name).copied())
             .collect();
@@ -199,7 +208,10 @@ fn allowed_announcers<'a>(
         return None;
     }
     let allowed = move |candidate: &Candidate| {
-        advertisements.is_empty() || advertisements.iter().any(|it| it.allows(&candidate.labels))
+        advertisements.is_empty()
+            || advertisements
+                .iter()
+                .any(|advertisement| advertisement.allows(&candidate.labels))
     };
     Some((allowed, interfaces))
 }

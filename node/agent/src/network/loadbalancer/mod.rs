@@ -256,7 +256,7 @@ fn link_query(
         SocketAddr::V6(_) => None,
     });
     let names = l2_config.advertisements.values();
-    let names = names.flat_map(|it| it.spec.interfaces.iter().cloned());
+    let names = names.flat_map(|advertisement| advertisement.spec.interfaces.iter().cloned());
     (
         neighbours.chain(ip_owners.keys().copied()).collect(),
         names.collect(),

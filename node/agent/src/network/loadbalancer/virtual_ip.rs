@@ -28,7 +28,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 fn is_root(stream: &UnixStream) -> bool {
-    stream.peer_cred().is_ok_and(|it| it.uid() == 0)
+    stream
+        .peer_cred()
+        .is_ok_and(|credentials| credentials.uid() == 0)
 }
 
 fn route(address: Ipv4Addr) -> Routes {
@@ -50,20 +52,22 @@ pub(super) async fn routes_of_local_server() -> Routes {
         .await
         .ok()
         .flatten();
-    address.map(|it| route(it.into())).unwrap_or_default()
+    address
+        .map(|address| route(address.into()))
+        .unwrap_or_default()
 }
 
 /// Returns the server's place in the ARP election, if the address is in one of its subnets.
 fn assignment(address: Ipv4Addr, server: &HealthyServer) -> Option<Assignment> {
-    let ipv4 = |it: &SocketAddr| Ipv4Addr::from_ip(it.ip());
+    let ipv4 = |member: &SocketAddr| Ipv4Addr::from_ip(member.ip());
     let links = segment::links_to(server.members.iter().filter_map(ipv4).chain([address])).ok()?;
     let link = links.get(&address)?;
     let earlier = server
         .members
         .iter()
-        .take_while(|it| **it != server.peer_address);
+        .take_while(|member| **member != server.peer_address);
     let predecessors: Vec<_> = earlier
-        .filter(|it| ipv4(it).and_then(|ip| links.get(&ip)) == Some(link))
+        .filter(|member| ipv4(member).and_then(|ip| links.get(&ip)) == Some(link))
         .copied()
         .collect();
     Some(Assignment {
@@ -93,7 +97,7 @@ impl VirtualIp {
             .wait_for(Option::is_some)
             .await
             .ok()
-            .and_then(|it| it.clone())
+            .and_then(|server| server.clone())
         else {
             return;
         };
@@ -131,7 +135,7 @@ impl VirtualIp {
                 tracing::error!(%address, "another host uses the virtual IP; choose a free address");
             }
             let server = health.borrow().clone();
-            let desired = server.as_ref().map(|it| it.api_address);
+            let desired = server.as_ref().map(|server| server.api_address);
             if desired != target || applied_at.elapsed() > RESYNC_INTERVAL {
                 target = desired;
                 applied_at = Instant::now();
@@ -144,9 +148,13 @@ impl VirtualIp {
             }
 
             let server = server.filter(|_| target.is_some());
-            let place = server.as_ref().and_then(|it| assignment(address, it));
+            let place = server
+                .as_ref()
+                .and_then(|server| assignment(address, server));
             uses_bgp = server.is_some() && place.is_none();
-            let place = Arc::new(BTreeMap::from_iter(place.map(|it| (address, it))));
+            let place = Arc::new(BTreeMap::from_iter(
+                place.map(|assignment| (address, assignment)),
+            ));
             if *assignments.borrow() != place {
                 assignments.send_replace(place);
             }
@@ -154,7 +162,7 @@ impl VirtualIp {
             let speaks = uses_bgp && asked_at.elapsed() > HANDOVER_TIMEOUT;
             let objects = server
                 .filter(|_| speaks)
-                .map(|it| it.bgp_peers)
+                .map(|server| server.bgp_peers)
                 .unwrap_or_default();
             let peers = bgp::usable_peers(objects.iter().collect(), |peer, is_on_link| {
                 is_on_link || Peer::selects(peer, &labels)

@@ -133,7 +133,10 @@ impl ParsedPolicy {
     pub fn read(policy: &Value) -> Result<ParsedPolicy, SelectorError> {
         let spec = &policy["spec"];
         let rules = |name: &str, direction: &str, peers: &str| {
-            if !items(&spec["policyTypes"]).iter().any(|it| it == name) {
+            if !items(&spec["policyTypes"])
+                .iter()
+                .any(|policy_type| policy_type == name)
+            {
                 return Ok(None);
             }
             let rules = items(&spec[direction]).iter();
@@ -309,7 +312,7 @@ impl<'a> SetInterner<'a> {
                     let range: Option<Cidr<A>> = range.parse().ok();
                     peers.blocks.extend(range.map(|range| Block {
                         range,
-                        except: except.iter().filter_map(|it| it.parse().ok()).collect(),
+                        except: except.iter().filter_map(|text| text.parse().ok()).collect(),
                     }));
                 }
                 Peer::Pods { namespaces, pods } => {

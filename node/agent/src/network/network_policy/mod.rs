@@ -169,7 +169,7 @@ impl State {
     /// Returns true if all watches that the rules depend on have synced.
     fn is_synced(&self) -> bool {
         let peers = self.peers.as_ref();
-        self.listed && peers.is_none_or(|it| it.pods_listed && it.namespaces_listed)
+        self.listed && peers.is_none_or(|peers| peers.pods_listed && peers.namespaces_listed)
     }
 
     /// Applies a NetworkPolicy change. Returns true if the rules may need an update.

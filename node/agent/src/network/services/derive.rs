@@ -48,7 +48,7 @@ pub(super) fn is_headless(service: &Service) -> bool {
 /// a Service still gets DNS records and environment variables.
 pub(super) fn has_other_proxy(service: &Service) -> bool {
     let labels = service.metadata.labels.as_ref();
-    labels.is_some_and(|it| it.contains_key("service.kubernetes.io/service-proxy-name"))
+    labels.is_some_and(|labels| labels.contains_key("service.kubernetes.io/service-proxy-name"))
 }
 
 /// The default session affinity `timeoutSeconds`.
@@ -85,7 +85,7 @@ pub(super) fn rules_of<A: Address>(
             .metadata
             .labels
             .as_ref()
-            .is_some_and(|it| it.contains_key("service.kubernetes.io/headless"))
+            .is_some_and(|labels| labels.contains_key("service.kubernetes.io/headless"))
         || cluster_ips.is_empty()
     {
         return rules;
@@ -145,7 +145,8 @@ pub(super) fn rules_of<A: Address>(
             port: number,
             node_port: port_number(port.node_port),
             at_loopback: false,
-            endpoints: built_in_dns(services, key, number).map_or(anywhere, |it| vec![it]),
+            endpoints: built_in_dns(services, key, number)
+                .map_or(anywhere, |endpoint| vec![endpoint]),
             local_only_endpoints: local_endpoints,
             affinity: affinity(spec),
             external_local: local(&spec.external_traffic_policy),

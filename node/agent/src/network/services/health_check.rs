@@ -156,10 +156,14 @@ async fn serve_node_status(network: Arc<NodeNetwork>, addresses: Vec<SocketAddr>
 /// Responds like kube-proxy. Unlike `/livez`, `/healthz` also fails on a node that is about to be deleted (KEP-3836).
 fn node_response(network: &NodeNetwork, path: &str) -> Response<Body> {
     let is_leaving = network.context.node.borrow().as_ref().is_some_and(|node| {
-        let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
-        node.metadata.deletion_timestamp.is_some() || taints.any(|it| it.key == DELETION_TAINT)
+        let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+        node.metadata.deletion_timestamp.is_some()
+            || taints.any(|taint| taint.key == DELETION_TAINT)
     });
-    let synced_at = network.rules_synced_at.borrow().map(|it| it.to_string());
+    let synced_at = network
+        .rules_synced_at
+        .borrow()
+        .map(|time| time.to_string());
     let is_live = synced_at.is_some() && network.network_problem().is_none();
     let is_healthy = match path {
         "/healthz" => is_live && !is_leaving,

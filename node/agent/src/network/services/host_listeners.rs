@@ -54,7 +54,7 @@ impl HostListeners {
                     && self.listening.contains(&(*node_ip, rule.port))
                 {
                     // The address stays in `restricted_ips`, so that no other Service can claim the port with `externalIPs`.
-                    Arc::make_mut(rule).external_ips.retain(|it| *it != address);
+                    Arc::make_mut(rule).external_ips.retain(|ip| *ip != address);
                 }
             }
         }

@@ -134,7 +134,8 @@ impl Services {
             .slices
             .range_mut((namespace.to_owned(), String::new())..)
             .take_while(|(owner, _)| owner.0 == namespace);
-        let Some((owner, slices)) = in_namespace.find(|(_, it)| it.contains_key(name)) else {
+        let Some((owner, slices)) = in_namespace.find(|(_, slices)| slices.contains_key(name))
+        else {
             return false;
         };
         Arc::make_mut(slices).remove(name);

@@ -36,10 +36,11 @@ enum Health {
 fn health(endpoint: &discovery::Endpoint) -> Option<Health> {
     let conditions = endpoint.conditions.as_ref();
     let is = |read: fn(&discovery::EndpointConditions) -> Option<bool>| conditions.and_then(read);
-    if is(|it| it.ready).unwrap_or(true) {
+    if is(|conditions| conditions.ready).unwrap_or(true) {
         return Some(Health::Ready);
     }
-    let is_terminating = is(|it| it.serving) == Some(true) && is(|it| it.terminating) == Some(true);
+    let is_terminating = is(|conditions| conditions.serving) == Some(true)
+        && is(|conditions| conditions.terminating) == Some(true);
     is_terminating.then_some(Health::Terminating)
 }
 
@@ -161,12 +162,14 @@ pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
     let select = |family: &str| {
         let slices = services
             .slices_of(key)
-            .filter(|it| it.address_type == family);
+            .filter(|slice| slice.address_type == family);
         let all = slices.flat_map(|slice| slice.endpoints.iter().flatten());
-        let here = all.filter(|it| {
-            it.node_name.as_deref() == Some(node) && health(it) == Some(Health::Ready)
+        let here = all.filter(|endpoint| {
+            endpoint.node_name.as_deref() == Some(node) && health(endpoint) == Some(Health::Ready)
         });
-        here.map(|it| &it.addresses).collect::<BTreeSet<_>>().len()
+        here.map(|endpoint| &endpoint.addresses)
+            .collect::<BTreeSet<_>>()
+            .len()
     };
     select("IPv4").max(select("IPv6"))
 }
@@ -177,7 +180,8 @@ pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
 pub(crate) fn endpoint_nodes<'a>(services: &'a Services, key: &Key) -> BTreeSet<&'a str> {
     let slices = services.slices_of(key);
     let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
-    let usable = endpoints.filter_map(|it| Some((it.node_name.as_deref()?, health(it)?)));
+    let usable =
+        endpoints.filter_map(|endpoint| Some((endpoint.node_name.as_deref()?, health(endpoint)?)));
     let usable: Vec<(&str, Health)> = usable.collect();
     let select = |required: Health| -> BTreeSet<&'a str> {
         let all = usable.iter().filter(|(_, health)| *health == required);
@@ -227,7 +231,11 @@ mod tests {
         let port = ServicePort::default();
         let topology = NodeTopology { node, zone };
         let found = select_endpoints(&services(endpoints), &key(), &port, topology);
-        let last = |all: Vec<Endpoint>| all.iter().map(|it| it.address.octets()[3]).collect();
+        let last = |all: Vec<Endpoint>| {
+            all.iter()
+                .map(|endpoint| endpoint.address.octets()[3])
+                .collect()
+        };
         (last(found.cluster_wide), last(found.local_only))
     }
 

@@ -27,7 +27,7 @@ impl TriggerTimes {
                 .parse::<Timestamp>()
                 .ok()
         };
-        if let Some(time) = time(new).filter(|it| old.and_then(time) != Some(*it)) {
+        if let Some(time) = time(new).filter(|new_time| old.and_then(time) != Some(*new_time)) {
             self.newest_first.push_front(time);
             self.newest_first.truncate(MAX_TIMES);
             self.total += 1;

@@ -187,18 +187,21 @@ impl LinuxPod {
 
     /// Returns the recovered sandbox if its namespaces and its network still exist.
     async fn intact_sandbox(&mut self, state: &PodState, ip: &str) -> Option<Sandboxed> {
-        let sandbox = self.recovered_sandbox.take().filter(|it| it.is_intact())?;
+        let sandbox = self
+            .recovered_sandbox
+            .take()
+            .filter(|sandbox| sandbox.is_intact())?;
         let mut netns = None;
-        if state.pod.spec.as_ref().and_then(|it| it.host_network) != Some(true) {
+        if state.pod.spec.as_ref().and_then(|spec| spec.host_network) != Some(true) {
             let network = self.manager.network.pod_network.clone();
             netns = Some(network.path(&state.uid));
             let attachments = tokio::task::spawn_blocking(move || network.list())
                 .await
                 .ok()?
                 .ok()?;
-            attachments
-                .iter()
-                .find(|it| it.pod_uid == state.uid && it.address.is_some())?;
+            attachments.iter().find(|attachment| {
+                attachment.pod_uid == state.uid && attachment.address.is_some()
+            })?;
         }
         let addresses = ipv6::addresses(ip, state.runtime.second_ip.as_deref())?;
         Some(Sandboxed {

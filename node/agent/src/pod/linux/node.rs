@@ -44,7 +44,7 @@ impl LinuxNode {
             .inspect_err(|error| tracing::error!(%error, "failed to list pod sandboxes"))
             .unwrap_or_default()
             .into_iter()
-            .map(|it| (it.spec.pod_uid.clone(), it))
+            .map(|sandbox| (sandbox.spec.pod_uid.clone(), sandbox))
             .collect();
         LinuxNode {
             manager,
@@ -135,7 +135,8 @@ impl NodeBackend for LinuxNode {
 
     fn remove_orphaned_volumes(&mut self) -> BoxFuture<'static, ()> {
         let directories = take(&mut self.orphaned_dirs).into_iter();
-        let unused = directories.filter(|it| self.manager.pods.get(it.uid()).is_none());
+        let unused =
+            directories.filter(|directory| self.manager.pods.get(directory.uid()).is_none());
         let removals = unused.map(|directory| {
             let volumes = self.manager.volumes.clone();
             async move {

@@ -79,11 +79,16 @@ fn try_apply_resize(
     result.widened = true;
 
     let spec = context.pod.spec.iter();
-    let specs = spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
+    let specs = spec.flat_map(|spec| {
+        spec.init_containers
+            .iter()
+            .flatten()
+            .chain(&spec.containers)
+    });
     let specs: Vec<&Container> = specs.collect();
     let mut updates = Vec::new();
     for (name, attempt) in containers {
-        if let Some(spec) = specs.iter().find(|it| it.name == *name) {
+        if let Some(spec) = specs.iter().find(|spec| spec.name == *name) {
             let id = container_id(&context.uid, name, *attempt);
             updates.push((name, *attempt, id, effective_limits(&context.pod, spec)));
         }

@@ -62,7 +62,7 @@ pub(crate) async fn ensure_image(
             .volume_mounts
             .iter()
             .flatten()
-            .any(|it| it.name == volume);
+            .any(|mount| mount.name == volume);
         if !is_mounted || volumes::image::layers(directory, volume).is_some() {
             continue;
         }
@@ -297,7 +297,12 @@ fn prepare_files(log: &Path, termination_message: &Path) -> std::io::Result<()> 
 /// without the agent.
 pub(crate) async fn wait_for_start(runtime: Runtime, id: String) -> Option<ContainerState> {
     for _ in 0..MAX_POLLS {
-        match runtime.status(&id).ok().flatten().map(|it| it.state) {
+        match runtime
+            .status(&id)
+            .ok()
+            .flatten()
+            .map(|status| status.state)
+        {
             Some(ContainerState::Creating) => tokio::time::sleep(POLL_INTERVAL).await,
             Some(state) => return Some(state),
             None => break,

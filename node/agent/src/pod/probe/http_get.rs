@@ -98,7 +98,7 @@ pub(super) async fn get(
         host: action
             .host
             .as_deref()
-            .filter(|it| !it.is_empty())
+            .filter(|host| !host.is_empty())
             .unwrap_or(target.ip),
         port: target_port(&action.port, target.container)?,
         path: format!("/{}", path.strip_prefix('/').unwrap_or(path)),
@@ -109,7 +109,7 @@ pub(super) async fn get(
             let status = response.status().as_u16();
             let location = response.headers().get(http::header::LOCATION);
             let location = location.filter(|_| matches!(status, 301..=303 | 307 | 308));
-            match location.and_then(|it| url.resolve_redirect(it.to_str().ok()?)) {
+            match location.and_then(|location| url.resolve_redirect(location.to_str().ok()?)) {
                 Some(next) => url = next,
                 None => return Ok((status, response.into_body())),
             }
@@ -144,7 +144,10 @@ async fn send_request(
         ("accept", "*/*"),
         ("connection", "close"),
     ] {
-        if !own.iter().any(|it| it.name.eq_ignore_ascii_case(name)) {
+        if !own
+            .iter()
+            .any(|header| header.name.eq_ignore_ascii_case(name))
+        {
             request = request.header(name, value);
         }
     }

@@ -20,7 +20,12 @@ pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
         // the pod spec can be resolved.
         let variables = target.container.env.iter().flatten();
         let variables = variables
-            .map(|it| (it.name.clone(), it.value.clone().unwrap_or_default()))
+            .map(|variable| {
+                (
+                    variable.name.clone(),
+                    variable.value.clone().unwrap_or_default(),
+                )
+            })
             .collect();
         let args = exec.command.iter().flatten();
         let command: Vec<String> = args

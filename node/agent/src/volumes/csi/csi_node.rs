@@ -99,7 +99,7 @@ pub(super) async fn write(
                     .iter()
                     .all(|field| one[field] == other[field])
             };
-            retained.retain(|entry| desired.iter().any(|it| is_same(it, entry)));
+            retained.retain(|entry| desired.iter().any(|wanted| is_same(wanted, entry)));
             for patch in [&json!({"spec": {"drivers": retained}}), &object] {
                 client
                     .patch(kind, "", name, "", PatchType::Merge, patch)

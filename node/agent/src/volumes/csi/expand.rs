@@ -55,12 +55,12 @@ pub(crate) fn watch_claims(manager: &Arc<VolumeManager>, pod: &Pod) {
     let directory = PodDirectory::new(&manager.context.config.data, &uid);
     for volume in volumes(pod) {
         let claim = claim_of(pod.metadata.name.as_deref().unwrap_or_default(), volume);
-        let entry = Entry::read(&directory, &volume.name).filter(|it| it.record.is_mounted());
+        let entry = Entry::read(&directory, &volume.name).filter(|entry| entry.record.is_mounted());
         let Some(claim) = claim else { continue };
         let is_local = resolved(&directory, &volume.name)
             .as_ref()
             .is_some_and(is_resized_by_node);
-        if is_local || entry.is_some_and(|it| matches!(it.record.remote, Remote::Driver(_))) {
+        if is_local || entry.is_some_and(|entry| matches!(entry.record.remote, Remote::Driver(_))) {
             let namespace = pod.metadata.namespace.clone().unwrap_or_default();
             let key = (uid.clone(), volume.name.clone());
             let mut watches = lock(&manager.drivers.expansion_watches);
@@ -114,7 +114,7 @@ async fn watch_claim(
                         // The controller reports a directory's new capacity at once, so any change can require a new quota.
                         Some(volume) if volume.device.is_none() => true,
                         Some(_) => storage_bytes(&claim["spec"]["resources"]["requests"]) > storage_bytes(&claim["status"]["capacity"]),
-                        None => typed.is_ok_and(|it| needs_node_expansion(&it)),
+                        None => typed.is_ok_and(|claim| needs_node_expansion(&claim)),
                     };
                     due = is_due.then_some(claim);
                     backoff = INITIAL_BACKOFF;
@@ -236,7 +236,7 @@ async fn expand_local_volume(
     let capacity = persistent?["spec"]["capacity"].take();
     if volume.device.is_none() {
         let bytes = storage_bytes(&capacity)
-            .and_then(|it| it.try_into().ok())
+            .and_then(|bytes| bytes.try_into().ok())
             .ok_or(ExpandError::NoLocalCapacity)?;
         blocking(move || project_quota::limit(&volume.path, bytes)).await?;
         return Ok(true);
@@ -249,7 +249,7 @@ async fn expand_local_volume(
         volume
             .device
             .iter()
-            .try_for_each(|it| it.grow(&volume.path))
+            .try_for_each(|device| device.grow(&volume.path))
     })
     .await?;
     report_expanded(

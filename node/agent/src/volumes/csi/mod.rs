@@ -280,7 +280,7 @@ impl MountRequest<'_> {
         if let Some(tokens) = self.tokens().await? {
             let use_secrets = self
                 .driver_spec
-                .and_then(|it| it.service_account_token_in_secrets);
+                .and_then(|spec| spec.service_account_token_in_secrets);
             match use_secrets == Some(true) {
                 true => secrets.insert(TOKENS_KEY.to_owned(), tokens),
                 false => context.insert(TOKENS_KEY.to_owned(), tokens),
@@ -331,7 +331,9 @@ impl MountRequest<'_> {
 
     /// Returns the pod's tokens for the driver's `tokenRequests`, as JSON keyed by audience.
     async fn tokens(&self) -> Result<Option<String>, CsiError> {
-        let requests = self.driver_spec.and_then(|it| it.token_requests.as_ref());
+        let requests = self
+            .driver_spec
+            .and_then(|spec| spec.token_requests.as_ref());
         let mut tokens = Map::new();
         for request in requests.into_iter().flatten() {
             let projection = ServiceAccountTokenProjection {

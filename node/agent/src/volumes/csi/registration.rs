@@ -35,7 +35,7 @@ pub(crate) async fn connect(
     let (driver, info) = Driver::connect(endpoint).await?;
     // Ignore errors, since the CSIDriver object is not needed for registration.
     let spec = driver_spec(manager, name).await.unwrap_or_default();
-    let period = spec.and_then(|it| it.node_allocatable_update_period_seconds);
+    let period = spec.and_then(|spec| spec.node_allocatable_update_period_seconds);
     Ok(ConnectedDriver {
         driver,
         info,

@@ -128,7 +128,7 @@ pub(super) fn announcement(
         let value: Vec<u8> = attributes
             .communities
             .iter()
-            .filter(|it| it.len() == length)
+            .filter(|community| community.len() == length)
             .take(MAX_COMMUNITIES)
             .flatten()
             .copied()
@@ -173,11 +173,11 @@ pub(super) async fn read(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Opt
         ))),
         (OPEN, [VERSION, a, b, c, d, _, _, _, _, _, parameters @ ..]) => {
             let mut capabilities = fields(parameters)
-                .filter(|it| it.0 == CAPABILITIES)
-                .flat_map(|it| fields(it.1));
+                .filter(|(kind, _)| *kind == CAPABILITIES)
+                .flat_map(|(_, value)| fields(value));
             let asn = capabilities
-                .find(|it| it.0 == FOUR_OCTET_ASN)
-                .and_then(|it| it.1.try_into().ok());
+                .find(|(code, _)| *code == FOUR_OCTET_ASN)
+                .and_then(|(_, value)| value.try_into().ok());
             Ok(Some(Open {
                 asn: u32::from_be_bytes(asn.unwrap_or([0, 0, *a, *b])),
                 hold_time_s: u16::from_be_bytes([*c, *d]),

@@ -26,7 +26,12 @@ pub(super) const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 type Objects = BTreeMap<(String, String), Value>;
 
 fn apply(objects: &mut Objects, change: Change) {
-    let key = |it: &Value| (meta::namespace(it).to_owned(), meta::name(it).to_owned());
+    let key = |object: &Value| {
+        (
+            meta::namespace(object).to_owned(),
+            meta::name(object).to_owned(),
+        )
+    };
     match change {
         Change::Upsert(object) => _ = objects.insert(key(&object), object),
         Change::Delete(object) => _ = objects.remove(&key(&object)),
@@ -41,9 +46,9 @@ pub(super) async fn usable_peers(
 ) -> Vec<Peer> {
     let mut peers: Vec<_> = objects
         .into_iter()
-        .filter_map(|it| Some((it, Peer::parse(it).ok()?)))
+        .filter_map(|object| Some((object, Peer::parse(object).ok()?)))
         .collect();
-    let addresses: Vec<_> = peers.iter().map(|it| *it.1.address.ip()).collect();
+    let addresses: Vec<_> = peers.iter().map(|(_, peer)| *peer.address.ip()).collect();
     let links =
         tokio::task::spawn_blocking(move || segment::links_to(addresses).unwrap_or_default())
             .await
@@ -52,7 +57,7 @@ pub(super) async fn usable_peers(
         let is_on_link = links.contains_key(peer.address.ip());
         (is_on_link || peer.is_multihop) && applies(object, is_on_link)
     });
-    peers.into_iter().map(|it| it.1).collect()
+    peers.into_iter().map(|(_, peer)| peer).collect()
 }
 
 pub(crate) async fn run(network: Arc<NodeNetwork>) {
@@ -109,7 +114,7 @@ async fn desired_routes(
         .node
         .borrow()
         .as_ref()
-        .and_then(|it| it.metadata.labels.clone())
+        .and_then(|node| node.metadata.labels.clone())
         .unwrap_or_default();
     let peers = usable_peers(peers.values().collect(), |peer, _| {
         Peer::selects(peer, &labels)
@@ -139,18 +144,19 @@ async fn desired_routes(
     for advertisement in advertisements
         .values()
         .flat_map(Advertisement::parse)
-        .filter(|it| it.scope.allows(&labels))
+        .filter(|advertisement| advertisement.scope.allows(&labels))
     {
         let covered: Vec<_> = pools
             .iter()
-            .filter(|it| advertisement.scope.covers(it))
+            .filter(|pool| advertisement.scope.covers(pool))
             .collect();
         let addresses = served
             .keys()
-            .filter(|it| covered.iter().any(|pool| pool.contains((**it).into())));
-        for cidr in addresses.filter_map(|it| Cidr::new(*it, advertisement.prefix_length)) {
-            for (_, routes) in desired.iter_mut().filter(|it| {
-                advertisement.peers.is_empty() || advertisement.peers.contains(&it.0.name)
+            .filter(|address| covered.iter().any(|pool| pool.contains((**address).into())));
+        for cidr in addresses.filter_map(|address| Cidr::new(*address, advertisement.prefix_length))
+        {
+            for (_, routes) in desired.iter_mut().filter(|(peer, _)| {
+                advertisement.peers.is_empty() || advertisement.peers.contains(&peer.name)
             }) {
                 let attributes = routes.entry(cidr.subnet()).or_default();
                 attributes.local_pref = attributes

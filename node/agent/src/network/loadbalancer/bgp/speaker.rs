@@ -170,7 +170,10 @@ async fn exchange(
         loop {
             let desired = routes.borrow_and_update().clone();
             let mut bytes = message::keepalive();
-            for (cidr, attributes) in desired.iter().filter(|it| sent.get(it.0) != Some(it.1)) {
+            for (cidr, attributes) in desired
+                .iter()
+                .filter(|&(cidr, attributes)| sent.get(cidr) != Some(attributes))
+            {
                 bytes.extend(message::announcement(
                     *cidr,
                     attributes,
@@ -181,7 +184,7 @@ async fn exchange(
             }
             bytes.extend(
                 sent.into_keys()
-                    .filter(|it| !desired.contains_key(it))
+                    .filter(|cidr| !desired.contains_key(cidr))
                     .flat_map(message::withdrawal),
             );
             timeout(hold_time, output.write_all(&bytes))

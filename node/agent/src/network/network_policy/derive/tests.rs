@@ -46,14 +46,19 @@ impl Cluster {
                 "Ingress" => ("ingress", "from"),
                 _ => ("egress", "to"),
             };
-            let Some(pod) = self.pod_at(own).filter(|it| it["spec"]["nodeName"] == "n1") else {
+            let Some(pod) = self
+                .pod_at(own)
+                .filter(|pod| pod["spec"]["nodeName"] == "n1")
+            else {
                 return true;
             };
             let isolates = |policy: &&Value| {
                 let spec = &policy["spec"];
                 policy["metadata"]["namespace"] == pod["metadata"]["namespace"]
                     && selects(&spec["podSelector"], pod)
-                    && items(&spec["policyTypes"]).iter().any(|it| it == name)
+                    && items(&spec["policyTypes"])
+                        .iter()
+                        .any(|policy_type| policy_type == name)
             };
             let isolating: Vec<&Value> = self.policies.iter().filter(isolates).collect();
             let lets = |policy: &&Value, rule: &Value| {
@@ -91,10 +96,10 @@ impl Cluster {
         let namespace = self
             .namespaces
             .iter()
-            .find(|it| it["metadata"]["name"] == *of);
+            .find(|namespace| namespace["metadata"]["name"] == *of);
         let by_namespace = match peer.get("namespaceSelector") {
             None => of == own_namespace,
-            Some(selector) => namespace.is_some_and(|it| selects(selector, it)),
+            Some(selector) => namespace.is_some_and(|namespace| selects(selector, namespace)),
         };
         let selector = peer.get("podSelector");
         by_namespace && selector.is_none_or(|selector| selects(selector, pod))
@@ -113,9 +118,13 @@ impl Cluster {
         }
         let containers = self.pod_at(to).map(|pod| items(&pod["spec"]["containers"]));
         let ports = containers.into_iter().flatten();
-        ports.flat_map(|it| items(&it["ports"])).any(|it| {
-            it["name"] == *expected && it["protocol"] == protocol && it["containerPort"] == port
-        })
+        ports
+            .flat_map(|container| items(&container["ports"]))
+            .any(|declared| {
+                declared["name"] == *expected
+                    && declared["protocol"] == protocol
+                    && declared["containerPort"] == port
+            })
     }
 }
 
@@ -124,16 +133,20 @@ fn selects(selector: &Value, object: &Value) -> bool {
     let exact = selector["matchLabels"].as_object().into_iter().flatten();
     exact
         .map(|(key, value)| labels[key] == *value)
-        .chain(items(&selector["matchExpressions"]).iter().map(|it| {
-            let value = &labels[text(&it["key"])];
-            let among = items(&it["values"]).contains(value);
-            match text(&it["operator"]) {
-                "In" => among,
-                "NotIn" => !among,
-                "Exists" => !value.is_null(),
-                _ => value.is_null(),
-            }
-        }))
+        .chain(
+            items(&selector["matchExpressions"])
+                .iter()
+                .map(|expression| {
+                    let value = &labels[text(&expression["key"])];
+                    let among = items(&expression["values"]).contains(value);
+                    match text(&expression["operator"]) {
+                        "In" => among,
+                        "NotIn" => !among,
+                        "Exists" => !value.is_null(),
+                        _ => value.is_null(),
+                    }
+                }),
+        )
         .all(|holds| holds)
 }
 
