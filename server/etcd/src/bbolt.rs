@@ -1,175 +1,269 @@
-//! Writes a bbolt database, which is a B+ tree of little-endian pages, from sorted pairs.
+//! Writes a bbolt database from sorted key-value pairs: <https://github.com/etcd-io/bbolt>.
+//!
+//! The file consists of little-endian pages: two meta pages, the freelist, and one B+ tree for each bucket. A last page, the
+//! root, lists the buckets.
 
 use bytes::BufMut;
 
 use crate::Result;
 
+/// The size of a page. A larger node continues on overflow pages.
 pub const PAGE_BYTES: usize = 4096;
-/// The size of a page header, and of each element of a page.
-const HEADER_BYTES: usize = 16;
+const PAGE_HEADER_BYTES: usize = 16;
+/// The size of the descriptor that a page has for each of its elements.
+const ELEMENT_BYTES: usize = 16;
+/// bbolt needs this many elements in each page of a tree that has several, including the last page.
+const MIN_ELEMENTS_PER_PAGE: usize = 2;
 const MAGIC: u32 = 0xed0c_daed;
 const FORMAT_VERSION: u32 = 2;
-const BRANCH: u16 = 1;
-const LEAF: u16 = 2;
-const META: u16 = 4;
-const FREELIST: u16 = 16;
-/// The two meta pages come first, then the list of free pages.
+/// The page that follows the two meta pages.
 const FREELIST_PAGE: u64 = 2;
+/// The flag of a leaf element whose value is the header of a bucket.
+const BUCKET_FLAG: u32 = 1;
 
-pub type Pair = (Vec<u8>, Vec<u8>);
+/// The destination of a file's bytes.
+pub type Output<'a> = &'a mut dyn FnMut(&[u8]) -> Result<()>;
 
-/// The page number of the root, and the number of pages in the file.
+/// A key and its value.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Pair {
+    key: Vec<u8>,
+    value: Vec<u8>,
+}
+
+impl Pair {
+    /// Returns a pair that owns its key and value.
+    pub fn new(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Pair {
+        Pair {
+            key: key.into(),
+            value: value.into(),
+        }
+    }
+}
+
+/// The information that the meta pages need about the rest of the file.
 #[derive(Clone, Copy)]
 pub struct Layout {
-    root: u64,
-    pub pages: u64,
+    root_page: u64,
+    /// The number of pages in the file.
+    pub page_count: u64,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Values {
+/// The type of a page, with the value of its flags field.
+#[derive(Clone, Copy)]
+enum PageType {
+    Branch = 1,
+    Leaf = 2,
+    Meta = 4,
+    Freelist = 16,
+}
+
+/// The meaning of the values in a tree node.
+#[derive(Clone, Copy)]
+enum NodeType {
+    /// The values are the data of a bucket.
     Data,
+    /// The values are the headers of buckets.
     Buckets,
-    Pages,
+    /// The values are the page numbers of child nodes.
+    Branch,
 }
 
-/// Writes the pages that follow the [`head`].
-pub struct Writer<'a> {
-    out: &'a mut dyn FnMut(&[u8]) -> Result<()>,
-    next_page: u64,
-    buckets: Vec<Pair>,
+/// Returns the first pages of the file: the two meta pages and the empty freelist.
+pub fn first_pages(layout: Layout) -> Vec<u8> {
+    let freelist = encode_page(FREELIST_PAGE, PageType::Freelist, 0, &[]);
+    [meta_page(0, layout), meta_page(1, layout), freelist].concat()
 }
 
-fn page(id: u64, kind: u16, count: usize, content: &[u8]) -> Vec<u8> {
+fn meta_page(page_id: u64, layout: Layout) -> Vec<u8> {
+    let flags = 0;
+    let root_sequence = 0;
+    let transaction_id = page_id;
+
+    let mut meta = Vec::new();
+    meta.put_u32_le(MAGIC);
+    meta.put_u32_le(FORMAT_VERSION);
+    meta.put_u32_le(PAGE_BYTES as u32);
+    meta.put_u32_le(flags);
+    meta.put_u64_le(layout.root_page);
+    meta.put_u64_le(root_sequence);
+    meta.put_u64_le(FREELIST_PAGE);
+    meta.put_u64_le(layout.page_count);
+    meta.put_u64_le(transaction_id);
+
+    let checksum = fnv1a(&meta);
+    meta.put_u64_le(checksum);
+    encode_page(page_id, PageType::Meta, 0, &meta)
+}
+
+/// Returns the 64-bit FNV-1a hash.
+fn fnv1a(bytes: &[u8]) -> u64 {
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x100_0000_01b3;
+    bytes.iter().fold(OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(PRIME)
+    })
+}
+
+/// Returns a page, followed by as many overflow pages as its content needs.
+fn encode_page(page_id: u64, page_type: PageType, element_count: usize, content: &[u8]) -> Vec<u8> {
+    let page_count = (PAGE_HEADER_BYTES + content.len()).div_ceil(PAGE_BYTES);
+    let overflow_count = page_count as u32 - 1;
+
     let mut page = Vec::new();
-    let pages = (HEADER_BYTES + content.len()).div_ceil(PAGE_BYTES);
-    page.put_u64_le(id);
-    page.put_u16_le(kind);
-    page.put_u16_le(count as u16);
-    page.put_u32_le(pages as u32 - 1);
+    page.put_u64_le(page_id);
+    page.put_u16_le(page_type as u16);
+    page.put_u16_le(element_count as u16);
+    page.put_u32_le(overflow_count);
     page.put_slice(content);
-    page.resize(pages * PAGE_BYTES, 0);
+    page.resize(page_count * PAGE_BYTES, 0);
     page
 }
 
-/// Returns the first pages of the file.
-pub fn head(Layout { root, pages }: Layout) -> Vec<u8> {
-    let meta = |transaction| {
-        let mut meta = [MAGIC, FORMAT_VERSION, PAGE_BYTES as u32, 0]
-            .map(u32::to_le_bytes)
-            .concat();
-        meta.extend(
-            [root, 0, FREELIST_PAGE, pages, transaction]
-                .map(u64::to_le_bytes)
-                .concat(),
-        );
-        let fnv1a = meta.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-            (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
-        });
-        meta.put_u64_le(fnv1a);
-        page(transaction, META, 0, &meta)
-    };
-    [meta(0), meta(1), page(FREELIST_PAGE, FREELIST, 0, &[])].concat()
+/// Returns the content of a node's page: the descriptors of all elements, followed by their keys and values.
+fn encode_elements(node_type: NodeType, pairs: &[Pair]) -> Vec<u8> {
+    let mut descriptors = Vec::new();
+    let mut data = Vec::new();
+    for (index, Pair { key, value }) in pairs.iter().enumerate() {
+        // The offset of a key is relative to its own descriptor.
+        let key_offset = (pairs.len() - index) * ELEMENT_BYTES + data.len();
+        data.put_slice(key);
+
+        let leaf_flags = match node_type {
+            NodeType::Data => Some(0),
+            NodeType::Buckets => Some(BUCKET_FLAG),
+            NodeType::Branch => None,
+        };
+        if let Some(flags) = leaf_flags {
+            descriptors.put_u32_le(flags);
+            descriptors.put_u32_le(key_offset as u32);
+            descriptors.put_u32_le(key.len() as u32);
+            descriptors.put_u32_le(value.len() as u32);
+            data.put_slice(value);
+        } else {
+            descriptors.put_u32_le(key_offset as u32);
+            descriptors.put_u32_le(key.len() as u32);
+            descriptors.put_slice(value);
+        }
+    }
+
+    descriptors.extend(data);
+    descriptors
+}
+
+/// Writes the pages that follow the [`first_pages`].
+pub struct Writer<'a> {
+    output: Output<'a>,
+    next_page: u64,
+    /// The name and header of each bucket that has been written.
+    buckets: Vec<Pair>,
+}
+
+/// A node that has been written.
+struct Node {
+    first_key: Vec<u8>,
+    page_id: u64,
+}
+
+impl Node {
+    /// Returns the element that points to the node from its parent.
+    fn into_branch_element(self) -> Pair {
+        Pair::new(self.first_key, self.page_id.to_le_bytes())
+    }
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(out: &'a mut dyn FnMut(&[u8]) -> Result<()>) -> Self {
+    /// Returns a writer that passes each finished page to `output`.
+    pub fn new(output: Output<'a>) -> Self {
         Writer {
-            out,
+            output,
             next_page: FREELIST_PAGE + 1,
             buckets: Vec::new(),
         }
     }
 
-    pub fn bucket(
+    /// Writes a bucket. The pairs must be sorted by key.
+    pub fn write_bucket(
         &mut self,
         name: &str,
         pairs: impl IntoIterator<Item = Result<Pair>>,
     ) -> Result<()> {
-        let mut header = self.tree(Values::Data, &mut pairs.into_iter())?;
-        // The bucket's sequence number.
-        header.put_u64_le(0);
-        self.buckets.push((name.into(), header));
+        let root_page = self.write_tree(NodeType::Data, &mut pairs.into_iter())?;
+        let sequence = 0;
+
+        let mut header = Vec::new();
+        header.put_u64_le(root_page);
+        header.put_u64_le(sequence);
+        self.buckets.push(Pair::new(name, header));
         Ok(())
     }
 
+    /// Writes the list of buckets, and returns the layout of the complete file.
     pub fn finish(mut self) -> Result<Layout> {
         let mut buckets = std::mem::take(&mut self.buckets);
-        let root = self.next_page;
         buckets.sort();
-        self.node(Values::Buckets, &buckets)?;
+        let root = self.write_node(NodeType::Buckets, &buckets)?;
         Ok(Layout {
-            root,
-            pages: self.next_page,
+            root_page: root.page_id,
+            page_count: self.next_page,
         })
     }
 
-    /// Writes one level of a tree, and then the levels above it. Returns the encoded page number of the root.
-    fn tree(
+    /// Writes one level of a tree, and then the levels above it. Returns the page number of the root.
+    fn write_tree(
         &mut self,
-        values: Values,
+        node_type: NodeType,
         pairs: &mut dyn Iterator<Item = Result<Pair>>,
-    ) -> Result<Vec<u8>> {
-        let mut parents = Vec::new();
-        let mut node = Vec::new();
-        let mut bytes = HEADER_BYTES;
+    ) -> Result<u64> {
+        let mut full_nodes = Vec::new();
+        let mut elements = Vec::new();
+        let mut node_bytes = PAGE_HEADER_BYTES;
+
         let mut pairs = pairs.peekable();
         while let Some(pair) = pairs.next().transpose()? {
-            let size = HEADER_BYTES + pair.0.len() + pair.1.len();
-            // bbolt needs at least two elements in each page, including the last.
-            if bytes + size > PAGE_BYTES && node.len() >= 2 && pairs.peek().is_some() {
-                parents.push(self.node(values, &std::mem::take(&mut node))?);
-                bytes = HEADER_BYTES;
+            let pair_bytes = ELEMENT_BYTES + pair.key.len() + pair.value.len();
+            let is_full =
+                node_bytes + pair_bytes > PAGE_BYTES && elements.len() >= MIN_ELEMENTS_PER_PAGE;
+            // The last pair never starts a node, in which it would be alone.
+            if is_full && pairs.peek().is_some() {
+                full_nodes.push(self.write_node(node_type, &elements)?);
+                elements.clear();
+                node_bytes = PAGE_HEADER_BYTES;
             }
-            bytes += size;
-            node.push(pair);
+            node_bytes += pair_bytes;
+            elements.push(pair);
         }
-        let last = self.node(values, &node)?;
-        match parents.is_empty() {
-            true => Ok(last.1),
-            false => self.tree(
-                Values::Pages,
-                &mut parents.into_iter().chain([last]).map(Ok),
-            ),
+
+        let last_node = self.write_node(node_type, &elements)?;
+        if full_nodes.is_empty() {
+            return Ok(last_node.page_id);
         }
+        let nodes = full_nodes.into_iter().chain([last_node]);
+        let mut branch_elements = nodes.map(|node| Ok(node.into_branch_element()));
+        self.write_tree(NodeType::Branch, &mut branch_elements)
     }
 
-    /// Writes a page, and returns its element for the parent.
-    fn node(&mut self, values: Values, pairs: &[Pair]) -> Result<Pair> {
-        let mut content = Vec::new();
-        let mut data = Vec::new();
-        for (index, (key, value)) in pairs.iter().enumerate() {
-            let position = [(pairs.len() - index) * HEADER_BYTES + data.len(), key.len()]
-                .map(|it| (it as u32).to_le_bytes())
-                .concat();
-            data.put_slice(key);
-            if values == Values::Pages {
-                content.extend(position);
-                content.extend(value);
-            } else {
-                content.put_u32_le((values == Values::Buckets).into());
-                content.extend(position);
-                content.put_u32_le(value.len() as u32);
-                data.put_slice(value);
-            }
-        }
-
-        content.extend(data);
-        let id = self.next_page;
-        let page = page(
-            id,
-            if values == Values::Pages {
-                BRANCH
-            } else {
-                LEAF
-            },
+    fn write_node(&mut self, node_type: NodeType, pairs: &[Pair]) -> Result<Node> {
+        let page_type = match node_type {
+            NodeType::Data | NodeType::Buckets => PageType::Leaf,
+            NodeType::Branch => PageType::Branch,
+        };
+        let page_id = self.next_page;
+        let page = encode_page(
+            page_id,
+            page_type,
             pairs.len(),
-            &content,
+            &encode_elements(node_type, pairs),
         );
+
         self.next_page += (page.len() / PAGE_BYTES) as u64;
-        (self.out)(&page)?;
-        Ok((
-            pairs.first().map(|it| it.0.clone()).unwrap_or_default(),
-            id.to_le_bytes().into(),
-        ))
+        (self.output)(&page)?;
+        Ok(Node {
+            first_key: pairs
+                .first()
+                .map(|pair| pair.key.clone())
+                .unwrap_or_default(),
+            page_id,
+        })
     }
 }

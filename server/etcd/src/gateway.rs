@@ -1,4 +1,6 @@
 //! The JSON gateway: <https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/>.
+//!
+//! It converts JSON requests to protobuf and protobuf responses to JSON, so it shares all handlers with gRPC.
 
 use std::sync::Arc;
 
@@ -11,119 +13,209 @@ use trireme_proto_etcd::json::{take_message, write_message};
 use trireme_proxy::{Body, Response};
 use trireme_state::etcd::{Code, Error};
 
-use crate::connection::{json_response, next_chunk, response, streamed};
+use crate::Result;
+use crate::body::{JSON_CONTENT_TYPE, http_response, json_response, next_chunk, streaming_body};
 use crate::limits::MAX_MESSAGE_BYTES;
+use crate::message::{MessageStream, PREFIX_BYTES};
 use crate::method::{ROUTES, Route};
-use crate::{Messages, Result, Server, grpc};
+use crate::server::Server;
 
-pub const CONTENT_TYPE: &str = "application/json";
-/// Leaves room for the base64 encoding of the largest message.
+/// The limit for a unary request. It allows for the base64 encoding of the largest message.
 const MAX_BODY_BYTES: usize = MAX_MESSAGE_BYTES * 3 / 2;
-/// An incomplete request of a stream is parsed again with each chunk.
+/// The limit for a request in a stream. It is low because an incomplete request is parsed again with each chunk.
 const MAX_STREAMED_REQUEST_BYTES: usize = 64 << 10;
 
+/// Returns the route of a gateway path. As in etcd, `/v3beta/` is an alias of `/v3/`, and `kv/lease/` of `lease/`.
 pub fn route(path: &str) -> Option<&'static Route> {
     let path = path
         .strip_prefix("/v3/")
         .or(path.strip_prefix("/v3beta/"))?;
-    let path = path
-        .strip_prefix("kv/")
-        .filter(|it| it.starts_with("lease/"))
-        .unwrap_or(path);
-    ROUTES.iter().find(|it| it.gateway == path)
+    let path = match path.strip_prefix("kv/") {
+        Some(rest) if rest.starts_with("lease/") => rest,
+        _ => path,
+    };
+    ROUTES.iter().find(|route| route.gateway_path == path)
 }
 
-fn invalid(error: impl ToString) -> Error {
-    Error::new(Code::INVALID_ARGUMENT, error)
-}
+/// Converts a JSON request body to protobuf messages.
+pub fn requests(server: Arc<Server>, route: &'static Route, body: Body) -> MessageStream {
+    let reader = RequestReader {
+        server,
+        route,
+        body,
+        buffer: Vec::new(),
+    };
+    let requests = stream::try_unfold(reader, |mut reader| async move {
+        let request = reader.next_request().await?;
+        Ok(request.map(|request| (request, reader)))
+    });
 
-async fn next_request(
-    server: &Server,
-    route: &Route,
-    body: &mut Body,
-    buffer: &mut Vec<u8>,
-) -> Result<Option<Bytes>> {
-    let is_stream = route.streams_requests();
-    let mut has_ended = false;
-    let mut _memory = None;
-    loop {
-        if (is_stream || has_ended)
-            && let Some(request) = take_message(route.request, buffer).map_err(invalid)?
-        {
-            return server.limits.hold(request).map(Some);
-        }
-
-        if has_ended {
-            return match buffer.trim_ascii().is_empty() {
-                true => Ok((!is_stream).then(Bytes::new)),
-                false => Err(invalid("unexpected EOF")),
-            };
-        }
-
-        if buffer.len()
-            > if is_stream {
-                MAX_STREAMED_REQUEST_BYTES
-            } else {
-                MAX_BODY_BYTES
-            }
-        {
-            return Err(Error::REQUEST_TOO_LARGE);
-        }
-
-        match next_chunk(body).await? {
-            Some(chunk) => buffer.extend_from_slice(&chunk),
-            None => has_ended = true,
-        }
-        _memory = server.limits.reserve(buffer.len())?;
+    if route.streams_requests() {
+        requests.boxed_local()
+    } else {
+        requests.take(1).boxed_local()
     }
 }
 
-pub fn requests(server: Arc<Server>, route: &'static Route, body: Body) -> Messages {
-    let requests = stream::try_unfold(
-        (server, body, Vec::new()),
-        move |(server, mut body, mut buffer)| async move {
-            Ok(next_request(&server, route, &mut body, &mut buffer)
-                .await?
-                .map(|it| (it, (server, body, buffer))))
-        },
-    );
-    requests
-        .take(if route.streams_requests() {
-            usize::MAX
-        } else {
-            1
-        })
-        .boxed_local()
+struct RequestReader {
+    server: Arc<Server>,
+    route: &'static Route,
+    body: Body,
+    /// The JSON that has been received but not converted yet.
+    buffer: Vec<u8>,
 }
 
-fn to_json(route: &Route, frame: &Bytes) -> Result<Vec<u8>> {
-    let (before, after) = if route.streams_responses() {
-        ("{\"result\":", "}\n")
-    } else {
-        ("", "")
+impl RequestReader {
+    /// Returns the next request, or `None` at the end of a stream. A unary request is parsed once, at the end of the body.
+    async fn next_request(&mut self) -> Result<Option<Bytes>> {
+        let is_stream = self.route.streams_requests();
+        let max_bytes = if is_stream {
+            MAX_STREAMED_REQUEST_BYTES
+        } else {
+            MAX_BODY_BYTES
+        };
+
+        let mut body_ended = false;
+        let mut _buffer_reservation = None;
+        loop {
+            if (is_stream || body_ended)
+                && let Some(request) = self.take_buffered_request()?
+            {
+                return Ok(Some(request));
+            }
+            if body_ended {
+                return self.finish();
+            }
+            if self.buffer.len() > max_bytes {
+                return Err(Error::REQUEST_TOO_LARGE);
+            }
+
+            match next_chunk(&mut self.body).await? {
+                Some(chunk) => self.buffer.extend_from_slice(&chunk),
+                None => body_ended = true,
+            }
+            _buffer_reservation = self.server.limits.reserve_memory(self.buffer.len())?;
+        }
+    }
+
+    /// Removes the first request from the buffer. Returns `None` if the buffer has no complete request.
+    fn take_buffered_request(&mut self) -> Result<Option<Bytes>> {
+        let request =
+            take_message(self.route.request_type, &mut self.buffer).map_err(invalid_argument)?;
+        request
+            .map(|request| self.server.limits.track_buffer(request))
+            .transpose()
+    }
+
+    /// Handles the end of a body that has no further complete request.
+    fn finish(&self) -> Result<Option<Bytes>> {
+        if !self.buffer.trim_ascii().is_empty() {
+            return Err(invalid_argument("unexpected EOF"));
+        }
+
+        if self.route.streams_requests() {
+            Ok(None)
+        } else {
+            // An empty body is a request in which all fields have their default values.
+            Ok(Some(Bytes::new()))
+        }
+    }
+}
+
+/// Converts the result of a call to an HTTP response. A stream has one JSON document per line.
+pub async fn respond(
+    server: Arc<Server>,
+    route: &'static Route,
+    result: Result<MessageStream>,
+) -> Response {
+    let mut encoder = match result {
+        Ok(messages) => ResponseEncoder {
+            server,
+            route,
+            messages,
+        },
+        Err(error) => return error_response(route, &error),
     };
-    let mut json = Vec::from(before);
-    write_message(route.response, frame.slice(grpc::PREFIX_BYTES..), &mut json).map_err(invalid)?;
-    json.extend(after.bytes());
+
+    // The first message decides the HTTP status.
+    let first = match encoder.next_document().await {
+        Ok(document) => document.unwrap_or_default(),
+        Err(error) => return error_response(route, &error),
+    };
+    if !route.streams_responses() {
+        return http_response(StatusCode::OK, JSON_CONTENT_TYPE, Body::Full(first));
+    }
+
+    let documents = stream::try_unfold(encoder, |mut encoder| async move {
+        let document = encoder.next_document().await?;
+        Ok(document.map(|document| (document, encoder)))
+    });
+    let later_lines = documents.map(|document: Result<Bytes>| match document {
+        Ok(line) => line,
+        Err(error) => format!("{}\n", error_document(route, &error)).into(),
+    });
+    let frames = stream::iter([first]).chain(later_lines).map(Frame::data);
+    http_response(StatusCode::OK, JSON_CONTENT_TYPE, streaming_body(frames))
+}
+
+struct ResponseEncoder {
+    server: Arc<Server>,
+    route: &'static Route,
+    messages: MessageStream,
+}
+
+impl ResponseEncoder {
+    /// Returns the next response as JSON, or `None` at the end. A large response is converted on a blocking thread.
+    async fn next_document(&mut self) -> Result<Option<Bytes>> {
+        let Some(frame) = self.messages.next().await.transpose()? else {
+            return Ok(None);
+        };
+
+        let route = self.route;
+        let limits = &self.server.limits;
+        let document = if frame.len() > MAX_MESSAGE_BYTES {
+            limits.run_blocking(move || to_json(route, &frame)).await?
+        } else {
+            to_json(route, &frame)?
+        };
+        limits.track_buffer(document).map(Some)
+    }
+}
+
+/// Converts a gRPC frame to JSON. A response in a stream is wrapped in a `result` field.
+fn to_json(route: &Route, frame: &Bytes) -> Result<Vec<u8>> {
+    let mut json = Vec::new();
+    if route.streams_responses() {
+        json.extend_from_slice(b"{\"result\":");
+    }
+    write_message(route.response_type, frame.slice(PREFIX_BYTES..), &mut json)
+        .map_err(invalid_argument)?;
+    if route.streams_responses() {
+        json.extend_from_slice(b"}\n");
+    }
     Ok(json)
 }
 
-async fn next_response(
-    server: &Server,
-    route: &'static Route,
-    messages: &mut Messages,
-) -> Result<Option<Bytes>> {
-    let json = match messages.next().await.transpose()? {
-        None => return Ok(None),
-        Some(frame) if frame.len() > MAX_MESSAGE_BYTES => {
-            server
-                .limits
-                .run_blocking(move || to_json(route, &frame))
-                .await?
+fn error_response(route: &Route, error: &Error) -> Response {
+    json_response(http_status(error.code), &error_document(route, error))
+}
+
+/// Returns an error in the format of grpc-gateway, which differs between unary and streaming methods.
+fn error_document(route: &Route, error: &Error) -> Value {
+    let Error { code, message } = error;
+    if !route.streams_responses() {
+        return json!({"error": message, "code": code.0, "message": message});
+    }
+
+    let status = http_status(*code);
+    json!({
+        "error": {
+            "grpc_code": code.0,
+            "http_code": status.as_u16(),
+            "message": message,
+            "http_status": status.canonical_reason(),
         }
-        Some(frame) => to_json(route, &frame)?,
-    };
-    server.limits.hold(json).map(Some)
+    })
 }
 
 fn http_status(code: Code) -> StatusCode {
@@ -141,54 +233,6 @@ fn http_status(code: Code) -> StatusCode {
     }
 }
 
-fn error_body(route: &Route, Error { code, message }: &Error) -> Value {
-    let status = http_status(*code);
-    match route.streams_responses() {
-        true => {
-            json!({"error": {
-                "grpc_code": code.0, "http_code": status.as_u16(),
-                "message": message, "http_status": status.canonical_reason(),
-            }})
-        }
-        false => json!({"error": message, "code": code.0, "message": message}),
-    }
-}
-
-pub async fn respond(
-    server: Arc<Server>,
-    route: &'static Route,
-    result: Result<Messages>,
-) -> Response {
-    // The first message decides the HTTP status.
-    let started = async {
-        let mut messages = result?;
-        Ok::<_, Error>((
-            next_response(&server, route, &mut messages)
-                .await?
-                .unwrap_or_default(),
-            messages,
-        ))
-    };
-    let (first, messages) = match started.await {
-        Err(error) => {
-            return json_response(http_status(error.code).as_u16(), &error_body(route, &error));
-        }
-        Ok((only, _)) if !route.streams_responses() => {
-            return response(200, CONTENT_TYPE, Body::Full(only));
-        }
-        Ok(started) => started,
-    };
-
-    let rest = stream::try_unfold(
-        (server, messages),
-        move |(server, mut messages)| async move {
-            Ok(next_response(&server, route, &mut messages)
-                .await?
-                .map(|it| (it, (server, messages))))
-        },
-    );
-    let lines = stream::iter([first]).chain(rest.map(|line| {
-        line.unwrap_or_else(|error| format!("{}\n", error_body(route, &error)).into())
-    }));
-    response(200, CONTENT_TYPE, streamed(lines.map(Frame::data)))
+fn invalid_argument(cause: impl ToString) -> Error {
+    Error::new(Code::INVALID_ARGUMENT, cause)
 }

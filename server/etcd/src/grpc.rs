@@ -1,47 +1,94 @@
-//! The gRPC framing: <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
+//! The gRPC protocol: <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use futures_util::{StreamExt, stream};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body::Frame;
-use prost::Message;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use tokio::time::timeout;
 use trireme_proxy::{Body, Response};
 use trireme_state::etcd::{Code, Error};
 
-use crate::connection::{next_chunk, response, streamed};
+use crate::Result;
+use crate::body::{http_response, next_chunk, streaming_body};
 use crate::limits::{MAX_MESSAGE_BYTES, REQUEST_TIMEOUT};
-use crate::{Messages, Result, Server};
+use crate::message::{MessageStream, PREFIX_BYTES, UNCOMPRESSED};
+use crate::method::{ROUTES, Route};
+use crate::server::Server;
 
+/// The content type of gRPC. A request may add a suffix such as `+proto`.
 pub const CONTENT_TYPE: &str = "application/grpc";
-/// A compression flag and a length precede each message.
-pub const PREFIX_BYTES: usize = 5;
+const STATUS_HEADER: HeaderName = HeaderName::from_static("grpc-status");
+const MESSAGE_HEADER: HeaderName = HeaderName::from_static("grpc-message");
+/// The ASCII characters that are percent-encoded in `grpc-message`.
+const ESCAPED_IN_MESSAGE: &AsciiSet = &CONTROLS.add(b'%');
 
-pub fn decode<M: Message + Default>(message: Bytes) -> Result<M> {
-    M::decode(message).or(Err(Error::MALFORMED))
+/// Returns the route of a gRPC path, or the error for a method that is not implemented.
+pub fn route(path: &str) -> Result<&'static Route> {
+    let route = ROUTES.iter().find(|route| route.grpc_path == path);
+    route.ok_or_else(|| {
+        Error::new(
+            Code::UNIMPLEMENTED,
+            format!("Trireme does not serve {path:.100}"),
+        )
+    })
 }
 
-/// Frames the message that consists of the fields of `head` and the encoded fields in `rest`.
-pub fn frame(head: &impl Message, rest: &[u8]) -> Vec<u8> {
-    let length = head.encoded_len() + rest.len();
-    let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
-    frame.put_u8(0);
-    frame.put_u32(length as u32);
-    head.encode_raw(&mut frame);
-    frame.put_slice(rest);
-    frame
+/// Splits a request body into its messages.
+pub fn requests(server: Arc<Server>, body: Body) -> MessageStream {
+    let reader = RequestReader {
+        server,
+        body,
+        chunk: Bytes::new(),
+    };
+    stream::try_unfold(reader, RequestReader::next_message).boxed_local()
 }
 
-struct Reader {
+struct RequestReader {
     server: Arc<Server>,
     body: Body,
+    /// The unread part of the body's current chunk.
     chunk: Bytes,
 }
 
-impl Reader {
-    /// Returns false at the end of the body.
-    async fn fill(&mut self) -> Result<bool> {
+impl RequestReader {
+    /// Returns the next message and the reader for the rest, or `None` at the end of the body.
+    async fn next_message(mut self) -> Result<Option<(Bytes, Self)>> {
+        if !self.fill_chunk().await? {
+            return Ok(None);
+        }
+
+        let length = parse_prefix(self.read_exact(PREFIX_BYTES).await?)?;
+        let message = self.read_exact(length).await?;
+        Ok(Some((message, self)))
+    }
+
+    /// Reads `length` bytes. They are copied only if they span several chunks.
+    async fn read_exact(&mut self, length: usize) -> Result<Bytes> {
+        if self.chunk.len() >= length {
+            return Ok(self.chunk.split_to(length));
+        }
+
+        let reservation = self.server.limits.reserve_memory(length)?;
+        let mut buffer = Vec::with_capacity(length);
+        while buffer.len() < length {
+            let filled = timeout(REQUEST_TIMEOUT, self.fill_chunk()).await;
+            let has_data = filled.unwrap_or(Err(Error::TIMEOUT))?;
+            if !has_data {
+                return Err(Error::MALFORMED);
+            }
+            let available = self.chunk.len().min(length - buffer.len());
+            buffer.put(self.chunk.split_to(available));
+        }
+
+        drop(reservation);
+        self.server.limits.track_buffer(buffer)
+    }
+
+    /// Waits until the current chunk has unread data. Returns false at the end of the body.
+    async fn fill_chunk(&mut self) -> Result<bool> {
         while self.chunk.is_empty() {
             let Some(chunk) = next_chunk(&mut self.body).await? else {
                 return Ok(false);
@@ -50,97 +97,66 @@ impl Reader {
         }
         Ok(true)
     }
-
-    async fn take(&mut self, length: usize) -> Result<Bytes> {
-        if self.chunk.len() >= length {
-            return Ok(self.chunk.split_to(length));
-        }
-        let reserved = self.server.limits.reserve(length)?;
-        let mut bytes = Vec::with_capacity(length);
-        while bytes.len() < length {
-            if !tokio::time::timeout(REQUEST_TIMEOUT, self.fill())
-                .await
-                .or(Err(Error::TIMEOUT))??
-            {
-                return Err(Error::MALFORMED);
-            }
-            bytes.put(
-                self.chunk
-                    .split_to(self.chunk.len().min(length - bytes.len())),
-            );
-        }
-        drop(reserved);
-        self.server.limits.hold(bytes)
-    }
-
-    async fn next(mut self) -> Result<Option<(Bytes, Self)>> {
-        if !self.fill().await? {
-            return Ok(None);
-        }
-        let [0, a, b, c, d] = self.take(PREFIX_BYTES).await?[..] else {
-            return Err(Error::new(
-                Code::UNIMPLEMENTED,
-                "grpc: compressed messages are not supported",
-            ));
-        };
-        let length = u32::from_be_bytes([a, b, c, d]) as usize;
-        if length > MAX_MESSAGE_BYTES {
-            return Err(Error::new(
-                Code::RESOURCE_EXHAUSTED,
-                format!(
-                    "grpc: received message larger than max ({length} vs. {MAX_MESSAGE_BYTES})"
-                ),
-            ));
-        }
-        Ok(Some((self.take(length).await?, self)))
-    }
 }
 
-pub fn requests(server: Arc<Server>, body: Body) -> Messages {
-    stream::try_unfold(
-        Reader {
-            server,
-            body,
-            chunk: Bytes::new(),
-        },
-        Reader::next,
-    )
-    .boxed_local()
-}
-
-fn status(error: Option<Error>) -> HeaderMap {
-    let mut headers = HeaderMap::with_capacity(2);
-    let name = HeaderName::from_static("grpc-status");
-    let Some(error) = error else {
-        headers.insert(name, HeaderValue::from_static("0"));
-        return headers;
-    };
-    headers.insert(name, error.code.0.into());
-    const ESCAPED: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b'%');
-    if let Ok(message) = percent_encoding::utf8_percent_encode(&error.message, ESCAPED)
-        .to_string()
-        .try_into()
-    {
-        headers.insert("grpc-message", message);
+/// Validates the [`PREFIX_BYTES`] that precede a message, and returns the length of the message.
+fn parse_prefix(mut prefix: Bytes) -> Result<usize> {
+    if prefix.get_u8() != UNCOMPRESSED {
+        return Err(Error::new(
+            Code::UNIMPLEMENTED,
+            "grpc: compressed messages are not supported",
+        ));
     }
-    headers
+
+    let length = prefix.get_u32() as usize;
+    if length > MAX_MESSAGE_BYTES {
+        return Err(Error::new(
+            Code::RESOURCE_EXHAUSTED,
+            format!("grpc: received message larger than max ({length} vs. {MAX_MESSAGE_BYTES})"),
+        ));
+    }
+    Ok(length)
 }
 
-pub fn respond(result: Result<Messages>) -> Response {
+/// Converts the result of a call to an HTTP response. The first error in the stream ends the response.
+pub fn respond(result: Result<MessageStream>) -> Response {
     let messages = match result {
         Ok(messages) => messages,
-        Err(error) => {
-            let mut response = response(200, CONTENT_TYPE, Body::Empty);
-            response.headers.overwrite((&status(Some(error))).into());
-            return response;
-        }
+        Err(error) => return trailers_only_response(&error),
     };
+
+    // The state is `None` after the trailers.
     let frames = stream::unfold(Some(messages), |messages| async {
         let mut messages = messages?;
         Some(match messages.next().await {
             Some(Ok(message)) => (Frame::data(message), Some(messages)),
-            end => (Frame::trailers(status(end.and_then(Result::err))), None),
+            Some(Err(error)) => (Frame::trailers(error_trailers(&error)), None),
+            None => (Frame::trailers(ok_trailers()), None),
         })
     });
-    response(200, CONTENT_TYPE, streamed(frames))
+    http_response(StatusCode::OK, CONTENT_TYPE, streaming_body(frames))
+}
+
+/// Returns the response to a call that failed before its first message. It has the status in its headers.
+fn trailers_only_response(error: &Error) -> Response {
+    let mut response = http_response(StatusCode::OK, CONTENT_TYPE, Body::Empty);
+    response.headers.overwrite((&error_trailers(error)).into());
+    response
+}
+
+fn ok_trailers() -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(1);
+    trailers.insert(STATUS_HEADER, HeaderValue::from_static("0"));
+    trailers
+}
+
+fn error_trailers(error: &Error) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(2);
+    trailers.insert(STATUS_HEADER, error.code.0.into());
+
+    let message = utf8_percent_encode(&error.message, ESCAPED_IN_MESSAGE).to_string();
+    if let Ok(message) = HeaderValue::try_from(message) {
+        trailers.insert(MESSAGE_HEADER, message);
+    }
+    trailers
 }

@@ -4,33 +4,52 @@
 //! reads run on the local replica. [`trireme_state::etcd`] decides the result of both.
 //!
 //! Invariants: a client reaches only the etcd key space; its share of the Raft log and of the server's memory is limited; a
-//! lease never expires early. TLS, the v2 API and changes of the membership are out of scope.
+//! lease never expires early. TLS, the v2 API and membership changes are out of scope.
+//!
+//! A request passes through these layers, each of which depends only on the ones after it:
+//!
+//! 1. `connection` serves HTTP, and `router` selects the protocol: `grpc` or the JSON `gateway`.
+//! 2. `call` admits and authenticates the call, and `handlers` selects the handler of its `method`.
+//! 3. The services implement the methods: `auth`, `compaction`, `election`, `lease`, `maintenance`, `snapshot` and `watch`.
+//! 4. `session` runs a single read or write on behalf of a user.
+//! 5. `server` owns the shared state: the replica, the `limits`, the `write` queue and the lease `deadlines`.
 
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod auth;
+mod background;
 mod bbolt;
+mod body;
+mod call;
+mod compaction;
 mod connection;
+mod deadlines;
 mod election;
 mod gateway;
 mod grpc;
+mod handlers;
+mod health;
 mod lease;
 mod limits;
 mod maintenance;
+mod message;
 mod method;
+mod router;
 mod server;
+mod session;
 mod snapshot;
 mod watch;
 mod write;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use server::{Config, Server};
 
+/// A result whose error is sent to the client as a gRPC status.
 type Result<T> = std::result::Result<T, trireme_state::etcd::Error>;
-/// The encoded messages of a streaming request or response.
-type Messages = futures_util::stream::LocalBoxStream<'static, Result<bytes::Bytes>>;
 
-fn locked<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
+/// Locks a mutex, even if a thread panicked while it held the lock.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

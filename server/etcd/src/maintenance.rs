@@ -1,222 +1,142 @@
-//! The Maintenance and Cluster services, health, and compaction.
+//! The Cluster service, and the status, hash and leader transfer methods of the Maintenance service.
 
 use std::time::Duration;
 
 use prost::Message;
-use tokio::time::{Instant, sleep};
-use trireme_proto_etcd::{self as pb, Request};
-use trireme_state::etcd::{CLUSTER_VERSION, Error};
+use tokio::time::Instant;
+use trireme_proto_etcd as pb;
+use trireme_state::etcd::{Error, Store};
 
-use crate::server::{Answer, Session};
-use crate::{Result, Server, locked};
+use crate::message::RpcResponse;
+use crate::server::Server;
+use crate::session::Session;
+use crate::{Result, locked};
 
 /// The etcd release whose behaviour the tests compare against. Clients enable features by this version.
-pub const VERSION: &str = "3.5.30";
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A change of the leader also restarts the cluster's controllers, so a server gives up its leadership at most this often.
-const MIN_MOVE_INTERVAL: Duration = Duration::from_secs(10);
+pub const ETCD_VERSION: &str = "3.5.30";
+/// The cluster version that this etcd release reports.
+pub const ETCD_CLUSTER_VERSION: &str = "3.5.0";
+/// A leader change also restarts the cluster's controllers, so a server transfers its leadership at most this often.
+const MIN_LEADER_TRANSFER_INTERVAL: Duration = Duration::from_secs(10);
+/// The compact revision that etcd reports for a key space that has never been compacted.
+const NEVER_COMPACTED: i64 = -1;
 
-impl Server {
-    pub(crate) fn status(&self) -> Answer {
-        let raft = self.replica.status();
-        let state = self.replica.etcd_state();
-        let alarms = state.alarms.iter().map(|it| {
-            format!(
-                "memberID:{} alarm:{} ",
-                it.member_id,
-                it.alarm().as_str_name()
-            )
-        });
-        let status = pb::StatusResponse {
-            header: None,
-            version: VERSION.into(),
-            db_size: state.bytes as i64,
-            db_size_in_use: state.bytes as i64,
-            leader: raft.leader.unwrap_or(0),
-            raft_index: raft.applied_index,
-            raft_applied_index: raft.applied_index,
-            raft_term: raft.term,
-            is_learner: raft.learners.contains(&raft.id),
-            errors: raft
-                .leader
-                .is_none()
-                .then(|| Error::NO_LEADER.to_string())
-                .into_iter()
-                .chain(alarms)
-                .collect(),
-        };
-        Answer::new(state.revision, status)
+/// Handles `Maintenance.Status`.
+pub fn status(server: &Server) -> RpcResponse {
+    let raft = server.replica.status();
+    let state = server.replica.etcd_state();
+
+    let mut errors = Vec::new();
+    if raft.leader.is_none() {
+        errors.push(Error::NO_LEADER.to_string());
+    }
+    for member in &state.alarms {
+        let alarm = member.alarm().as_str_name();
+        errors.push(format!("memberID:{} alarm:{alarm} ", member.member_id));
     }
 
-    pub(crate) async fn health_problem(&self, query: &str) -> Option<String> {
-        let has = |name, value| {
-            query
-                .split('&')
-                .any(|it| it.split_once('=') == Some((name, value)))
-        };
-        if let Some(alarm) = self
-            .replica
-            .etcd_state()
-            .alarms
-            .iter()
-            .map(|it| it.alarm().as_str_name())
-            .find(|it| !has("exclude", it))
-        {
-            return Some(format!("ALARM {alarm}"));
-        }
-        if !has("serializable", "true") && self.barrier().await.is_err() {
-            return Some("RAFT NO LEADER".into());
-        }
-        Some(self.check_finalized().await.err()?.to_string())
-    }
+    let status = pb::StatusResponse {
+        header: None,
+        version: ETCD_VERSION.into(),
+        db_size: state.bytes as i64,
+        db_size_in_use: state.bytes as i64,
+        leader: raft.leader.unwrap_or(0),
+        raft_index: raft.applied_index,
+        raft_applied_index: raft.applied_index,
+        raft_term: raft.term,
+        is_learner: raft.learners.contains(&raft.id),
+        errors,
+    };
+    RpcResponse::new(state.revision, status)
 }
 
-impl Session {
-    pub async fn members(&self, request: pb::MemberListRequest) -> Result<Answer> {
-        if request.linearizable {
-            self.server.barrier().await?;
-        }
-        let raft = self.server.replica.status();
-        let members = raft.members.into_iter().map(|(id, member)| {
-            let url = if id == raft.id {
-                Some(self.server.config.client_url.clone())
-            } else {
-                self.server.read(|store| store.client_url(id))?
-            };
-            Ok(pb::Member {
-                id,
-                name: member.name,
-                peer_ur_ls: vec![format!("https://{}", member.peer_address)],
-                client_ur_ls: Vec::from_iter(url),
-                is_learner: raft.learners.contains(&id),
-            })
-        });
-        Ok(Answer::new(
-            0,
-            pb::MemberListResponse {
-                header: None,
-                members: members.collect::<Result<_>>()?,
-            },
-        ))
+/// Handles `Cluster.MemberList`. A member that has not advertised its client URL is listed without one.
+pub async fn list_members(server: &Server, request: pb::MemberListRequest) -> Result<RpcResponse> {
+    if request.linearizable {
+        server.read_barrier().await?;
     }
 
-    /// Hashes the keys that exist at a revision.
-    pub async fn hash(&self, request: pb::HashRequest) -> Result<Answer> {
-        self.require_root()?;
-        let server = self.server.clone();
-        self.server
-            .limits
-            .run_blocking(move || {
-                server.read(|store| {
-                    store.check_revision(request.revision)?;
-                    let hash = store
-                        .scan(&[], &[0], request.revision)
-                        .try_fold(0, |hash, kv| {
-                            kv.map(|kv| crc32c::crc32c_append(hash, &kv.encode_to_vec()))
-                        })?;
-                    let compact_revision = if store.state.compacted == 0 {
-                        -1
-                    } else {
-                        store.state.compacted
-                    };
-                    Ok(Answer::new(
-                        store.state.revision,
-                        pb::HashResponse {
-                            header: None,
-                            hash,
-                            compact_revision,
-                        },
-                    ))
-                })
-            })
-            .await
-    }
-
-    pub async fn move_leader(&self, request: pb::MoveLeaderRequest) -> Result<Answer> {
-        self.require_root()?;
-        let raft = self.server.replica.status();
-        if raft.leader != Some(raft.id) {
-            return Err(Error::NOT_LEADER);
-        }
-        if !raft.voters.contains(&request.target_id)
-            || raft.unresponsive.contains(&request.target_id)
-        {
-            return Err(Error::BAD_TRANSFEREE);
-        }
-        if request.target_id != raft.id {
-            match &mut *locked(&self.server.leader_moved_at) {
-                Some(last) if last.elapsed() < MIN_MOVE_INTERVAL => {
-                    return Err(Error::TOO_MANY_REQUESTS);
-                }
-                last => *last = Some(Instant::now()),
-            }
-            self.server
-                .replica
-                .transfer_leader(request.target_id)
-                .await
-                .or(Err(Error::TIMEOUT))?;
-        }
-        Ok(Answer::new(self.server.revision(), ()))
-    }
-
-    pub async fn compact(&self, request: pb::CompactionRequest) -> Result<Answer> {
-        let answer = self.execute(Request::Compact(request)).await?;
-        if request.physical {
-            self.sweep().await?;
-        }
-        Ok(answer)
-    }
-
-    /// Waits until compacted history no longer counts against the quota. RocksDB shrinks its files by itself.
-    pub async fn defragment(&self) -> Result<Answer> {
-        self.require_root()?;
-        self.server.barrier().await?;
-        self.sweep().await?;
-        Ok(Answer::new(self.server.revision(), ()))
-    }
-
-    async fn sweep(&self) -> Result<()> {
-        let compacted = self.server.replica.etcd_state().compacted;
-        while self.server.replica.etcd_state().swept < compacted {
-            self.execute(Request::Sweep(pb::Empty {})).await?;
-        }
-        Ok(())
-    }
-
-    /// Publishes this server's client URL, and deletes compacted history. Errors are retried at the next check.
-    pub async fn maintain(&self) {
-        let server = &self.server;
-        let mut is_advertised = false;
-        loop {
-            if server.replica.cluster_version() >= CLUSTER_VERSION && server.has_leader() {
-                is_advertised = is_advertised
-                    || self
-                        .execute(Request::Advertise(server.config.client_url.clone()))
-                        .await
-                        .is_ok();
-                self.sweep().await.ok();
-            }
-            sleep(CHECK_INTERVAL).await;
-        }
-    }
-
-    pub async fn compact_periodically(&self) {
-        let Some(retention) = self.server.config.retention else {
-            return;
+    let raft = server.replica.status();
+    let mut members = Vec::new();
+    for (id, member) in raft.members {
+        let client_url = if id == raft.id {
+            Some(server.config.client_url.clone())
+        } else {
+            server.read(|store| store.client_url(id))?
         };
-        loop {
-            let revision = self.server.revision();
-            sleep(retention).await;
-            if revision > self.server.replica.etcd_state().compacted.max(1)
-                && let Err(error) = self
-                    .compact(pb::CompactionRequest {
-                        revision,
-                        physical: false,
-                    })
-                    .await
-            {
-                tracing::debug!(%error, revision, "failed to compact the etcd key space");
-            }
-        }
+        members.push(pb::Member {
+            id,
+            name: member.name,
+            peer_ur_ls: vec![format!("https://{}", member.peer_address)],
+            client_ur_ls: Vec::from_iter(client_url),
+            is_learner: raft.learners.contains(&id),
+        });
     }
+
+    let response = pb::MemberListResponse {
+        header: None,
+        members,
+    };
+    // As in etcd, the header of a member list has no revision.
+    Ok(RpcResponse::new(0, response))
+}
+
+/// Handles `Maintenance.Hash` and `Maintenance.HashKV`: hashes the keys that exist at a revision.
+pub async fn hash(session: &Session, request: pb::HashRequest) -> Result<RpcResponse> {
+    session.require_root()?;
+    let server = session.server.clone();
+    let read_hash = move || server.read(|store| hash_keys(store, request.revision));
+    session.server.limits.run_blocking(read_hash).await
+}
+
+fn hash_keys(store: &Store, revision: i64) -> Result<RpcResponse> {
+    store.check_revision(revision)?;
+
+    let mut hash = 0;
+    // The range from the empty key to a zero byte contains all keys.
+    for kv in store.scan(&[], &[0], revision) {
+        hash = crc32c::crc32c_append(hash, &kv?.encode_to_vec());
+    }
+
+    let response = pb::HashResponse {
+        header: None,
+        hash,
+        compact_revision: match store.state.compacted {
+            0 => NEVER_COMPACTED,
+            compacted => compacted,
+        },
+    };
+    Ok(RpcResponse::new(store.state.revision, response))
+}
+
+/// Handles `Maintenance.MoveLeader`, which the client must send to the current leader.
+pub async fn move_leader(session: &Session, request: pb::MoveLeaderRequest) -> Result<RpcResponse> {
+    session.require_root()?;
+    let server = &session.server;
+    let target = request.target_id;
+
+    let raft = server.replica.status();
+    if raft.leader != Some(raft.id) {
+        return Err(Error::NOT_LEADER);
+    }
+    if !raft.voters.contains(&target) || raft.unresponsive.contains(&target) {
+        return Err(Error::BAD_TRANSFEREE);
+    }
+
+    if target != raft.id {
+        admit_leader_transfer(server)?;
+        let transfer = server.replica.transfer_leader(target);
+        transfer.await.map_err(|_| Error::TIMEOUT)?;
+    }
+    Ok(RpcResponse::header_only(server.revision()))
+}
+
+/// Records the start of a leader transfer, or returns an error if the previous one was too recent.
+fn admit_leader_transfer(server: &Server) -> Result<()> {
+    let mut last_transfer = locked(&server.last_leader_transfer);
+    if last_transfer.is_some_and(|started| started.elapsed() < MIN_LEADER_TRANSFER_INTERVAL) {
+        return Err(Error::TOO_MANY_REQUESTS);
+    }
+    *last_transfer = Some(Instant::now());
+    Ok(())
 }

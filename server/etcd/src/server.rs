@@ -1,80 +1,58 @@
-//! Runs requests on the replica.
+//! The state that all connections share, and its access to the local replica.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join5};
-use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use trireme_proto_etcd::{self as pb, Request};
+use trireme_proto_etcd as pb;
 use trireme_raft::{Leadership, ReadError, Replica};
 use trireme_state::etcd::{self, Error, Space, Store};
 
-use crate::lease::Deadlines;
-use crate::limits::{Limits, MAX_REQUEST_BYTES};
+use crate::deadlines::LeaseDeadlines;
+use crate::limits::Limits;
+use crate::message::{self, RpcResponse};
 use crate::write::WriteQueue;
-use crate::{Result, grpc};
+use crate::{Result, locked};
 
-/// A read that exceeds this cost, which is about 1,000 keys, starts again on a thread of its own.
-const MAX_INLINE_COST: u64 = 4 << 20;
-/// Without watches, only the deadlines of leases need the changes, so a follower's thread need not wake for every write.
-const UNWATCHED_DISPATCH_INTERVAL: Duration = Duration::from_millis(20);
-
+/// The settings of a [`Server`].
 pub struct Config {
+    /// The cluster ID in the header of every response.
     pub cluster_id: u64,
-    /// The URL under which the member list shows this server.
+    /// The URL that the member list reports for this server.
     pub client_url: String,
+    /// The size limit of the etcd key space, like etcd's `--quota-backend-bytes`.
     pub quota_bytes: u64,
     /// The interval between the progress notifications of an idle watch.
     pub progress_interval: Duration,
-    /// If set, history older than this is compacted.
+    /// If set, history older than this is compacted automatically.
     pub retention: Option<Duration>,
 }
 
+/// The etcd API of one replica.
+///
+/// Start [`Server::run`] once. Then pass each connection to [`Server::serve_http2`] or [`Server::serve_http1`], on any thread.
 pub struct Server {
     pub(crate) config: Config,
     pub(crate) replica: Arc<Replica>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) limits: Limits,
     pub(crate) writes: WriteQueue,
-    pub(crate) deadlines: Mutex<Deadlines>,
-    pub(crate) leader_moved_at: Mutex<Option<Instant>>,
+    pub(crate) lease_deadlines: Mutex<LeaseDeadlines>,
+    /// The time at which a client last made this server transfer its leadership.
+    pub(crate) last_leader_transfer: Mutex<Option<Instant>>,
+    /// Wakes the task that dispatches changes, which runs less often while there are no watches.
     pub(crate) watch_created: Notify,
+    /// The tasks that calls have spawned. [`Server::run`] waits for them at shutdown.
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
 }
 
-/// A server, and the user on whose behalf it acts. Without a user, it acts for itself.
-#[derive(Clone)]
-pub(crate) struct Session {
-    pub server: Arc<Server>,
-    pub user: Option<String>,
-}
-
-/// A response message without its header, and the revision for that header.
-pub(crate) struct Answer {
-    pub revision: i64,
-    pub body: Bytes,
-}
-
-impl Answer {
-    pub fn new(revision: i64, message: impl Message) -> Answer {
-        Answer {
-            revision,
-            body: message.encode_to_vec().into(),
-        }
-    }
-
-    pub fn decode<M: Message + Default>(&self) -> Result<M> {
-        grpc::decode(self.body.clone())
-    }
-}
-
 impl Server {
+    /// Creates the server for a replica. Cancelling `stop` makes [`Server::run`] return.
     pub fn new(replica: Arc<Replica>, config: Config, stop: CancellationToken) -> Arc<Server> {
         Arc::new(Server {
             config,
@@ -82,107 +60,67 @@ impl Server {
             replica,
             limits: Limits::new(),
             writes: WriteQueue::new(),
-            deadlines: Mutex::default(),
-            leader_moved_at: Mutex::default(),
+            lease_deadlines: Mutex::default(),
+            last_leader_transfer: Mutex::default(),
             watch_created: Notify::new(),
             tasks: TaskTracker::new(),
             stop,
         })
     }
 
-    /// Proposes writes, feeds the watches, expires leases and deletes compacted history until the server stops.
-    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let own = Session {
-                server: self.clone(),
-                user: None,
-            };
-            let dispatching = async {
-                loop {
-                    self.replica.etcd_changed().await;
-                    self.dispatch();
-                    if !self.limits.has_watches() {
-                        tokio::time::timeout(
-                            UNWATCHED_DISPATCH_INTERVAL,
-                            self.watch_created.notified(),
-                        )
-                        .await
-                        .ok();
-                    }
-                }
-            };
-            self.stop
-                .run_until_cancelled(join5(
-                    dispatching,
-                    self.propose_writes(),
-                    own.expire_leases(),
-                    own.maintain(),
-                    own.compact_periodically(),
-                ))
-                .await;
-            self.tasks.close();
-            self.tasks.wait().await;
-        })
-    }
-
+    /// Returns the revision of the etcd key space that the local replica has applied.
     pub(crate) fn revision(&self) -> i64 {
         self.replica.etcd_state().revision
     }
 
+    /// Returns true if the replica knows a leader and has not lost contact with the quorum.
     pub(crate) fn has_leader(&self) -> bool {
         self.leadership.borrow().leader.is_some() && !self.replica.has_lost_quorum()
     }
 
-    /// Adds the header to a response, and frames it as a gRPC message.
-    pub(crate) fn frame(&self, Answer { revision, body }: Answer) -> Result<Bytes> {
-        let header = pb::ResponseHeader {
-            cluster_id: self.config.cluster_id,
-            member_id: self.replica.id(),
-            revision,
-            raft_term: self.leadership.borrow().term,
-        };
-        self.limits.hold(grpc::frame(
-            &pb::HeaderResponse {
-                header: Some(header),
-            },
-            &body,
-        ))
+    /// Returns true if the cluster version, as applied locally, includes the etcd API.
+    pub(crate) fn is_finalized(&self) -> bool {
+        self.replica.cluster_version() >= etcd::CLUSTER_VERSION
     }
 
+    /// Returns an error unless the cluster version includes the etcd API.
     pub(crate) async fn check_finalized(&self) -> Result<()> {
-        let is_finalized = || self.replica.cluster_version() >= etcd::CLUSTER_VERSION;
-        if !is_finalized() {
-            self.barrier().await?;
+        if !self.is_finalized() {
+            // This replica may not have applied the finalization yet.
+            self.read_barrier().await?;
         }
-        is_finalized().then_some(()).ok_or(Error::NOT_FINALIZED)
+
+        if self.is_finalized() {
+            Ok(())
+        } else {
+            Err(Error::NOT_FINALIZED)
+        }
     }
 
     /// Waits until local reads are linearizable.
-    pub(crate) async fn barrier(&self) -> Result<()> {
-        self.replica
-            .etcd_read_barrier()
-            .await
-            .map(drop)
-            .map_err(|error| match error {
-                ReadError::NoLeader(_) => Error::NO_LEADER,
-                ReadError::Stopped(_) => Error::STOPPED,
-                ReadError::Behind { .. } | ReadError::DiskFull { .. } => Error::TIMEOUT,
-            })
+    pub(crate) async fn read_barrier(&self) -> Result<()> {
+        match self.replica.etcd_read_barrier().await {
+            Ok(_) => Ok(()),
+            Err(ReadError::NoLeader(_)) => Err(Error::NO_LEADER),
+            Err(ReadError::Stopped(_)) => Err(Error::STOPPED),
+            Err(ReadError::Behind { .. } | ReadError::DiskFull { .. }) => Err(Error::TIMEOUT),
+        }
     }
 
-    /// Reads one consistent state of the local replica.
+    /// Calls `read` with one consistent state of the local replica.
     pub(crate) fn read<T>(&self, read: impl FnMut(&mut Store) -> Result<T>) -> Result<T> {
-        self.read_within(u64::MAX, read)
+        self.read_with_cost_limit(u64::MAX, read)
     }
 
-    fn read_within<T>(
+    /// Like [`Server::read`], but returns [`Error::TOO_EXPENSIVE`] if the read costs more than `max_cost`.
+    pub(crate) fn read_with_cost_limit<T>(
         &self,
-        cost: u64,
+        max_cost: u64,
         mut read: impl FnMut(&mut Store) -> Result<T>,
     ) -> Result<T> {
         let mut result = Err(Error::STOPPED);
         self.replica.with_state(&mut |view| {
-            let space = Space::with_limit(view, cost);
+            let space = Space::with_limit(view, max_cost);
             result = etcd::state(view)
                 .map_err(Error::from)
                 .and_then(|state| read(&mut Store::new(&space, state)));
@@ -192,63 +130,36 @@ impl Server {
         });
         result
     }
-}
 
-fn is_serializable(request: &Request) -> bool {
-    match request {
-        Request::Range(range) => range.serializable,
-        Request::Txn(txn) => {
-            txn.any(|_| true)
-                && !txn.any(
-                    |it| !matches!(it, pb::Operation::RequestRange(range) if range.serializable),
-                )
-        }
-        _ => false,
-    }
-}
-
-impl Session {
-    pub async fn execute(&self, request: Request) -> Result<Answer> {
-        let server = self.server.clone();
-        let operations = etcd::validate(&request)?;
-        let command = |request| pb::Command {
-            user: self.user.clone(),
-            member: server.replica.id(),
-            quota_bytes: server.config.quota_bytes,
-            request: Some(request),
-        };
-        if request.is_read_only() {
-            if !is_serializable(&request) {
-                server.barrier().await?;
+    /// Brings the watches and the lease deadlines up to date with the applied state.
+    pub(crate) fn dispatch_changes(&self) {
+        // The lock also keeps calls of `dispatch_etcd` from overlapping.
+        let mut deadlines = locked(&self.lease_deadlines);
+        if let Some(changed_leases) = self.replica.dispatch_etcd() {
+            for lease in changed_leases {
+                deadlines.update(lease);
             }
-            let command = command(request);
-            let read = move |store: &mut Store| {
-                Ok(Answer {
-                    body: store.execute(&command)?.into(),
-                    revision: store.state.revision,
-                })
-            };
-            return match server.read_within(MAX_INLINE_COST, &read) {
-                Err(error) if error == Error::TOO_EXPENSIVE => {
-                    self.server
-                        .limits
-                        .run_blocking(move || server.read(read))
-                        .await
-                }
-                result => result,
-            };
+            return;
         }
 
-        if request.encoded_len() > MAX_REQUEST_BYTES {
-            return Err(Error::REQUEST_TOO_LARGE);
+        // The replica cannot list the changed leases, so all must be read again.
+        match self.read(|store| store.all_leases()) {
+            Ok(leases) => deadlines.replace_all(leases),
+            Err(error) => tracing::error!(%error, "failed to read the etcd leases"),
         }
-        let permit = server.limits.admit(&request, operations).await?;
-        server.writes.submit(command(request), permit).await
     }
 
-    pub fn require_root(&self) -> Result<()> {
-        self.user
-            .iter()
-            .try_for_each(|user| self.server.read(|store| store.require_root(user)))
+    /// Adds the header to a response, and frames it as a gRPC message that counts against the memory limit.
+    pub(crate) fn frame(&self, response: RpcResponse) -> Result<Bytes> {
+        let header = pb::HeaderResponse {
+            header: Some(pb::ResponseHeader {
+                cluster_id: self.config.cluster_id,
+                member_id: self.replica.id(),
+                revision: response.revision,
+                raft_term: self.leadership.borrow().term,
+            }),
+        };
+        let frame = message::frame(&header, &response.body);
+        self.limits.track_buffer(frame)
     }
 }

@@ -1,4 +1,4 @@
-//! Streams the key space in etcd's own file format, so that `etcdutl snapshot restore` can move it to etcd.
+//! Snapshots of the key space in etcd's own file format, so that `etcdutl snapshot restore` can move the data to etcd.
 
 use std::time::Duration;
 
@@ -6,158 +6,176 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
 use ring::digest;
+use tokio::sync::mpsc;
 use trireme_proto_etcd as pb;
 use trireme_state::etcd::{Error, Store};
 
-use crate::bbolt::{self, Layout, Writer};
-use crate::server::{Answer, Session};
-use crate::{Messages, Result};
+use crate::Result;
+use crate::bbolt::{self, Layout, Output, Pair, Writer};
+use crate::message::{MessageStream, RpcResponse};
+use crate::session::Session;
 
 /// etcd's chunk size.
 const CHUNK_BYTES: usize = 32 << 10;
-const BUFFERED_CHUNKS: usize = 8;
+/// The number of chunks by which the writing thread may run ahead of the client.
+const MAX_BUFFERED_CHUNKS: usize = 8;
 /// A stalled client must not pin old files of the store for long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// The revision with which a scan selects the current version of each key.
+const CURRENT_REVISION: i64 = 0;
+/// The buckets that etcd expects, but whose content does not move to another cluster.
+const EMPTY_BUCKETS: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
 
-/// etcd stores each version under its revision and a number that orders the changes of one revision.
-fn revision_key(revision: i64, change: usize) -> Vec<u8> {
-    [
-        &revision.to_be_bytes()[..],
-        b"_",
-        &(change as u64).to_be_bytes(),
-    ]
-    .concat()
+/// Handles `Maintenance.Snapshot`: streams the file, which a blocking thread writes from one consistent state.
+pub async fn snapshot(session: &Session) -> Result<MessageStream> {
+    // The data of a cluster without a quorum must still be recoverable.
+    session.server.read_barrier().await.ok();
+    session.require_root()?;
+    let permit = session.server.limits.admit_snapshot()?;
+
+    let server = session.server.clone();
+    let runtime = tokio::runtime::Handle::current();
+    let (sender, mut receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+    let writer_task = session.server.tasks.spawn_blocking(move || {
+        let _permit = permit;
+        let send = |response| {
+            let sending = sender.send_timeout(server.frame(response), SEND_TIMEOUT);
+            runtime.block_on(sending).map_err(|_| Error::TIMEOUT)
+        };
+        server.read(|store| write_snapshot(store, &send))
+    });
+
+    let chunks = stream::poll_fn(move |context| receiver.poll_recv(context));
+    let writer_error = stream::once(writer_task).filter_map(|joined| async {
+        match joined {
+            Ok(Ok(())) => None,
+            Ok(Err(error)) => Some(Err(error)),
+            Err(_) => Some(Err(Error::STOPPED)),
+        }
+    });
+    Ok(chunks.chain(writer_error).boxed_local())
 }
 
-fn write_buckets(
-    store: &Store,
-    keys: &[(i64, Bytes)],
-    out: &mut dyn FnMut(&[u8]) -> Result<()>,
-) -> Result<Layout> {
-    let mut writer = Writer::new(out);
-    let state = &store.state;
-    let versions = keys
-        .iter()
-        .enumerate()
-        .flat_map(|(index, (revision, key))| {
-            store
-                .scan(key, &[], 0)
-                .map(move |kv| Ok((revision_key(*revision, index), kv?.encode_to_vec())))
-        });
-    writer.bucket("key", versions)?;
+/// Sends the file in chunks, followed by its SHA-256 digest.
+fn write_snapshot(store: &Store, send: &dyn Fn(RpcResponse) -> Result<()>) -> Result<()> {
+    let keys = keys_by_revision(store)?;
+    let send_blob = |remaining_bytes, blob: &[u8]| {
+        let response = pb::SnapshotResponse {
+            header: None,
+            remaining_bytes,
+            blob: Bytes::copy_from_slice(blob),
+        };
+        send(RpcResponse::new(store.state.revision, response))
+    };
 
-    // Without history, the snapshot is compacted at its own revision.
-    writer.bucket(
-        "meta",
-        ["finishedCompactRev", "scheduledCompactRev"]
-            .map(|it| Ok((it.into(), revision_key(state.revision, 0)))),
-    )?;
-    writer.bucket(
-        "lease",
-        store
-            .all_leases()?
-            .iter()
-            .map(|it| Ok((it.id.to_be_bytes().into(), it.encode_to_vec()))),
-    )?;
-    writer.bucket(
-        "auth",
-        [
-            ("authEnabled".into(), vec![state.auth_enabled.into()]),
-            (
-                "authRevision".into(),
-                state.auth_revision.to_be_bytes().into(),
-            ),
-        ]
-        .map(Ok),
-    )?;
-    writer.bucket(
-        "authRoles",
-        store
-            .all_roles()?
-            .iter()
-            .map(|it| Ok((it.name.clone().into(), it.encode_to_vec()))),
-    )?;
-    writer.bucket(
-        "authUsers",
-        store.all_users()?.into_iter().map(|it| {
-            Ok((
-                it.name.clone().into(),
-                pb::User {
-                    token_key: Bytes::new(),
-                    ..it
-                }
-                .encode_to_vec(),
-            ))
-        }),
-    )?;
-    ["alarm", "cluster", "members", "members_removed"]
-        .iter()
-        .try_for_each(|it| writer.bucket(it, []))?;
+    // The start of the file points to its last page, so a first pass only measures.
+    let layout = write_buckets(store, &keys, &mut |_| Ok(()))?;
+
+    let mut remaining_bytes = layout.page_count * bbolt::PAGE_BYTES as u64;
+    let mut hasher = digest::Context::new(&digest::SHA256);
+    let mut output = |bytes: &[u8]| -> Result<()> {
+        hasher.update(bytes);
+        for chunk in bytes.chunks(CHUNK_BYTES) {
+            remaining_bytes -= chunk.len() as u64;
+            send_blob(remaining_bytes, chunk)?;
+        }
+        Ok(())
+    };
+    output(&bbolt::first_pages(layout))?;
+    write_buckets(store, &keys, &mut output)?;
+
+    send_blob(0, hasher.finish().as_ref())
+}
+
+/// The current version of a key. Versions sort in the order in which etcd stores them.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct KeyVersion {
+    mod_revision: i64,
+    key: Bytes,
+}
+
+/// Returns all keys, sorted by the revision of their last change. The values are read again later, to limit memory use.
+fn keys_by_revision(store: &Store) -> Result<Vec<KeyVersion>> {
+    let mut keys = Vec::new();
+    // The range from the empty key to a zero byte contains all keys.
+    for kv in store.scan(&[], &[0], CURRENT_REVISION) {
+        let kv = kv?;
+        keys.push(KeyVersion {
+            mod_revision: kv.mod_revision,
+            key: kv.key,
+        });
+    }
+    keys.sort();
+    Ok(keys)
+}
+
+fn write_buckets(store: &Store, keys: &[KeyVersion], output: Output) -> Result<Layout> {
+    let mut writer = Writer::new(output);
+    write_key_buckets(&mut writer, store, keys)?;
+    write_lease_bucket(&mut writer, store)?;
+    write_auth_buckets(&mut writer, store)?;
+    for name in EMPTY_BUCKETS {
+        writer.write_bucket(name, [])?;
+    }
     writer.finish()
 }
 
-fn write(store: &Store, send: &dyn Fn(Answer) -> Result<()>) -> Result<()> {
-    let mut keys: Vec<_> = store
-        .scan(&[], &[0], 0)
-        .map(|kv| kv.map(|it| (it.mod_revision, it.key)))
-        .collect::<Result<_>>()?;
-    keys.sort();
+fn write_key_buckets(writer: &mut Writer, store: &Store, keys: &[KeyVersion]) -> Result<()> {
+    let versions = keys.iter().enumerate().flat_map(|(index, version)| {
+        store
+            .scan(&version.key, &[], CURRENT_REVISION)
+            .map(move |kv| {
+                let key = revision_key(version.mod_revision, index);
+                Ok(Pair::new(key, kv?.encode_to_vec()))
+            })
+    });
+    writer.write_bucket("key", versions)?;
 
-    // The head of the file points to its last page, so a first pass only measures.
-    let layout = write_buckets(store, &keys, &mut |_| Ok(()))?;
-    let mut remaining = layout.pages * bbolt::PAGE_BYTES as u64;
-    let mut hash = digest::Context::new(&digest::SHA256);
-    let send = |remaining_bytes, blob: &[u8]| {
-        send(Answer::new(
-            store.state.revision,
-            pb::SnapshotResponse {
-                header: None,
-                remaining_bytes,
-                blob: Bytes::copy_from_slice(blob),
-            },
-        ))
-    };
-
-    let mut out = |bytes: &[u8]| {
-        hash.update(bytes);
-        bytes.chunks(CHUNK_BYTES).try_for_each(|chunk| {
-            remaining -= chunk.len() as u64;
-            send(remaining, chunk)
-        })
-    };
-    out(&bbolt::head(layout))?;
-    write_buckets(store, &keys, &mut out)?;
-    send(0, hash.finish().as_ref())
+    // The snapshot has no history, so it is compacted at its own revision.
+    let compacted = revision_key(store.state.revision, 0);
+    let meta = [
+        Pair::new("finishedCompactRev", compacted.clone()),
+        Pair::new("scheduledCompactRev", compacted),
+    ];
+    writer.write_bucket("meta", meta.map(Ok))
 }
 
-impl Session {
-    pub async fn snapshot(self) -> Result<Messages> {
-        // A cluster without a quorum must still give its data back.
-        self.server.barrier().await.ok();
-        self.require_root()?;
-        let server = self.server.clone();
-        let runtime = tokio::runtime::Handle::current();
-        let permit = server
-            .limits
-            .snapshots
-            .clone()
-            .try_acquire_owned()
-            .or(Err(Error::TOO_MANY_REQUESTS))?;
-        let (sender, mut chunks) = tokio::sync::mpsc::channel(BUFFERED_CHUNKS);
-        let writing = self.server.tasks.spawn_blocking(move || {
-            let _permit = permit;
-            server.read(|store| {
-                write(store, &|answer| {
-                    runtime
-                        .block_on(sender.send_timeout(server.frame(answer), SEND_TIMEOUT))
-                        .or(Err(Error::TIMEOUT))
-                })
-            })
-        });
-        let failure = stream::once(writing)
-            .filter_map(|it| async { it.unwrap_or(Err(Error::STOPPED)).err().map(Err) });
-        Ok(stream::poll_fn(move |context| chunks.poll_recv(context))
-            .chain(failure)
-            .boxed_local())
-    }
+fn write_lease_bucket(writer: &mut Writer, store: &Store) -> Result<()> {
+    let leases = store.all_leases()?;
+    let pairs = leases
+        .iter()
+        .map(|lease| Pair::new(lease.id.to_be_bytes(), lease.encode_to_vec()));
+    writer.write_bucket("lease", pairs.map(Ok))
+}
+
+fn write_auth_buckets(writer: &mut Writer, store: &Store) -> Result<()> {
+    let settings = [
+        Pair::new("authEnabled", [u8::from(store.state.auth_enabled)]),
+        Pair::new("authRevision", store.state.auth_revision.to_be_bytes()),
+    ];
+    writer.write_bucket("auth", settings.map(Ok))?;
+
+    let roles = store.all_roles()?;
+    let roles = roles
+        .iter()
+        .map(|role| Pair::new(role.name.clone(), role.encode_to_vec()));
+    writer.write_bucket("authRoles", roles.map(Ok))?;
+
+    let users = store.all_users()?.into_iter().map(|mut user| {
+        // etcd has no such field, and the key would let a reader of the file sign tokens.
+        user.token_key = Bytes::new();
+        Pair::new(user.name.clone(), user.encode_to_vec())
+    });
+    writer.write_bucket("authUsers", users.map(Ok))
+}
+
+/// Returns the key under which etcd stores a version: its revision, and a number that orders the changes of one revision.
+fn revision_key(revision: i64, sub_revision: usize) -> Vec<u8> {
+    let sub_revision = sub_revision as u64;
+    [
+        &revision.to_be_bytes()[..],
+        b"_",
+        &sub_revision.to_be_bytes(),
+    ]
+    .concat()
 }

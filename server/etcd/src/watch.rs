@@ -1,409 +1,379 @@
-//! The Watch service. Events are read only when the client can take them, so a slow client holds one page at most. It
-//! catches up from the store, or gets a compaction error.
+//! The Watch service. One call is a stream on which a client creates and cancels any number of watches.
+//!
+//! Events are read only when the client can receive them, so a slow client holds at most one page in memory. It catches up
+//! from the store, or receives a compaction error.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod outbox;
+mod watcher;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{self, Fuse, FuturesUnordered, StreamExt};
-use prost::Message;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use trireme_proto_etcd::watch_request::Action;
-use trireme_proto_etcd::{self as pb, EventType, Filter, WatchResponse};
-use trireme_raft::{Watch, WatchError};
+use trireme_proto_etcd::{self as pb, WatchResponse};
+use trireme_raft::WatchError;
+use trireme_state::Revision;
 use trireme_state::etcd::{self, Code, Error};
-use trireme_state::{Event, EventKind, Revision};
 
-use crate::limits::MAX_MESSAGE_BYTES;
-use crate::server::{Answer, Session};
-use crate::{Messages, Result, grpc};
+use self::outbox::Outbox;
+use self::watcher::{PageError, Watcher};
+use crate::Result;
+use crate::message::{MessageStream, decode};
+use crate::session::Session;
 
-/// The ID of a response that concerns all watches of a stream, or none.
-const NO_WATCH: i64 = -1;
-/// A response ends with the revision at which it reaches this size. Most gRPC libraries accept 4 MiB.
-const RESPONSE_BYTES: usize = 1 << 20;
+/// The watch ID of a response that concerns all watches of a stream, or none.
+const NO_WATCH_ID: i64 = -1;
+/// The watch ID with which a client leaves the choice of the ID to the server.
+const AUTO_WATCH_ID: i64 = 0;
 
-struct Watcher {
-    /// `None` if the start revision was already compacted.
-    watch: Option<Watch>,
-    request: pb::WatchCreateRequest,
-    /// The permissions were last checked in this state of authentication.
-    checked: (bool, u64),
-    is_waiting: bool,
-    /// True if no event was sent in the current progress interval.
-    is_idle: bool,
-    owes_progress: bool,
-    _permit: OwnedSemaphorePermit,
+/// Handles `Watch.Watch`. The responses continue after the client has closed its request stream.
+pub fn watch(session: Session, requests: MessageStream) -> MessageStream {
+    let watches = Box::new(WatchStream::new(session, requests));
+    let responses = stream::try_unfold(watches, |mut watches| async {
+        let response = watches.next_response().await?;
+        Ok(Some((response, watches)))
+    });
+    responses.boxed_local()
 }
 
-struct Stream {
+/// The reason why a watch was not created. Its text, which is etcd's, is the `cancel_reason` of the response.
+#[derive(Debug, thiserror::Error)]
+enum CreateError {
+    #[error(transparent)]
+    PermissionDenied(#[from] PermissionDenied),
+    #[error("mvcc: watcher range is empty")]
+    EmptyRange,
+    #[error("{}", Error::COMPACTED)]
+    NegativeRevision,
+    #[error("mvcc: duplicate watch ID provided on the WatchStream")]
+    DuplicateId,
+    #[error(transparent)]
+    LimitReached(Error),
+}
+
+/// The user may not read the range of a watch.
+#[derive(Debug, thiserror::Error)]
+#[error("rpc error: code = PermissionDenied desc = {0}")]
+struct PermissionDenied(Error);
+
+/// The reason why an existing watch is cancelled.
+enum CancelReason {
+    /// The client requested it.
+    Requested,
+    /// The next events are no longer available. The client can start again at `compact_revision`.
+    Compacted { compact_revision: i64 },
+    /// The user has lost the permission to read the range.
+    PermissionDenied(PermissionDenied),
+}
+
+/// The state of one Watch call.
+struct WatchStream {
     session: Session,
-    requests: Fuse<Messages>,
+    requests: Fuse<MessageStream>,
     watchers: BTreeMap<i64, Watcher>,
+    /// The lowest ID that the server may assign to the next watch.
     next_id: i64,
-    /// The watches that may have events. They take turns in the order of their IDs.
+    /// The IDs of the watches that may have events. They are served round-robin.
     ready: BTreeSet<i64>,
-    last_served: i64,
-    waiting: FuturesUnordered<LocalBoxFuture<'static, i64>>,
-    /// The revision of a requested progress notification. No later event is sent before it.
-    progress: Option<Revision>,
+    last_served_id: i64,
+    /// A future for each watch that has caught up. It returns the ID of the watch when there may be new events.
+    wakeups: FuturesUnordered<LocalBoxFuture<'static, i64>>,
+    /// The revision of a progress notification that the client has requested. No later event is sent before it.
+    requested_progress: Option<Revision>,
     /// The highest revision that any watch has sent.
-    newest: Revision,
-    ticks: Interval,
-    outbox: VecDeque<Bytes>,
+    highest_sent_revision: Revision,
+    progress_ticks: Interval,
+    outbox: Outbox,
 }
 
-impl Session {
-    pub fn watch(self, requests: Messages) -> Messages {
-        let interval = self.server.config.progress_interval;
-        let mut ticks = tokio::time::interval_at(Instant::now() + interval, interval);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let state = Box::new(Stream {
-            session: self,
+impl WatchStream {
+    fn new(session: Session, requests: MessageStream) -> WatchStream {
+        let interval = session.server.config.progress_interval;
+        let mut progress_ticks = tokio::time::interval_at(Instant::now() + interval, interval);
+        progress_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        WatchStream {
+            outbox: Outbox::new(session.server.clone()),
+            session,
             requests: requests.fuse(),
             watchers: BTreeMap::new(),
             next_id: 0,
             ready: BTreeSet::new(),
-            last_served: 0,
-            waiting: FuturesUnordered::new(),
-            progress: None,
-            newest: 0,
-            ticks,
-            outbox: VecDeque::new(),
-        });
-        stream::try_unfold(state, |mut state| async {
-            Ok(Some((state.next().await?, state)))
-        })
-        .boxed_local()
+            last_served_id: 0,
+            wakeups: FuturesUnordered::new(),
+            requested_progress: None,
+            highest_sent_revision: 0,
+            progress_ticks,
+        }
     }
 
-    /// Returns the reason for which the user may not watch a range.
-    fn denial(&self, request: &pb::WatchCreateRequest) -> Option<String> {
-        let range = pb::Request::Range(pb::RangeRequest {
-            key: request.key.clone(),
-            range_end: request.range_end.clone(),
-            ..Default::default()
-        });
-        let user = self.user.as_ref()?;
-        let error = self
-            .server
-            .read(|store| store.authorize(user, &range))
-            .err()?;
-        Some(format!("rpc error: code = PermissionDenied desc = {error}"))
-    }
-}
-
-fn convert(event: &Event, request: &pb::WatchCreateRequest, compacted: i64) -> Option<pb::Event> {
-    let (kind, filter) = match event.kind {
-        EventKind::Put => (EventType::Put, Filter::Noput),
-        EventKind::Delete => (EventType::Delete, Filter::Nodelete),
-    };
-    let previous = event
-        .previous
-        .as_ref()
-        .filter(|_| request.prev_kv && event.kv.mod_revision as i64 > compacted);
-    (!request.filters.contains(&filter.into())).then(|| pb::Event {
-        r#type: kind.into(),
-        kv: Some(etcd::key_value(event.kv.clone())),
-        prev_kv: previous.cloned().map(etcd::key_value),
-    })
-}
-
-impl Stream {
-    async fn next(&mut self) -> Result<Bytes> {
+    /// Handles requests and reads events until there is a response, and returns it.
+    async fn next_response(&mut self) -> Result<Bytes> {
         loop {
-            if let Some(message) = self.outbox.pop_front() {
-                return Ok(message);
+            if let Some(response) = self.outbox.pop() {
+                return Ok(response);
             }
-            if let Some(revision) = self.progress.take_if(|_| self.ready.is_empty()) {
-                self.ready.extend(self.watchers.keys());
-                self.send(
-                    revision as i64,
-                    WatchResponse {
-                        watch_id: NO_WATCH,
-                        ..Default::default()
-                    },
-                )?;
+
+            if self.ready.is_empty()
+                && let Some(revision) = self.requested_progress.take()
+            {
+                self.send_requested_progress(revision)?;
                 continue;
             }
+
             tokio::select! {
                 biased;
-                Some(id) = self.waiting.next() => {
-                    self.watchers.entry(id).and_modify(|it| it.is_waiting = false);
-                    self.ready.insert(id);
+                Some(watch_id) = self.wakeups.next() => self.wake(watch_id),
+                Some(request) = self.requests.next(), if self.requested_progress.is_none() => {
+                    self.handle_request(decode(request?)?)?;
                 }
-                Some(request) = self.requests.next(), if self.progress.is_none() => self.handle(grpc::decode(request?)?)?,
-                _ = self.ticks.tick() => self.start_interval(),
-                () = tokio::task::consume_budget(), if !self.ready.is_empty() => self.serve_next()?,
+                _ = self.progress_ticks.tick() => self.start_progress_interval(),
+                () = tokio::task::consume_budget(), if !self.ready.is_empty() => self.serve_next_watch()?,
             }
         }
     }
 
-    fn send(&mut self, revision: i64, response: WatchResponse) -> Result<()> {
-        self.outbox
-            .push_back(self.session.server.frame(Answer::new(revision, response))?);
-        Ok(())
+    fn wake(&mut self, watch_id: i64) {
+        if let Some(watcher) = self.watchers.get_mut(&watch_id) {
+            watcher.stop_waiting();
+        }
+        self.ready.insert(watch_id);
     }
 
-    fn cancel(&mut self, watch_id: i64, response: WatchResponse) -> Result<()> {
-        match self.watchers.remove(&watch_id) {
-            Some(_) => self.send(
-                self.session.server.revision(),
-                WatchResponse {
-                    watch_id,
-                    canceled: true,
-                    ..response
-                },
-            ),
+    fn handle_request(&mut self, request: pb::WatchRequest) -> Result<()> {
+        let state = self.session.server.replica.etcd_state();
+        match request.action {
+            Some(Action::CreateRequest(create)) => self.handle_create(create, &state),
+            Some(Action::CancelRequest(cancel)) => {
+                self.cancel(cancel.watch_id, CancelReason::Requested)
+            }
+            Some(Action::ProgressRequest(_)) => {
+                self.request_progress(state.revision);
+                Ok(())
+            }
             None => Ok(()),
         }
     }
 
-    fn handle(&mut self, request: pb::WatchRequest) -> Result<()> {
-        let state = self.session.server.replica.etcd_state();
-        match request.action {
-            Some(Action::CreateRequest(request)) => {
-                let response = match self.create(request, &state) {
-                    Ok(watch_id) => WatchResponse {
-                        watch_id,
-                        ..Default::default()
-                    },
-                    Err(cancel_reason) => WatchResponse {
-                        watch_id: NO_WATCH,
-                        canceled: true,
-                        cancel_reason,
-                        ..Default::default()
-                    },
-                };
-                self.send(
-                    state.revision,
-                    WatchResponse {
-                        created: true,
-                        ..response
-                    },
-                )
+    fn handle_create(&mut self, request: pb::WatchCreateRequest, state: &pb::State) -> Result<()> {
+        let mut response = WatchResponse {
+            created: true,
+            ..Default::default()
+        };
+        match self.create(request, state) {
+            Ok(watch_id) => response.watch_id = watch_id,
+            Err(error) => {
+                response.watch_id = NO_WATCH_ID;
+                response.canceled = true;
+                response.cancel_reason = error.to_string();
             }
-            Some(Action::CancelRequest(request)) => {
-                self.cancel(request.watch_id, WatchResponse::default())
-            }
-            // A client resumes from the notified revision, which must not precede the start of any of its watches.
-            Some(Action::ProgressRequest(_))
-                if self
-                    .watchers
-                    .values()
-                    .all(|it| it.request.start_revision <= state.revision + 1) =>
-            {
-                self.session.server.dispatch();
-                self.progress = Some(state.revision as Revision).filter(|it| *it >= self.newest);
-                self.ready.extend(self.watchers.keys());
-                Ok(())
-            }
-            _ => Ok(()),
         }
+        self.outbox.push(state.revision, response)
     }
 
+    /// Validates and starts a watch, and returns its ID.
     fn create(
         &mut self,
         mut request: pb::WatchCreateRequest,
         state: &pb::State,
-    ) -> std::result::Result<i64, String> {
-        let server = &self.session.server;
+    ) -> std::result::Result<i64, CreateError> {
         if request.key.is_empty() {
+            // As in etcd, an empty key stands for the smallest key.
             request.key = Bytes::from_static(&[0]);
         }
-        self.session.denial(&request).map_or(Ok(()), Err)?;
-        let (start, end) = etcd::bounds(&request.key, &request.range_end);
+        authorize(&self.session, &request)?;
+
+        let range = etcd::bounds(&request.key, &request.range_end);
+        let (start, end) = &range;
         if !end.is_empty() && start >= end {
-            return Err("mvcc: watcher range is empty".into());
+            return Err(CreateError::EmptyRange);
         }
         if request.start_revision < 0 {
-            return Err(Error::COMPACTED.to_string());
+            return Err(CreateError::NegativeRevision);
         }
-        let mut id = request.watch_id;
-        if id == 0 {
-            id = (self.next_id..)
-                .find(|it| !self.watchers.contains_key(it))
-                .unwrap_or_default();
-            self.next_id = id + 1;
-        } else if self.watchers.contains_key(&id) {
-            return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
-        }
-        let _permit = server
+
+        let watch_id = self.assign_id(request.watch_id)?;
+        let server = &self.session.server;
+        let permit = server
             .limits
-            .watches
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| Error::TOO_MANY_WATCHES.to_string())?;
+            .admit_watch()
+            .map_err(CreateError::LimitReached)?;
+        let watcher = Watcher::start(&server.replica, request, range, state, permit);
 
-        let first = if request.start_revision == 0 {
-            state.revision + 1
-        } else {
-            request.start_revision
-        };
-        let watch = server
-            .replica
-            .watch_etcd((start, end), first as Revision - 1)
-            .ok()
-            .filter(|_| first >= state.compacted);
         // From here on, the replica keeps the events for this watch.
-        server.dispatch();
+        server.dispatch_changes();
         server.watch_created.notify_one();
-        self.watchers.insert(
-            id,
-            Watcher {
-                watch,
-                request,
-                checked: (state.auth_enabled, state.auth_revision),
-                is_waiting: false,
-                is_idle: true,
-                owes_progress: false,
-                _permit,
-            },
-        );
-        self.ready.insert(id);
-        Ok(id)
+
+        self.watchers.insert(watch_id, watcher);
+        self.ready.insert(watch_id);
+        Ok(watch_id)
     }
 
-    fn start_interval(&mut self) {
-        for (id, watcher) in self
+    /// Returns the ID that the client has chosen, or the next free one if it has not chosen any.
+    fn assign_id(&mut self, requested_id: i64) -> std::result::Result<i64, CreateError> {
+        if requested_id != AUTO_WATCH_ID {
+            if self.watchers.contains_key(&requested_id) {
+                return Err(CreateError::DuplicateId);
+            }
+            return Ok(requested_id);
+        }
+
+        while self.watchers.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        let watch_id = self.next_id;
+        self.next_id += 1;
+        Ok(watch_id)
+    }
+
+    /// Removes a watch, and notifies the client. An unknown ID is ignored.
+    fn cancel(&mut self, watch_id: i64, reason: CancelReason) -> Result<()> {
+        if self.watchers.remove(&watch_id).is_none() {
+            return Ok(());
+        }
+
+        let mut response = WatchResponse {
+            watch_id,
+            canceled: true,
+            ..Default::default()
+        };
+        match reason {
+            CancelReason::Requested => {}
+            CancelReason::Compacted { compact_revision } => {
+                response.compact_revision = compact_revision
+            }
+            CancelReason::PermissionDenied(denial) => response.cancel_reason = denial.to_string(),
+        }
+        self.outbox.push(self.session.server.revision(), response)
+    }
+
+    /// Handles a progress request. The notification is sent when all watches have caught up with `revision`.
+    fn request_progress(&mut self, revision: i64) {
+        // A client resumes from the notified revision, which must not precede the start of any of its watches.
+        let has_future_watch = self
             .watchers
-            .iter_mut()
-            .filter(|it| it.1.request.progress_notify)
-        {
-            watcher.owes_progress = std::mem::replace(&mut watcher.is_idle, true);
-            self.ready.insert(*id);
+            .values()
+            .any(|watcher| watcher.request.start_revision > revision + 1);
+        if has_future_watch {
+            return;
+        }
+
+        self.session.server.dispatch_changes();
+        let revision = revision as Revision;
+        self.requested_progress = (revision >= self.highest_sent_revision).then_some(revision);
+        self.ready.extend(self.watchers.keys());
+    }
+
+    fn send_requested_progress(&mut self, revision: Revision) -> Result<()> {
+        // The watches have held back their events after this revision.
+        self.ready.extend(self.watchers.keys());
+
+        let response = WatchResponse {
+            watch_id: NO_WATCH_ID,
+            ..Default::default()
+        };
+        self.outbox.push(revision as i64, response)
+    }
+
+    /// Schedules a progress notification for each watch that has requested them and was idle during the last interval.
+    fn start_progress_interval(&mut self) {
+        for (watch_id, watcher) in &mut self.watchers {
+            if watcher.request.progress_notify {
+                watcher.start_progress_interval();
+                self.ready.insert(*watch_id);
+            }
         }
     }
 
-    /// Sends one page of the next ready watch.
-    fn serve_next(&mut self) -> Result<()> {
-        let next = self
+    /// Removes the next watch from the ready set, in round-robin order, and returns its ID.
+    fn pop_ready(&mut self) -> Option<i64> {
+        let mut later = self
             .ready
-            .range((Bound::Excluded(self.last_served), Bound::Unbounded))
-            .chain(&self.ready)
-            .next();
-        let id = next.copied().unwrap_or_default();
-        self.last_served = id;
-        self.ready.remove(&id);
+            .range((Bound::Excluded(self.last_served_id), Bound::Unbounded));
+        let watch_id = *later.next().or(self.ready.first())?;
+        self.ready.remove(&watch_id);
+        self.last_served_id = watch_id;
+        Some(watch_id)
+    }
 
-        let Some(watcher) = self.watchers.get_mut(&id) else {
+    /// Sends one page of events of the next ready watch.
+    fn serve_next_watch(&mut self) -> Result<()> {
+        let Some(watch_id) = self.pop_ready() else {
             return Ok(());
         };
-        let page = watcher.watch.as_mut().map(|watch| {
-            (
-                watch.take_until(self.progress.unwrap_or(Revision::MAX)),
-                watch,
-            )
-        });
-        let state = self.session.server.replica.etcd_state();
-        let (batches, has_more, watch) = match page {
-            Some((Ok((batches, has_more)), watch)) => (batches, has_more, watch),
-            Some((Err(WatchError::Storage(cause)), _)) => {
-                return Err(Error::new(Code::INTERNAL, cause));
-            }
-            Some((Err(WatchError::Compacted { oldest, .. }), _)) => {
-                return self.cancel(
-                    id,
-                    WatchResponse {
-                        compact_revision: oldest as i64 + 1,
-                        ..Default::default()
-                    },
-                );
-            }
-            None => {
-                return self.cancel(
-                    id,
-                    WatchResponse {
-                        compact_revision: state.compacted,
-                        ..Default::default()
-                    },
-                );
-            }
+        let Some(watcher) = self.watchers.get_mut(&watch_id) else {
+            // The watch was cancelled after it became ready.
+            return Ok(());
         };
-        if std::mem::replace(
-            &mut watcher.checked,
-            (state.auth_enabled, state.auth_revision),
-        ) != watcher.checked
-            && let Some(cancel_reason) = self.session.denial(&watcher.request)
+
+        let page = watcher.take_page(self.requested_progress.unwrap_or(Revision::MAX));
+        // Read the state after the page, so that the permissions are at least as recent as the events.
+        let state = self.session.server.replica.etcd_state();
+        let page = match page {
+            Ok(page) => page,
+            Err(error) => return self.handle_page_error(watch_id, error, &state),
+        };
+        if watcher.update_auth_state(&state)
+            && let Err(denial) = authorize(&self.session, &watcher.request)
         {
-            return self.cancel(
-                id,
-                WatchResponse {
-                    cancel_reason,
-                    ..Default::default()
-                },
-            );
+            return self.cancel(watch_id, CancelReason::PermissionDenied(denial));
         }
 
-        if has_more {
-            self.ready.insert(id);
-        } else if !std::mem::replace(&mut watcher.is_waiting, true) {
-            self.waiting
-                .push(watch.changed().map(move |()| id).boxed_local());
+        if page.has_more {
+            self.ready.insert(watch_id);
+        } else if let Some(changed) = watcher.start_waiting() {
+            self.wakeups
+                .push(changed.map(move |()| watch_id).boxed_local());
         }
 
-        let events: Vec<_> = batches
-            .iter()
-            .flat_map(|it| &it.events)
-            .filter_map(|it| convert(it, &watcher.request, state.compacted))
-            .collect();
-        let through = watch.revision();
-        let may_fragment = watcher.request.fragment;
-        watcher.is_idle &= events.is_empty();
-        if std::mem::take(&mut watcher.owes_progress) && through as i64 <= state.revision
-            || !events.is_empty()
-        {
-            self.newest = self.newest.max(through);
-            self.send_events(id, through as i64, events, may_fragment)?;
+        let events = watcher.select_events(&page, state.compacted);
+        let revision = page.revision as i64;
+        let is_progress_due = watcher.take_due_progress() && revision <= state.revision;
+        if events.is_empty() && !is_progress_due {
+            return Ok(());
         }
-        Ok(())
+        self.highest_sent_revision = self.highest_sent_revision.max(page.revision);
+        self.outbox
+            .push_events(watch_id, revision, events, watcher.request.fragment)
     }
 
-    /// Splits the events between revisions, and within a revision only if the client accepts fragments.
-    fn send_events(
+    /// Cancels a watch whose events have been compacted. A storage error fails the whole stream.
+    fn handle_page_error(
         &mut self,
         watch_id: i64,
-        through: i64,
-        all: Vec<pb::Event>,
-        may_fragment: bool,
+        error: PageError,
+        state: &pb::State,
     ) -> Result<()> {
-        let mut events = Vec::with_capacity(all.len());
-        let mut bytes = 0;
-        let mut last = 0;
-        for event in all {
-            let revision = event.kv.as_ref().map_or(0, |it| it.mod_revision);
-            let size = event.encoded_len();
-            let fragment = revision == last;
-            let is_full = if fragment {
-                may_fragment && bytes + size >= MAX_MESSAGE_BYTES
-            } else {
-                bytes > 0 && bytes + size >= RESPONSE_BYTES
-            };
-            if is_full {
-                self.send(
-                    last,
-                    WatchResponse {
-                        watch_id,
-                        fragment,
-                        events: std::mem::take(&mut events),
-                        ..Default::default()
-                    },
-                )?;
-                bytes = 0;
+        let compact_revision = match error {
+            PageError::StartCompacted => state.compacted,
+            PageError::Read(WatchError::Compacted { oldest, .. }) => oldest as i64 + 1,
+            PageError::Read(WatchError::Storage(cause)) => {
+                return Err(Error::new(Code::INTERNAL, cause));
             }
-            (bytes, last) = (bytes + size, revision);
-            events.push(event);
-        }
-
-        self.send(
-            through,
-            WatchResponse {
-                watch_id,
-                events,
-                ..Default::default()
-            },
-        )
+        };
+        self.cancel(watch_id, CancelReason::Compacted { compact_revision })
     }
+}
+
+/// Checks that the user may read the range of a watch.
+fn authorize(
+    session: &Session,
+    request: &pb::WatchCreateRequest,
+) -> std::result::Result<(), PermissionDenied> {
+    let Some(user) = &session.user else {
+        return Ok(());
+    };
+    let read = pb::Request::Range(pb::RangeRequest {
+        key: request.key.clone(),
+        range_end: request.range_end.clone(),
+        ..Default::default()
+    });
+    session
+        .server
+        .read(|store| store.authorize(user, &read))
+        .map_err(PermissionDenied)
 }
