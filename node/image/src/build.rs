@@ -16,13 +16,13 @@ mod context;
 mod copy_job;
 mod copying;
 mod draft;
+mod error;
 pub(crate) mod executor;
 mod git;
 mod mounts;
 mod named_context;
 mod pack;
 mod remote;
-
 mod scratch;
 mod sources;
 mod ssh_agent;
@@ -36,8 +36,9 @@ use futures_util::future::BoxFuture;
 
 use crate::blobs::Blobs;
 use crate::credentials::PullSecrets;
-use crate::dockerfile::{self, DockerfileError, Instruction, InstructionKind, words};
-use crate::error::ImageError;
+use crate::dockerfile::error::ExpansionError;
+use crate::dockerfile::{self, Instruction, InstructionKind, words};
+use crate::error::{ImageError, ReferenceError};
 use crate::index::Record;
 use crate::manifest;
 use crate::reference::Reference;
@@ -46,6 +47,8 @@ use crate::store::{Image, ImageStore, key};
 pub(crate) use cache::sweep as sweep_cache;
 pub(crate) use cache_mount::prune as prune_cache_mounts;
 use draft::{Draft, Layer};
+pub use error::BuildError;
+use error::{StageError, StepError};
 use executor::{BuildExecutor, Progress};
 use named_context::{NamedContext, NamedContexts};
 use sources::SourceTree;
@@ -79,22 +82,6 @@ pub struct BuildOptions {
     pub allow_host_network: bool,
     /// Permits `RUN --security=insecure`.
     pub allow_privileged: bool,
-}
-
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum BuildError {
-    /// A line of the Dockerfile or `.dockerignore` is invalid, or its instruction failed.
-    #[error("{file}:{line}: {message}")]
-    Line {
-        file: String,
-        line: usize,
-        message: String,
-    },
-    /// The build could not start, for example because the context or the Dockerfile is missing.
-    #[error("{0}")]
-    Context(String),
-    #[error(transparent)]
-    Image(#[from] ImageError),
 }
 
 /// A build stage: a `FROM` instruction and the instructions that follow it.
@@ -133,11 +120,7 @@ impl ImageStore {
         executor: &'a dyn BuildExecutor,
     ) -> BoxFuture<'a, Result<Image, BuildError>> {
         Box::pin(async move {
-            let blobs = self.inner.blobs.as_ref().ok_or_else(|| {
-                BuildError::Context(
-                    "this image store does not retain blobs and cannot build images".to_owned(),
-                )
-            })?;
+            let blobs = self.inner.blobs.as_ref().ok_or(BuildError::NoBlobStore)?;
             let tags = options
                 .tags
                 .iter()
@@ -146,8 +129,7 @@ impl ImageStore {
                         digest: Some(_), ..
                     } => Err(ImageError::InvalidReference {
                         reference: tag.clone(),
-                        cause: "the name of the image to build must have a tag, not a digest"
-                            .to_owned(),
+                        cause: ReferenceError::DigestInBuildTag,
                     }),
                     reference => Ok(key(&reference)),
                 })
@@ -160,14 +142,12 @@ impl ImageStore {
                 .strip_prefix(&context)
                 .unwrap_or(&dockerfile_path);
             let file = display_path.display().to_string();
-            let line_error = |it: DockerfileError| BuildError::Line {
-                file: file.clone(),
-                line: it.line,
-                message: it.message,
-            };
-            let parsed = dockerfile::parse(&bytes).map_err(line_error)?;
+
+            let parsed =
+                dockerfile::parse(&bytes).map_err(|error| BuildError::syntax(&file, &error))?;
             for warning in &parsed.warnings {
-                executor.on_progress(Progress::Warning(&line_error(warning.clone()).to_string()));
+                let warning = BuildError::syntax(&file, warning).to_string();
+                executor.on_progress(Progress::Warning(&warning));
             }
             let ignored = context::load_ignore_rules(&context, &dockerfile_path)?;
             let mut builder = Builder {
@@ -194,7 +174,7 @@ impl ImageStore {
             let draft = builder
                 .build_stages(&parsed.instructions)
                 .await
-                .map_err(line_error)?;
+                .map_err(|error| BuildError::stage(&file, &error))?;
             let unused = options
                 .arguments
                 .keys()
@@ -282,60 +262,35 @@ fn is_host_platform(platform: &str) -> bool {
 
 /// Runs `work` on a blocking thread, so that the async runtime can still handle signals in the meantime.
 async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|e| Err(e.to_string()))
+    work: impl FnOnce() -> Result<T, StepError> + Send + 'static,
+) -> Result<T, StepError> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+/// Returns the error for an instruction that failed.
+fn step_failed(instruction: &Instruction, cause: impl Into<StepError>) -> StageError {
+    StageError::Step {
+        line: instruction.line,
+        instruction: instruction.text.clone(),
+        cause: cause.into(),
+    }
 }
 
 impl<'a> Builder<'a> {
-    async fn build_stages(
-        &mut self,
-        instructions: &[Instruction],
-    ) -> Result<Draft, DockerfileError> {
-        let at = |it: &Instruction, message: String| {
-            let hint = match message.contains("No space left on device") {
-                true => "; run `trireme image prune` to remove unused data",
-                false => "",
-            };
-            DockerfileError {
-                line: it.line,
-                message: format!("{}: {message}{hint}", it.text),
-            }
-        };
+    async fn build_stages(&mut self, instructions: &[Instruction]) -> Result<Draft, StageError> {
         for instruction in instructions {
             let InstructionKind::Arg(list) = &instruction.kind else {
                 break;
             };
             for (name, default) in list {
                 let value = self.argument(name, default.as_deref(), &self.globals.clone());
-                if let Some(value) = value.map_err(|it| at(instruction, it))? {
+                if let Some(value) = value.map_err(|cause| step_failed(instruction, cause))? {
                     self.globals.insert(name.clone(), value);
                 }
             }
         }
 
-        let target = match &self.options.target {
-            None => self.stages.len() - 1,
-            Some(stage_name) => {
-                self.find_stage(stage_name, self.stages.len())
-                    .ok_or_else(|| {
-                        let names: Vec<&str> =
-                            self.stages.iter().filter_map(|it| it.name).collect();
-                        DockerfileError {
-                            line: 1,
-                            message: format!(
-                                "build stage {stage_name:?} not found; named stages: {}",
-                                match names.is_empty() {
-                                    true => "none".to_owned(),
-                                    false => names.join(", "),
-                                }
-                            ),
-                        }
-                    })?
-            }
-        };
-
+        let target = self.target_stage()?;
         let target_name = self.stages[target].name.unwrap_or("default");
         self.globals
             .entry("TARGETSTAGE".to_owned())
@@ -347,7 +302,10 @@ impl<'a> Builder<'a> {
             let from = self.stages[number].from;
             let rest = self.stages[number].rest;
             self.report_step(&mut step, steps, from);
-            let mut stage_builder = self.base(number).await.map_err(|it| at(from, it))?;
+            let mut stage_builder = self
+                .base(number)
+                .await
+                .map_err(|cause| step_failed(from, cause))?;
             self.executor
                 .on_progress(Progress::StepFinished { cached: false });
 
@@ -356,7 +314,7 @@ impl<'a> Builder<'a> {
                 .iter()
                 .map(|text| dockerfile::parse_trigger(text, from.line, self.escape))
                 .collect::<Result<Vec<_>, _>>()
-                .map_err(|it| at(from, format!("invalid ONBUILD trigger: {it}")))?;
+                .map_err(|cause| step_failed(from, cause))?;
 
             // The triggers were unknown until now. If they read stages that were skipped, build those first.
             let mut missing = self.required_stages(self.source_stages(&triggers, number));
@@ -371,7 +329,7 @@ impl<'a> Builder<'a> {
             for instruction in triggers.iter().chain(rest) {
                 self.report_step(&mut step, steps, instruction);
                 let found = stage_builder.execute(self, number, instruction).await;
-                let found = found.map_err(|it| at(instruction, it))?;
+                let found = found.map_err(|cause| step_failed(instruction, cause))?;
                 self.executor
                     .on_progress(Progress::StepFinished { cached: found });
             }
@@ -379,9 +337,20 @@ impl<'a> Builder<'a> {
         }
 
         let built = self.built.remove(&target).map(|stage| stage.draft);
-        built.ok_or_else(|| DockerfileError {
-            line: 1,
-            message: "nothing was built".to_owned(),
+        built.ok_or(StageError::NothingBuilt)
+    }
+
+    /// Returns the index of the stage that `--target` names, or else of the last stage.
+    fn target_stage(&self) -> Result<usize, StageError> {
+        let Some(name) = &self.options.target else {
+            return Ok(self.stages.len() - 1);
+        };
+        self.find_stage(name, self.stages.len()).ok_or_else(|| {
+            let named_stages = self.stages.iter().filter_map(|stage| stage.name);
+            StageError::UnknownTarget {
+                name: name.clone(),
+                named_stages: named_stages.map(str::to_owned).collect(),
+            }
         })
     }
 
@@ -408,7 +377,7 @@ impl<'a> Builder<'a> {
         name: &str,
         default: Option<&str>,
         variables: &BTreeMap<String, String>,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, ExpansionError> {
         if let Some(value) = self.options.arguments.get(name) {
             self.used_args.insert(name.to_owned());
             return Ok(Some(value.clone()));
@@ -419,7 +388,11 @@ impl<'a> Builder<'a> {
         }
     }
 
-    fn expand(&self, word: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
+    fn expand(
+        &self,
+        word: &str,
+        variables: &BTreeMap<String, String>,
+    ) -> Result<String, ExpansionError> {
         words::expand(word, self.escape, &|name| {
             let default = || (name == "PATH").then(|| DEFAULT_PATH.to_owned());
             variables.get(name).cloned().or_else(default)
@@ -472,7 +445,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Returns the files of an image, or of a stage before stage `number`.
-    async fn source_tree(&self, name: &str, number: usize) -> Result<SourceTree, String> {
+    async fn source_tree(&self, name: &str, number: usize) -> Result<SourceTree, StepError> {
         match self.named_contexts.get(name) {
             Some(NamedContext::Files(tree)) => return Ok(tree.clone()),
             Some(NamedContext::Image(image)) => {
@@ -493,14 +466,14 @@ impl<'a> Builder<'a> {
     }
 
     /// Returns the initial state of a stage. It inherits the `ARG`s of the stage that it is based on.
-    async fn base(&self, number: usize) -> Result<StageBuilder, String> {
+    async fn base(&self, number: usize) -> Result<StageBuilder, StepError> {
         if let Some(stage) = self.base_stage(number).and_then(|it| self.built.get(&it)) {
             return Ok(stage.clone());
         }
         let stage = &self.stages[number];
         let image = self.expand(stage.image, &self.globals)?;
         if image.is_empty() {
-            return Err("the base image name is empty; set a value for its ARG".to_owned());
+            return Err(StepError::EmptyBaseImage);
         }
         if let InstructionKind::From {
             platform: Some(platform),
@@ -510,9 +483,10 @@ impl<'a> Builder<'a> {
             let platform = self.expand(platform, &self.globals)?;
             let host_platform = &self.globals["BUILDPLATFORM"];
             if !is_host_platform(&platform) {
-                return Err(format!(
-                    "cannot build for platform {platform}: the host platform is {host_platform}"
-                ));
+                return Err(StepError::ForeignPlatform {
+                    platform,
+                    host_platform: host_platform.clone(),
+                });
             }
         }
         match self.named_contexts.get(&image) {
@@ -524,24 +498,18 @@ impl<'a> Builder<'a> {
     }
 
     /// Returns a base image or `COPY --from` image, pulling it if it is not in the store.
-    async fn image(&self, name: &str) -> Result<Draft, String> {
-        let to_message = |e: ImageError| e.to_string();
-        let local_image = self.store.get(name).map_err(to_message)?;
+    async fn image(&self, name: &str) -> Result<Draft, StepError> {
+        let local_image = self.store.get(name)?;
         let complete_layers = |image: Image| self.layers_of(&image).ok().flatten();
         if let Some((config, layers)) = local_image.and_then(complete_layers) {
-            return Draft::from_base(&config, layers);
+            return Ok(Draft::from_base(&config, layers)?);
         }
         self.executor.on_progress(Progress::Pulling { image: name });
         let pulled = self.store.pull(name, &PullSecrets::none()).await;
-        let image = pulled.map_err(|e| {
-            format!(
-                "{e}. Use `trireme image list` to see local images, `trireme image import` to import an archive, \
-                 or --registries to configure a mirror or credentials"
-            )
-        })?;
-        let found = self.layers_of(&image).map_err(to_message)?;
-        let (config, layers) = found.ok_or("the pulled image is incomplete; try again")?;
-        Draft::from_base(&config, layers)
+        let image = pulled.map_err(StepError::Pull)?;
+        let found = self.layers_of(&image)?;
+        let (config, layers) = found.ok_or(StepError::IncompleteImage)?;
+        Ok(Draft::from_base(&config, layers)?)
     }
 
     /// Returns an image's config and layers, or `None` if the store lacks any of its blobs.

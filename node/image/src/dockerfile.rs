@@ -9,6 +9,7 @@
 
 mod checks;
 mod device;
+pub(crate) mod error;
 mod flags;
 mod instruction;
 mod lines;
@@ -19,28 +20,12 @@ mod text;
 pub(crate) mod words;
 
 pub use device::RunDevice;
+use error::{DockerfileError, SyntaxError};
 pub(crate) use flags::boolean;
 pub use instruction::RunNetwork;
 pub(crate) use instruction::{
     Command, CopyArgs, Instruction, InstructionKind, RunArgs, SCRIPT_PATH, Source, parse_trigger,
 };
-
-/// An error in a Dockerfile, with its line number.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct DockerfileError {
-    /// One-based line number.
-    pub line: usize,
-    pub message: String,
-}
-
-impl DockerfileError {
-    fn new(line: usize, message: impl Into<String>) -> Self {
-        DockerfileError {
-            line,
-            message: message.into(),
-        }
-    }
-}
 
 /// A parsed Dockerfile, with variables not yet expanded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,18 +50,14 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Dockerfile, DockerfileError> {
         .iter()
         .find(|one| !matches!(one.kind, InstructionKind::Arg(_)))
     else {
-        return Err(DockerfileError::new(
-            1,
-            "the Dockerfile has no FROM instruction; specify a base image, or `FROM scratch` for an empty one",
-        ));
+        return Err(DockerfileError::new(1, SyntaxError::MissingFrom));
     };
     if !matches!(first.kind, InstructionKind::From { .. }) {
         return Err(DockerfileError::new(
             first.line,
-            format!(
-                "{} must come after a FROM instruction, which specifies the base image",
-                first.keyword()
-            ),
+            SyntaxError::BeforeFrom {
+                keyword: first.keyword().to_owned(),
+            },
         ));
     }
 

@@ -1,12 +1,16 @@
 //! Image errors. They include the registry's own error message where there is one.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// The error type of this crate. The `Display` text is suitable for a container's `ErrImagePull` message.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ImageError {
     #[error("couldn't parse image name {reference:?}: {cause}")]
-    InvalidReference { reference: String, cause: String },
+    InvalidReference {
+        reference: String,
+        cause: ReferenceError,
+    },
     /// The repository, tag or digest does not exist in the registry.
     #[error("failed to pull image {reference:?}: not found: {cause}")]
     NotFound { reference: String, cause: String },
@@ -15,7 +19,12 @@ pub enum ImageError {
     Denied { reference: String, cause: String },
     /// The registry was unreachable or returned an unexpected response.
     #[error("failed to pull image {reference:?}: {cause}")]
-    Pull { reference: String, cause: String },
+    Pull {
+        reference: String,
+        cause: String,
+        /// True if the cause is a full disk (`ENOSPC`).
+        disk_full: bool,
+    },
     #[error(
         "image {reference:?} has no manifest for platform {platform}; available platforms: {available}"
     )]
@@ -37,6 +46,8 @@ pub enum ImageError {
         layer: String,
         path: String,
         cause: String,
+        /// True if the cause is a full disk (`ENOSPC`).
+        disk_full: bool,
     },
     #[error("{what} exceeds the limit of {limit}")]
     TooLarge { what: String, limit: u64 },
@@ -76,6 +87,8 @@ pub enum ImageError {
         operation: String,
         path: PathBuf,
         cause: String,
+        /// True if the cause is a full disk (`ENOSPC`).
+        disk_full: bool,
     },
 }
 
@@ -83,12 +96,34 @@ impl ImageError {
     pub(crate) fn io(
         operation: impl Into<String>,
         path: impl AsRef<Path>,
-        cause: impl std::fmt::Display,
+        cause: impl Into<io::Error>,
     ) -> Self {
+        let cause = cause.into();
         ImageError::Io {
             operation: operation.into(),
             path: path.as_ref().to_path_buf(),
             cause: cause.to_string(),
+            disk_full: cause.kind() == io::ErrorKind::StorageFull,
+        }
+    }
+
+    /// Returns the error for a layer whose archive cannot be read.
+    pub(crate) fn damaged_layer(layer: &str, cause: io::Error) -> Self {
+        ImageError::Layer {
+            layer: layer.to_owned(),
+            path: String::new(),
+            cause: format!("damaged archive: {cause}"),
+            disk_full: false,
+        }
+    }
+
+    /// Returns true if a write to the image store failed because the disk is full.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        match self {
+            ImageError::Pull { disk_full, .. }
+            | ImageError::Layer { disk_full, .. }
+            | ImageError::Io { disk_full, .. } => *disk_full,
+            _ => false,
         }
     }
 
@@ -99,4 +134,23 @@ impl ImageError {
             _ => "ErrImagePull",
         }
     }
+}
+
+/// The reason why an image reference is invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ReferenceError {
+    #[error("invalid digest")]
+    InvalidDigest,
+    #[error("invalid reference format: bad tag")]
+    InvalidTag,
+    #[error("invalid reference format: bad registry")]
+    InvalidRegistry,
+    #[error("invalid reference format")]
+    InvalidRepository,
+    #[error("invalid reference format: repository name must be lowercase")]
+    UppercaseRepository,
+    #[error("repository name must not be more than 255 characters")]
+    NameTooLong,
+    #[error("the name of the image to build must have a tag, not a digest")]
+    DigestInBuildTag,
 }

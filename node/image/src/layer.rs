@@ -153,11 +153,7 @@ impl Layers {
             .trim_start_matches("sha256:")
             .get(..12)
             .unwrap_or(digest);
-        let damaged = |e: io::Error| ImageError::Layer {
-            layer: short.to_string(),
-            path: String::new(),
-            cause: format!("damaged archive: {e}"),
-        };
+        let damaged = |cause| ImageError::damaged_layer(short, cause);
         let mut plain = Hashing::new(decompress(archive).map_err(damaged)?);
         let unpack::Unpacked {
             bytes: size_bytes,

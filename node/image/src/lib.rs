@@ -54,7 +54,7 @@ pub use config::{ImageConfig, architecture};
 pub use credential_provider::CredentialProviders;
 pub use credentials::{Credential, PullSecrets};
 pub use dockerfile::{RunDevice, RunNetwork};
-pub use error::ImageError;
+pub use error::{ImageError, ReferenceError};
 pub use program::{ProgramLayer, program_layer};
 pub use pull::PullProgress;
 pub use reference::Reference;

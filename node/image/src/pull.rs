@@ -85,7 +85,13 @@ pub(crate) async fn resolve(
     let mut failures: Vec<RegistryError> = Vec::new();
     let mut endpoints = registries.pull_endpoints(reference).into_iter();
     if endpoints.as_slice().is_empty() {
-        return Err(ImageError::Pull { reference: reference.to_string(), cause: "the registry's mirror has no endpoint, and --disable-default-registry-endpoint is set".to_owned() });
+        let cause =
+            "the registry's mirror has no endpoint, and --disable-default-registry-endpoint is set";
+        return Err(ImageError::Pull {
+            reference: reference.to_string(),
+            cause: cause.to_owned(),
+            disk_full: false,
+        });
     }
     while let Some(endpoint) = endpoints.next() {
         let reached = |f: &RegistryError| f.kind != RegistryErrorKind::Unreachable;
@@ -181,7 +187,13 @@ fn pull_error(reference: &Reference, failures: &[RegistryError]) -> ImageError {
     } else if kind(RegistryErrorKind::Denied) {
         ImageError::Denied { reference, cause }
     } else {
-        ImageError::Pull { reference, cause }
+        ImageError::Pull {
+            reference,
+            cause,
+            disk_full: failures
+                .iter()
+                .any(|failure| failure.kind == RegistryErrorKind::DiskFull),
+        }
     }
 }
 
@@ -329,6 +341,7 @@ pub(crate) async fn fetch_layers(
                 "the image is too large: its layers need {missing} bytes, but only {free} are free at {}",
                 store.root.display()
             ),
+            disk_full: false,
         });
     }
 
@@ -368,6 +381,7 @@ pub(crate) async fn fetch_layers(
         result.map_err(|e| ImageError::Pull {
             reference: reference.to_string(),
             cause: e.to_string(),
+            disk_full: false,
         })??;
     }
     Ok(())
@@ -417,6 +431,7 @@ async fn fetch_layer(
         Err(ImageError::Pull {
             reference,
             cause: e.to_string(),
+            disk_full: false,
         })
     })
 }

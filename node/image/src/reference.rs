@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::error::ImageError;
+use crate::error::{ImageError, ReferenceError};
 
 /// A normalized image reference: registry, repository, and a tag or digest.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,14 +24,14 @@ const MAX_TAG_BYTES: usize = 128;
 impl Reference {
     /// Parses and normalizes a reference. For example, `nginx` becomes `docker.io/library/nginx:latest`.
     pub fn parse(text: &str) -> Result<Self, ImageError> {
-        let invalid = |cause: &str| ImageError::InvalidReference {
+        let invalid = |cause| ImageError::InvalidReference {
             reference: text.to_string(),
-            cause: cause.to_string(),
+            cause,
         };
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) => {
                 if !is_digest(digest) {
-                    return Err(invalid("invalid digest"));
+                    return Err(invalid(ReferenceError::InvalidDigest));
                 }
                 (rest, Some(digest.to_string()))
             }
@@ -46,7 +46,7 @@ impl Reference {
             _ => (rest, None),
         };
         if tag.as_deref().is_some_and(|t| !is_tag(t)) {
-            return Err(invalid("invalid reference format: bad tag"));
+            return Err(invalid(ReferenceError::InvalidTag));
         }
 
         let (registry, path) = match name.split_once('/') {
@@ -68,22 +68,18 @@ impl Reference {
             path
         };
         if repository.len() + registry.len() > MAX_NAME_BYTES {
-            return Err(invalid(
-                "repository name must not be more than 255 characters",
-            ));
+            return Err(invalid(ReferenceError::NameTooLong));
         }
 
         if !is_registry(&registry) {
-            return Err(invalid("invalid reference format: bad registry"));
+            return Err(invalid(ReferenceError::InvalidRegistry));
         }
         if repository.bytes().any(|b| b.is_ascii_uppercase()) {
-            return Err(invalid(
-                "invalid reference format: repository name must be lowercase",
-            ));
+            return Err(invalid(ReferenceError::UppercaseRepository));
         }
 
         if !is_repository(&repository) {
-            return Err(invalid("invalid reference format"));
+            return Err(invalid(ReferenceError::InvalidRepository));
         }
         let tag = match (tag, &digest) {
             (None, None) => Some("latest".to_string()),

@@ -295,7 +295,24 @@ fn split_endpoint(endpoint: &str) -> Option<(&str, &str)> {
     (matches!(scheme, "http" | "https") && !host.is_empty()).then_some((scheme, host))
 }
 
-fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
+/// The reason why an entry of `configs` is invalid. Each message starts with the field's path within the entry.
+#[derive(Debug, thiserror::Error)]
+enum HostConfigError {
+    #[error("auth.auth: not a base64-encoded user:password pair")]
+    InvalidAuth,
+    #[error("tls.insecure_skip_verify: {0:?} is not a boolean")]
+    InvalidSkipVerify(String),
+    #[error("tls.{field}: {path}: {cause}")]
+    UnreadableFile {
+        field: &'static str,
+        path: PathBuf,
+        cause: std::io::Error,
+    },
+    #[error("tls: key_file requires cert_file")]
+    KeyWithoutCertificate,
+}
+
+fn host_config(config: &FileConfig) -> Result<HostConfig, HostConfigError> {
     let mut parsed = HostConfig::default();
     if let Some(auth) = &config.auth {
         parsed.credential = if !auth.identity_token.is_empty() {
@@ -306,18 +323,19 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
                 password: auth.password.clone(),
             })
         } else if !auth.auth.is_empty() {
-            Some(
-                decode_basic(&auth.auth)
-                    .ok_or("auth.auth: not a base64-encoded user:password pair")?,
-            )
+            Some(decode_basic(&auth.auth).ok_or(HostConfigError::InvalidAuth)?)
         } else {
             None
         };
     }
 
     if let Some(tls) = &config.tls {
-        let read = |field: &str, path: &Path| {
-            fs::read(path).map_err(|e| format!("tls.{field}: {}: {e}", path.display()))
+        let read = |field: &'static str, path: &Path| {
+            fs::read(path).map_err(|cause| HostConfigError::UnreadableFile {
+                field,
+                path: path.to_owned(),
+                cause,
+            })
         };
         parsed.tls.insecure_skip_verify = match tls
             .insecure_skip_verify
@@ -328,9 +346,7 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
             Some("true" | "yes" | "y" | "on") => true,
             None | Some("false" | "no" | "n" | "off") => false,
             Some(other) => {
-                return Err(format!(
-                    "tls.insecure_skip_verify: {other:?} is not a boolean"
-                ));
+                return Err(HostConfigError::InvalidSkipVerify(other.to_owned()));
             }
         };
         let [ca_file, cert_file, key_file] = [&tls.ca_file, &tls.cert_file, &tls.key_file]
@@ -346,7 +362,7 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
                 parsed.tls.identity = Some(identity);
             }
             (None, None) => {}
-            _ => return Err("tls: key_file requires cert_file".to_string()),
+            _ => return Err(HostConfigError::KeyWithoutCertificate),
         }
     }
     Ok(parsed)

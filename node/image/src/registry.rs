@@ -44,6 +44,8 @@ pub(crate) enum RegistryErrorKind {
     Unreachable,
     /// A temporary failure that can be retried.
     Transient,
+    /// A download cannot be stored, because the local disk is full.
+    DiskFull,
     Other,
 }
 

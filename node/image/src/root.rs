@@ -11,6 +11,23 @@ use std::path::{Component, Path, PathBuf};
 /// Maximum number of symlinks followed in one path, the same as in the kernel.
 const MAX_SYMLINKS: u32 = 40;
 
+/// The reason why a path cannot be resolved in a [`Root`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ResolveError {
+    #[error("{0} is outside the build context; move the file into the context directory")]
+    OutsideContext(PathBuf),
+    #[error("/{0}: too many levels of symbolic links")]
+    TooManySymlinks(PathBuf),
+    #[error("/{0} is a file, not a directory")]
+    NotADirectory(PathBuf),
+    #[error("/{path}: {cause}")]
+    Io {
+        path: PathBuf,
+        #[source]
+        cause: io::Error,
+    },
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct Root {
     /// Layer directories, base layer first.
@@ -147,13 +164,10 @@ impl Root {
 
     /// Resolves all symlinks in `path`, including one in the last component. A component that does not exist is treated
     /// as a directory that will be created.
-    pub fn resolve(&self, path: &Path) -> Result<ResolvedPath, String> {
-        let io_error = |e: io::Error| format!("/{}: {e}", path.display());
-        let escape_error = |escaping_path: &Path| {
-            format!(
-                "{} is outside the build context; move the file into the context directory",
-                escaping_path.display()
-            )
+    pub fn resolve(&self, path: &Path) -> Result<ResolvedPath, ResolveError> {
+        let io_error = |cause| ResolveError::Io {
+            path: path.to_owned(),
+            cause,
         };
         let mut pending: VecDeque<OsString> = parts(path);
         let mut current = PathBuf::new();
@@ -162,7 +176,7 @@ impl Root {
         while let Some(part) = pending.pop_front() {
             if part == OsStr::new("..") {
                 if !current.pop() && self.reject_escapes {
-                    return Err(escape_error(path));
+                    return Err(ResolveError::OutsideContext(path.to_owned()));
                 }
                 found = self.lookup(&current).map_err(io_error)?;
                 continue;
@@ -177,15 +191,12 @@ impl Root {
                 }) if metadata.is_symlink() => {
                     links += 1;
                     if links > MAX_SYMLINKS {
-                        return Err(format!(
-                            "/{}: too many levels of symbolic links",
-                            path.display()
-                        ));
+                        return Err(ResolveError::TooManySymlinks(path.to_owned()));
                     }
                     let to = fs::read_link(host_path).map_err(io_error)?;
                     if to.is_absolute() {
                         if self.reject_escapes {
-                            return Err(escape_error(&next));
+                            return Err(ResolveError::OutsideContext(next));
                         }
                         current = PathBuf::new();
                     }
@@ -195,7 +206,7 @@ impl Root {
                     found = self.lookup(&current).map_err(io_error)?;
                 }
                 Some(FileInfo { metadata, .. }) if !metadata.is_dir() && !pending.is_empty() => {
-                    return Err(format!("/{} is a file, not a directory", next.display()));
+                    return Err(ResolveError::NotADirectory(next));
                 }
                 _ => current = next,
             }
@@ -301,7 +312,7 @@ mod tests {
         symlink("a/../a/b", context.join("in")).expect("link");
         let root = Root::context(context);
         for path in ["../secret", "out", "absolute", "a/../../secret"] {
-            let error = root.resolve(Path::new(path)).expect_err(path);
+            let error = root.resolve(Path::new(path)).expect_err(path).to_string();
             assert!(error.contains("outside the build context"), "{error}");
         }
         let inside = root.resolve(Path::new("in")).expect("resolved");

@@ -57,11 +57,7 @@ pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<Unpacke
     };
 
     let mut archive = TarReader::new(tar);
-    let damaged = |e: io::Error| ImageError::Layer {
-        layer: layer.to_string(),
-        path: String::new(),
-        cause: format!("damaged archive: {e}"),
-    };
+    let damaged = |cause| ImageError::damaged_layer(layer, cause);
     for count in 0.. {
         let Some(entry) = archive.next().map_err(damaged)? else {
             break;
@@ -96,11 +92,12 @@ struct Unpacker {
 }
 
 impl Unpacker {
-    fn entry_error(&self, name: &[u8], cause: impl std::fmt::Display) -> ImageError {
+    fn entry_error(&self, name: &[u8], cause: io::Error) -> ImageError {
         ImageError::Layer {
             layer: self.layer.clone(),
             path: String::from_utf8_lossy(name).into_owned(),
             cause: cause.to_string(),
+            disk_full: cause.kind() == io::ErrorKind::StorageFull,
         }
     }
 
@@ -111,7 +108,7 @@ impl Unpacker {
     ) -> Result<(), ImageError> {
         let kind = entry.kind;
         let name = entry.name.as_slice();
-        let path = relative(name).map_err(|cause| self.entry_error(name, cause))?;
+        let path = relative(name).map_err(|cause| self.entry_error(name, cause.into()))?;
 
         let Some(file_name) = path.file_name().map(OsStr::to_os_string) else {
             // Like containerd, ignore the owner and mode of the root directory, which often come from `mktemp -d`.
@@ -133,7 +130,7 @@ impl Unpacker {
             text if text.starts_with(WHITEOUT_PREFIX) => {
                 let hidden = &text[WHITEOUT_PREFIX.len()..];
                 if matches!(hidden, b"" | b"." | b"..") {
-                    return Err(self.entry_error(name, "invalid whiteout name"));
+                    return Err(self.entry_error(name, EntryNameError::InvalidWhiteout.into()));
                 }
                 whiteout(&parent, OsStr::from_bytes(hidden))
             }
@@ -248,7 +245,7 @@ impl Unpacker {
                 self.set_attributes(parent, name, entry, true)
             }
             EntryType::Link => {
-                let target = relative(&entry.link).map_err(io::Error::other)?;
+                let target = relative(&entry.link)?;
                 let target_name = target
                     .file_name()
                     .ok_or_else(|| io::Error::other("hard link targets the root directory"))?;
@@ -340,10 +337,27 @@ impl Unpacker {
     }
 }
 
+/// The reason why the name or the link target of a tar entry is rejected.
+#[derive(Debug, thiserror::Error)]
+enum EntryNameError {
+    #[error("the entry name contains a NUL byte")]
+    NulByte,
+    #[error("the entry's path points outside the layer")]
+    OutsideLayer,
+    #[error("invalid whiteout name")]
+    InvalidWhiteout,
+}
+
+impl From<EntryNameError> for io::Error {
+    fn from(error: EntryNameError) -> io::Error {
+        io::Error::other(error)
+    }
+}
+
 /// Converts an entry name to a path relative to the root, rejecting `..` components that leave it.
-fn relative(name: &[u8]) -> Result<PathBuf, &'static str> {
+fn relative(name: &[u8]) -> Result<PathBuf, EntryNameError> {
     if name.contains(&0) {
-        return Err("the entry name contains a NUL byte");
+        return Err(EntryNameError::NulByte);
     }
     let mut path = PathBuf::new();
     for component in Path::new(OsStr::from_bytes(name)).components() {
@@ -352,7 +366,7 @@ fn relative(name: &[u8]) -> Result<PathBuf, &'static str> {
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir if path.pop() => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err("the entry's path points outside the layer");
+                return Err(EntryNameError::OutsideLayer);
             }
         }
     }

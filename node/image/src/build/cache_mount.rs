@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::cache::Key;
+use super::error::{MountError, StepError};
 use super::pack::{self, Files};
 use super::scratch::{CONTENT, Scratch};
 use super::{Builder, Progress, run_blocking};
@@ -31,9 +32,12 @@ pub(super) async fn acquire(
     key: &Key,
     mount: &Mount,
     initial_files: &Files,
-) -> Result<CacheMount, String> {
+) -> Result<CacheMount, StepError> {
     let store = &builder.store.inner;
-    let failed = |error: io::Error| format!("failed to lock the cache {}: {error}", mount.id);
+    let failed = |cause| MountError::LockCache {
+        id: mount.id.clone(),
+        cause,
+    };
     let mut instance = 0;
     let mut is_waiting = false;
     loop {
@@ -61,7 +65,7 @@ pub(super) async fn acquire(
                     _lock: lock,
                 });
             }
-            Err(TryLockError::Error(error)) => return Err(failed(error)),
+            Err(TryLockError::Error(error)) => return Err(failed(error).into()),
             Err(TryLockError::WouldBlock) if mount.sharing == Sharing::Private => instance += 1,
             Err(TryLockError::WouldBlock) => {
                 if !std::mem::replace(&mut is_waiting, true) {
@@ -77,7 +81,7 @@ pub(super) async fn acquire(
     }
 }
 
-fn create(store: &Inner, directory: &Path, mount: &Mount, files: &Files) -> Result<(), String> {
+fn create(store: &Inner, directory: &Path, mount: &Mount, files: &Files) -> Result<(), StepError> {
     let scratch = Scratch::new(store)?;
     pack::extract(files, scratch.path())?;
     let publish = || {
@@ -87,9 +91,11 @@ fn create(store: &Inner, directory: &Path, mount: &Mount, files: &Files) -> Resu
         fs::rename(scratch.path(), directory)
     };
     match publish() {
-        Err(error) if !directory.exists() => {
-            Err(format!("failed to create the cache {}: {error}", mount.id))
+        Err(cause) if !directory.exists() => Err(MountError::CreateCache {
+            id: mount.id.clone(),
+            cause,
         }
+        .into()),
         // Another build may have created the cache first.
         _ => Ok(()),
     }

@@ -13,16 +13,14 @@ use crate::root::{Root, is_opaque, is_whiteout};
 /// Returns the files that a `RUN` command changed, read from its OverlayFS `upper` directory. `lower` is the rootfs
 /// before the command ran. `mounted` lists the mount points that the runtime created, relative to the rootfs; they are
 /// excluded.
-pub(crate) fn changes(upper: &Path, lower: &Root, mounted: &[PathBuf]) -> Result<Files, String> {
+pub(crate) fn changes(upper: &Path, lower: &Root, mounted: &[PathBuf]) -> io::Result<Files> {
     let mut reader = Reader {
         lower,
         mounted,
         files: Files::new(),
         links: BTreeMap::new(),
     };
-    reader
-        .directory(upper, Path::new(""))
-        .map_err(|e| format!("failed to read the file changes made by the RUN command: {e}"))?;
+    reader.directory(upper, Path::new(""))?;
     Ok(reader.files)
 }
 

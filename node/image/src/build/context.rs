@@ -1,22 +1,22 @@
 //! The build context: locates its directory, its Dockerfile and its `.dockerignore`.
 
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use super::BuildError;
+use super::error::BuildError;
 use crate::dockerfile::pattern::IgnoreRules;
 
 /// Returns the canonical path of the build context directory.
 pub(super) fn directory(directory: &Path) -> Result<PathBuf, BuildError> {
-    let failed = |cause: String| BuildError::Context(format!("{}: {cause}", directory.display()));
     let found = directory
         .canonicalize()
-        .map_err(|e| failed(e.to_string()))?;
+        .map_err(|cause| unreadable(directory, cause))?;
     match found.is_dir() {
         true => Ok(found),
-        false => Err(failed(
-            "the build context must be a directory; use -f to specify the Dockerfile".to_owned(),
-        )),
+        false => Err(BuildError::ContextNotDirectory {
+            path: directory.to_owned(),
+        }),
     }
 }
 
@@ -25,9 +25,7 @@ pub(super) fn dockerfile(
     context: &Path,
     explicit_path: Option<&Path>,
 ) -> Result<(PathBuf, Vec<u8>), BuildError> {
-    let read = |path: &Path| {
-        fs::read(path).map_err(|e| BuildError::Context(format!("{}: {e}", path.display())))
-    };
+    let read = |path: &Path| fs::read(path).map_err(|cause| unreadable(path, cause));
     if let Some(path) = explicit_path {
         // Look for the explicitly specified Dockerfile at the given path first, and then relative to the build context.
         let inside = context.join(path);
@@ -54,14 +52,11 @@ pub(super) fn dockerfile(
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|name| name.to_lowercase().contains("dockerfile"))
         .min();
-    let hint = match similar {
-        Some(name) => format!("rename {name} to Dockerfile, or pass -f {name}"),
-        None => "create a Dockerfile, or specify its path with -f".to_owned(),
-    };
-    Err(BuildError::Context(format!(
-        "there is no Dockerfile in {}: {hint}",
-        context.display()
-    )))
+    let context = context.to_owned();
+    Err(match similar {
+        Some(name) => BuildError::MisnamedDockerfile { context, name },
+        None => BuildError::NoDockerfile { context },
+    })
 }
 
 /// Loads `<Dockerfile name>.dockerignore` next to the Dockerfile, or else `.dockerignore` in the build context.
@@ -74,14 +69,18 @@ pub(super) fn load_ignore_rules(
     for path in [PathBuf::from(sibling), context.join(".dockerignore")] {
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(BuildError::Context(format!("{}: {e}", path.display()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(unreadable(&path, error)),
         };
-        return IgnoreRules::parse(&bytes).map_err(|it| BuildError::Line {
-            file: path.display().to_string(),
-            line: it.line,
-            message: it.message,
-        });
+        return IgnoreRules::parse(&bytes)
+            .map_err(|error| BuildError::syntax(&path.display().to_string(), &error));
     }
     Ok(IgnoreRules::default())
+}
+
+fn unreadable(path: &Path, cause: io::Error) -> BuildError {
+    BuildError::Unreadable {
+        path: path.to_owned(),
+        cause,
+    }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::Builder;
 use super::copying::{Copier, Owner};
+use super::error::StepError;
 use super::pack::Files;
 use super::remote::{self, Remote};
 use super::scratch::{CONTENT, Scratch};
@@ -50,14 +51,14 @@ impl Input {
         source: &str,
         args: &CopyArgs,
         checksum: Option<&str>,
-    ) -> Result<Input, String> {
+    ) -> Result<Input, StepError> {
         let remote = match Remote::parse(source)? {
             Some(_) if !args.is_add => {
-                return Err("COPY cannot read from a URL; use ADD".to_owned());
+                return Err(StepError::UrlInCopy);
             }
             Some(remote) => remote,
             None if checksum.is_some() => {
-                return Err("--checksum requires a URL as the source".to_owned());
+                return Err(StepError::ChecksumWithoutUrl);
             }
             None => {
                 return Ok(Input {
@@ -102,7 +103,7 @@ impl Input {
 
 impl CopyJob {
     /// Returns the files of the layer, and the directories that must exist until the layer is written.
-    pub fn files(mut self) -> Result<(Files, Vec<Scratch>), String> {
+    pub fn files(mut self) -> Result<(Files, Vec<Scratch>), StepError> {
         let mut scratch: Vec<Scratch> = self
             .inputs
             .iter_mut()
@@ -127,7 +128,8 @@ impl CopyJob {
         }
 
         let mut copier = Copier::new(&self.base_rootfs, Owner::ROOT);
-        (copier.mode, copier.exclude) = (self.mode, self.exclude);
+        copier.mode = self.mode;
+        copier.exclude = self.exclude;
         let has_file =
             !self.texts.is_empty() || sources.iter().any(|(_, it, _)| !it.found.metadata.is_dir());
         let needs_directory = has_file && !self.parents && sources.len() + self.texts.len() > 1;
@@ -156,12 +158,15 @@ impl CopyJob {
 }
 
 /// Extracts the file if it is a tar archive. Detection uses the content, not the file name.
-fn extract(store: &Inner, source: &MatchedSource) -> Result<Option<Scratch>, String> {
+fn extract(store: &Inner, source: &MatchedSource) -> Result<Option<Scratch>, StepError> {
     if !source.found.metadata.is_file() {
         return Ok(None);
     }
     let name = source.name.to_string_lossy();
-    let failed = |error| format!("failed to extract {name}: {error}");
+    let failed = |cause| StepError::ExtractArchive {
+        name: name.to_string(),
+        cause,
+    };
     let open = || decompress(&source.found.host_path).map_err(failed);
     if !matches!(
         tar::Archive::new(open()?).entries().map_err(failed)?.next(),
@@ -171,7 +176,7 @@ fn extract(store: &Inner, source: &MatchedSource) -> Result<Option<Scratch>, Str
     }
     let scratch = Scratch::new(store)?;
     std::fs::create_dir(scratch.content()).map_err(failed)?;
-    crate::unpack::unpack(open()?, &scratch.content(), &name).map_err(|error| error.to_string())?;
+    crate::unpack::unpack(open()?, &scratch.content(), &name)?;
     Ok(Some(scratch))
 }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use super::error::CopyError;
 use super::pack::{Content, Entry, Files};
 use super::sources::{MatchedSource, SourceTree, is_excluded};
 use crate::dockerfile::mode::Mode;
@@ -47,11 +48,12 @@ pub(crate) struct Target {
     is_directory: bool,
 }
 
-fn not_a_directory(path: &Path) -> String {
-    format!(
-        "/{} is a file in the image, not a directory",
-        path.display()
-    )
+/// Returns a function that attributes an I/O error to a path in a source tree or in the image.
+fn read_failed(path: &Path) -> impl Fn(io::Error) -> CopyError {
+    move |cause| CopyError::ReadTree {
+        path: path.to_owned(),
+        cause,
+    }
 }
 
 impl<'a> Copier<'a> {
@@ -72,7 +74,7 @@ impl<'a> Copier<'a> {
         text: &str,
         working_dir: &str,
         multiple_sources: bool,
-    ) -> Result<Target, String> {
+    ) -> Result<Target, CopyError> {
         let has_directory_suffix =
             text.ends_with('/') || matches!(text, "." | "..") || text.ends_with("/.");
         let resolved = self
@@ -80,13 +82,13 @@ impl<'a> Copier<'a> {
             .resolve(&Path::new(working_dir).join(text))?;
         let found = resolved.found.map(|found| found.metadata.is_dir());
         if has_directory_suffix && found == Some(false) {
-            return Err(format!("{text} is a file in the image, not a directory"));
+            return Err(CopyError::DestinationIsFile(text.to_owned()));
         }
         let is_directory = has_directory_suffix || found == Some(true);
         if multiple_sources && !is_directory {
-            return Err(format!(
-                "with multiple sources, the destination {text} must be a directory that ends with a slash: {text}/"
-            ));
+            return Err(CopyError::MultipleSourcesToFile {
+                destination: text.to_owned(),
+            });
         }
         Ok(Target {
             path: resolved.path,
@@ -100,7 +102,7 @@ impl<'a> Copier<'a> {
         matched: &MatchedSource,
         from: &SourceTree,
         target: &Target,
-    ) -> Result<(), String> {
+    ) -> Result<(), CopyError> {
         if matched.found.metadata.is_dir() {
             self.create_directories(&target.path)?;
             return self.directory(from, &matched.path, Path::new(""), &target.path);
@@ -109,7 +111,7 @@ impl<'a> Copier<'a> {
             Some(name) if is_excluded(Path::new(name), &matched.found, &self.exclude) => Ok(()),
             _ if !target.is_directory => self.file(&matched.found, &target.path),
             Some(name) => self.file(&matched.found, &target.path.join(name)),
-            None => Err("the source has no file name; add one to the destination".to_owned()),
+            None => Err(CopyError::MissingFileName),
         }
     }
 
@@ -119,7 +121,7 @@ impl<'a> Copier<'a> {
         matched: &MatchedSource,
         from: &SourceTree,
         path: &Path,
-    ) -> Result<(), String> {
+    ) -> Result<(), CopyError> {
         self.tree(from, &matched.path, &matched.found, Path::new(""), path)
     }
 
@@ -130,7 +132,7 @@ impl<'a> Copier<'a> {
         from: &SourceTree,
         dropped: usize,
         target: &Target,
-    ) -> Result<(), String> {
+    ) -> Result<(), CopyError> {
         let relative: PathBuf = matched.name.iter().skip(dropped).collect();
         let (Some(parent), Some(name)) = (relative.parent(), relative.file_name()) else {
             return self.copy(matched, from, target);
@@ -147,7 +149,7 @@ impl<'a> Copier<'a> {
             directory = resolved.path;
             match (resolved.found, from.root.resolve(&source)?.found) {
                 (Some(existing), _) if !existing.metadata.is_dir() => {
-                    return Err(not_a_directory(&directory));
+                    return Err(CopyError::NotADirectory(directory));
                 }
                 (None, Some(found)) => self.file(&found, &directory)?,
                 _ => {}
@@ -164,7 +166,7 @@ impl<'a> Copier<'a> {
     }
 
     /// Adds a file from a Dockerfile heredoc.
-    pub fn text(&mut self, name: &str, text: String, target: &Target) -> Result<(), String> {
+    pub fn text(&mut self, name: &str, text: String, target: &Target) -> Result<(), CopyError> {
         let path = match target.is_directory {
             true => target.path.join(name),
             false => target.path.clone(),
@@ -184,13 +186,12 @@ impl<'a> Copier<'a> {
         source: &Path,
         relative: &Path,
         target: &Path,
-    ) -> Result<(), String> {
-        let message = |e: io::Error| format!("/{}: {e}", source.display());
-        for name in from.root.list(source).map_err(message)? {
+    ) -> Result<(), CopyError> {
+        for name in from.root.list(source).map_err(read_failed(source))? {
             let path = source.join(&name);
             let relative = relative.join(&name);
             // Skip sockets that running processes have created in the build context.
-            if let Some(found) = from.root.lookup(&path).map_err(message)?
+            if let Some(found) = from.root.lookup(&path).map_err(read_failed(source))?
                 && !found.metadata.file_type().is_socket()
                 && !is_excluded(&path, &found, &from.ignore_rules)
                 && !is_excluded(&relative, &found, &self.exclude)
@@ -209,7 +210,7 @@ impl<'a> Copier<'a> {
         found: &FileInfo,
         relative: &Path,
         destination: &Path,
-    ) -> Result<(), String> {
+    ) -> Result<(), CopyError> {
         if !found.metadata.is_dir() {
             return self.file(found, destination);
         }
@@ -218,7 +219,7 @@ impl<'a> Copier<'a> {
             || self.exclude.excludes(&relative.to_string_lossy());
         match &resolved.found {
             Some(existing) if !existing.metadata.is_dir() => {
-                return Err(not_a_directory(destination));
+                return Err(CopyError::NotADirectory(destination.to_owned()));
             }
             // If the image has a symlink to a directory at the destination, such as `/lib` in many images, keep the
             // symlink and copy into its target.
@@ -231,34 +232,31 @@ impl<'a> Copier<'a> {
     }
 
     /// Adds one file system entry to the new layer at `path`. If the entry is a directory, its contents are not added.
-    fn file(&mut self, found: &FileInfo, path: &Path) -> Result<(), String> {
-        let display_path = found.host_path.display();
-        let entry = Entry::of(&found.host_path, &found.metadata)
-            .map_err(|e| format!("{display_path}: {e}"))?;
+    fn file(&mut self, found: &FileInfo, path: &Path) -> Result<(), CopyError> {
+        let entry =
+            Entry::of(&found.host_path, &found.metadata).map_err(|cause| CopyError::ReadFile {
+                host_path: found.host_path.clone(),
+                cause,
+            })?;
         match entry {
             Some(entry) => self.put(path.to_path_buf(), entry),
-            None => Err(format!(
-                "{display_path} is a socket, which cannot be stored in an image"
-            )),
+            None => Err(CopyError::Socket(found.host_path.clone())),
         }
     }
 
-    fn put(&mut self, path: PathBuf, mut entry: Entry) -> Result<(), String> {
+    fn put(&mut self, path: PathBuf, mut entry: Entry) -> Result<(), CopyError> {
         if path.as_os_str().is_empty() {
-            return Err("cannot replace the root directory with a file".to_owned());
+            return Err(CopyError::ReplacesRoot);
         }
-        let existing = self.base_rootfs.lookup(&path);
-        let existing = existing.map_err(|e| format!("/{}: {e}", path.display()))?;
+        let existing = self.base_rootfs.lookup(&path).map_err(read_failed(&path))?;
         let was_directory = existing.is_some_and(|found| found.metadata.is_dir())
             || self.files.get(&path).is_some_and(Entry::is_directory);
         if was_directory && !entry.is_directory() {
-            return Err(format!(
-                "cannot replace directory /{0} with a file; use /{0}/ to copy into it",
-                path.display()
-            ));
+            return Err(CopyError::ReplacesDirectory { path });
         }
         if let Owner::Set { uid, gid } = self.owner {
-            (entry.uid, entry.gid) = (uid, gid);
+            entry.uid = uid;
+            entry.gid = gid;
         }
         if let Some(mode) = self
             .mode
@@ -276,21 +274,27 @@ impl<'a> Copier<'a> {
 
     /// Adds directory entries for `path` and its ancestors. A directory that already exists in the image keeps its
     /// metadata.
-    pub fn create_directories(&mut self, path: &Path) -> Result<(), String> {
+    pub fn create_directories(&mut self, path: &Path) -> Result<(), CopyError> {
         for directory in path.ancestors() {
             if self.files.get(directory).is_some_and(Entry::is_directory) {
                 break;
             }
-            let message = |e: io::Error| format!("/{}: {e}", directory.display());
-            let found = self.base_rootfs.lookup(directory).map_err(message)?;
+
+            let found = self
+                .base_rootfs
+                .lookup(directory)
+                .map_err(read_failed(directory))?;
             let entry = match found.filter(|found| found.metadata.is_dir()) {
-                Some(found) => Entry::of(&found.host_path, &found.metadata).map_err(message)?,
+                Some(found) => {
+                    Entry::of(&found.host_path, &found.metadata).map_err(read_failed(directory))?
+                }
                 None => None,
             };
             let entry = entry.unwrap_or_else(|| {
                 let mut entry = Entry::directory(DEFAULT_MTIME);
                 if let Owner::Set { uid, gid } = self.owner {
-                    (entry.uid, entry.gid) = (uid, gid);
+                    entry.uid = uid;
+                    entry.gid = gid;
                 }
                 entry
             });
@@ -306,6 +310,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+    use crate::build::error::StepError;
 
     struct Fixture {
         _scratch: tempfile::TempDir,
@@ -351,7 +356,7 @@ mod tests {
         }
     }
 
-    fn copy(sources: &[&str], target: &str, ignore_rules: &str) -> Result<Vec<String>, String> {
+    fn copy(sources: &[&str], target: &str, ignore_rules: &str) -> Result<Vec<String>, StepError> {
         let fixture_dirs = fixture();
         let tree = SourceTree {
             root: fixture_dirs.context.clone(),
@@ -410,7 +415,9 @@ mod tests {
 
     #[test]
     fn a_pattern_behind_a_symlink_that_leaves_the_context_is_rejected() {
-        let error = copy(&["src/d/out.log/*"], "/app", "").expect_err("the link escapes");
+        let error = copy(&["src/d/out.log/*"], "/app", "")
+            .expect_err("the link escapes")
+            .to_string();
         assert!(error.contains("outside the build context"), "{error}");
     }
 
@@ -425,7 +432,9 @@ mod tests {
             (&["a.txt"], "/bin/sh/", "is a file"),
             (&["a.txt"], "/bin/sh/x", "is a file"),
         ] {
-            let error = copy(sources, target, "**/*.log").expect_err(message);
+            let error = copy(sources, target, "**/*.log")
+                .expect_err(message)
+                .to_string();
             assert!(error.contains(message), "{error}");
         }
     }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::error::ConfigError;
 use crate::config::architecture;
+use crate::dockerfile::error::ExpansionError;
 use crate::dockerfile::{Command, InstructionKind};
 use crate::manifest::Descriptor;
 
@@ -48,9 +50,9 @@ impl Draft {
     }
 
     /// Starts an image under construction (a draft) from the config and layers of a base image.
-    pub fn from_base(config: &[u8], layers: Vec<Layer>) -> Result<Self, String> {
-        let document: Map<String, Value> = serde_json::from_slice(config)
-            .map_err(|e| format!("invalid base image config: {e}"))?;
+    pub fn from_base(config: &[u8], layers: Vec<Layer>) -> Result<Self, ConfigError> {
+        let document: Map<String, Value> =
+            serde_json::from_slice(config).map_err(ConfigError::InvalidBase)?;
         let mut draft = Draft {
             image_config: document,
             base_layers: layers.len(),
@@ -155,15 +157,15 @@ impl Draft {
     pub fn configure(
         &mut self,
         kind: &InstructionKind,
-        expand: &dyn Fn(&str) -> Result<String, String>,
-    ) -> Result<(), String> {
+        expand: &dyn Fn(&str) -> Result<String, ExpansionError>,
+    ) -> Result<(), ConfigError> {
         match kind {
             InstructionKind::Env(pairs) => {
                 for (name, value) in pairs {
                     let name = expand(name)?;
                     let value = expand(value)?;
                     if name.is_empty() || name.contains('=') {
-                        return Err(format!("invalid variable name {name:?}"));
+                        return Err(ConfigError::InvalidVariableName(name));
                     }
                     let mut list = self.list("Env");
                     let prefix = format!("{name}=");
@@ -185,7 +187,7 @@ impl Draft {
             InstructionKind::User(text) => {
                 let user = expand(text)?;
                 if user.is_empty() {
-                    return Err(format!("{text} is empty"));
+                    return Err(ConfigError::EmptyArgument(text.clone()));
                 }
                 self.config().insert("User".into(), user.into());
             }
@@ -198,9 +200,7 @@ impl Draft {
                 let is_number = signal.parse::<u8>().is_ok_and(|it| (1..=64).contains(&it));
                 let name = signal.strip_prefix("SIG").filter(|name| name.len() > 1);
                 if !is_number && !name.is_some_and(is_name) {
-                    return Err(format!(
-                        "invalid signal {signal}; expected a name or number such as SIGTERM or 15"
-                    ));
+                    return Err(ConfigError::InvalidSignal(signal));
                 }
                 self.config().insert("StopSignal".into(), signal.into());
             }
@@ -217,7 +217,7 @@ impl Draft {
                 for word in words {
                     let path = expand(word)?;
                     if path.is_empty() {
-                        return Err(format!("{word} is empty"));
+                        return Err(ConfigError::EmptyArgument(word.clone()));
                     }
                     object(self.config(), "Volumes").insert(path, json!({}));
                 }
@@ -316,10 +316,7 @@ fn array<'a>(map: &'a mut Map<String, Value>, name: &str) -> &'a mut Vec<Value> 
 }
 
 /// Parses an `EXPOSE` argument such as `80`, `53/udp` or `8000-8010` into `port/protocol` entries.
-fn ports(word: &str) -> Result<Vec<String>, String> {
-    let invalid = || {
-        format!("invalid port {word:?}; expected a container port such as 80, 53/udp or 8000-8010")
-    };
+fn ports(word: &str) -> Result<Vec<String>, ConfigError> {
     let (range, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
     // As in Docker, the host's part of `8080:80` has no effect.
     let range = range.rsplit(':').next().unwrap_or(range);
@@ -334,7 +331,7 @@ fn ports(word: &str) -> Result<Vec<String>, String> {
                 .map(|port| format!("{port}/{protocol}"))
                 .collect())
         }
-        _ => Err(invalid()),
+        _ => Err(ConfigError::InvalidPort(word.to_owned())),
     }
 }
 
@@ -342,10 +339,10 @@ fn ports(word: &str) -> Result<Vec<String>, String> {
 mod tests {
     use super::*;
 
-    fn configured(base: &str, dockerfile: &str) -> Result<Value, String> {
+    fn configured(base: &str, dockerfile: &str) -> Result<Value, ConfigError> {
         let mut draft = Draft::from_base(base.as_bytes(), Vec::new())?;
         let text = format!("FROM a\n{dockerfile}");
-        let file = crate::dockerfile::parse(text.as_bytes()).map_err(|it| it.message)?;
+        let file = crate::dockerfile::parse(text.as_bytes()).expect("valid syntax");
         for instruction in &file.instructions[1..] {
             let known = draft.environment();
             let expand = |word: &str| {
@@ -354,7 +351,7 @@ mod tests {
             draft.configure(&instruction.kind, &expand)?;
             draft.record(&instruction.text, None);
         }
-        serde_json::from_slice(&draft.finish()).map_err(|e| e.to_string())
+        Ok(serde_json::from_slice(&draft.finish()).expect("valid JSON"))
     }
 
     #[test]
@@ -399,7 +396,7 @@ mod tests {
             ("STOPSIGNAL NEVER", "SIGTERM"),
             ("USER $NOBODY", "is empty"),
         ] {
-            let error = configured("{}", line).expect_err(line);
+            let error = configured("{}", line).expect_err(line).to_string();
             assert!(error.contains(words), "{error}");
         }
     }

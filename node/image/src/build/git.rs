@@ -10,6 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use reqwest::Url;
 
 use super::BuildOptions;
+use super::error::GitError;
+use crate::dockerfile::error::PatternError;
 use crate::dockerfile::pattern::IgnoreRules;
 
 /// Timeout of one Git command. It allows for a shallow clone of a large repository over a slow link.
@@ -40,7 +42,7 @@ pub(super) struct Repository {
 
 impl Repository {
     /// Parses `URL[?QUERY][#REFERENCE[:DIRECTORY]]`.
-    pub fn parse(source: &str) -> Result<Repository, String> {
+    pub fn parse(source: &str) -> Result<Repository, GitError> {
         let (url, fragment) = source.split_once('#').unwrap_or((source, ""));
         let (url, query) = url.split_once('?').unwrap_or((url, ""));
         let (reference, directory) = fragment.split_once(':').unwrap_or((fragment, ""));
@@ -68,21 +70,21 @@ impl Repository {
                     repository.skips_submodules = !crate::dockerfile::boolean(name, &value)?
                 }
                 _ if value.is_empty() => {
-                    return Err(format!("the Git URL's parameter {name} has no value"));
+                    return Err(GitError::MissingParameterValue(name.to_owned()));
                 }
                 "ref" => repository.reference = value,
                 "branch" => repository.reference = format!("refs/heads/{value}"),
                 "tag" => repository.reference = format!("refs/tags/{value}"),
                 "subdir" => repository.directory = value,
                 "checksum" | "commit" => repository.checksum = Some(value),
-                _ => return Err(format!("the Git URL has an unknown parameter: {name}")),
+                _ => return Err(GitError::UnknownParameter(name.to_owned())),
             }
         }
         Ok(repository)
     }
 
     /// Returns the rules that hide `.git`, unless the URL or `keep_git_dir` asks for it.
-    pub fn ignore_rules(&self, keep_git_dir: bool) -> Result<IgnoreRules, String> {
+    pub fn ignore_rules(&self, keep_git_dir: bool) -> Result<IgnoreRules, PatternError> {
         match keep_git_dir || self.keeps_git_dir {
             true => Ok(IgnoreRules::default()),
             false => IgnoreRules::from_patterns(["**/.git"]),
@@ -137,7 +139,7 @@ impl Repository {
         path: &Path,
         checksum: Option<&str>,
         options: &BuildOptions,
-    ) -> Result<(), String> {
+    ) -> Result<(), GitError> {
         let mut credentials = self.http_credentials(options).unwrap_or_default();
         credentials.extend(
             options
@@ -167,9 +169,7 @@ impl Repository {
             .chain(self.checksum.as_deref())
             .any(|prefix| !commit.starts_with(&prefix.to_lowercase()))
         {
-            return Err(format!(
-                "--checksum does not match the commit, which is {commit}"
-            ));
+            return Err(GitError::ChecksumMismatch { commit });
         }
 
         if !self.skips_submodules {
@@ -205,7 +205,7 @@ async fn git(
     directory: &Path,
     credentials: &[(&str, OsString)],
     arguments: &[&str],
-) -> Result<String, String> {
+) -> Result<String, GitError> {
     let inherited = std::env::vars_os().filter(|(name, _)| {
         name == "PATH" || name.to_string_lossy().to_lowercase().ends_with("_proxy")
     });
@@ -221,13 +221,19 @@ async fn git(
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let cause = match tokio::time::timeout(GIT_TIMEOUT, running).await {
-        Ok(Ok(output)) if output.status.success() => {
-            return Ok(String::from_utf8_lossy(output.stdout.trim_ascii()).into_owned());
-        }
-        Ok(Ok(output)) => String::from_utf8_lossy(output.stderr.trim_ascii()).into_owned(),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("timed out after {} minutes", GIT_TIMEOUT.as_secs() / 60),
-    };
-    Err(format!("git {} failed: {cause}", arguments[0]))
+
+    let subcommand = arguments[0].to_owned();
+    let text = |output: &[u8]| String::from_utf8_lossy(output.trim_ascii()).into_owned();
+    match tokio::time::timeout(GIT_TIMEOUT, running).await {
+        Ok(Ok(output)) if output.status.success() => Ok(text(&output.stdout)),
+        Ok(Ok(output)) => Err(GitError::Failed {
+            subcommand,
+            stderr: text(&output.stderr),
+        }),
+        Ok(Err(cause)) => Err(GitError::Start { subcommand, cause }),
+        Err(_) => Err(GitError::Timeout {
+            subcommand,
+            minutes: GIT_TIMEOUT.as_secs() / 60,
+        }),
+    }
 }

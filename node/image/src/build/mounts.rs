@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use super::cache::Key;
 use super::cache_mount::{self, CacheMount};
 use super::copying::Copier;
+use super::error::{MountError, StepError};
 use super::executor::{RunMount, RunMountSource};
 use super::pack::{self, Files};
 use super::scratch::{CONTENT, Scratch};
@@ -40,15 +41,12 @@ impl PlannedMount {
         source: Option<SourceTree>,
         rootfs: &Root,
         working_dir: &Path,
-    ) -> Result<PlannedMount, String> {
+    ) -> Result<PlannedMount, StepError> {
         let mut target = None;
         if !mount.target.is_empty() {
             let path = rootfs.resolve(&working_dir.join(&mount.target))?.path;
             if path.as_os_str().is_empty() {
-                return Err(format!(
-                    "--mount: target={} is the root directory; use another target or WORKDIR",
-                    mount.target
-                ));
+                return Err(MountError::TargetIsRoot(mount.target).into());
             }
             target = Some(Path::new("/").join(path));
         }
@@ -81,7 +79,7 @@ impl PlannedMount {
 }
 
 /// Returns the file or directory `path` as the content of a scratch directory.
-fn source_files(tree: &SourceTree, path: &str) -> Result<Files, String> {
+fn source_files(tree: &SourceTree, path: &str) -> Result<Files, StepError> {
     let empty = Root::image(Vec::new());
     let mut copier = Copier::new(&empty, tree.owner);
     copier.copy_as(&tree.find(path)?, tree, Path::new(CONTENT))?;
@@ -90,8 +88,8 @@ fn source_files(tree: &SourceTree, path: &str) -> Result<Files, String> {
     Ok(copier.files)
 }
 
-fn digest(files: &Files) -> Result<String, String> {
-    pack::digest_of(files).map_err(|error| format!("failed to read the files to mount: {error}"))
+fn digest(files: &Files) -> Result<String, MountError> {
+    pack::digest_of(files).map_err(MountError::ReadFiles)
 }
 
 /// The mounts of a running step. Dropping this value deletes or releases their sources.
@@ -109,7 +107,7 @@ impl Mounts {
         builder: &Builder<'_>,
         mut planned: Vec<PlannedMount>,
         script: Option<&str>,
-    ) -> Result<Mounts, String> {
+    ) -> Result<Mounts, StepError> {
         let mut mounts = Mounts::default();
         // All builds lock caches in the same order, so that they cannot deadlock.
         planned
@@ -135,7 +133,7 @@ impl Mounts {
         Ok(mounts)
     }
 
-    async fn add(&mut self, builder: &Builder<'_>, planned: PlannedMount) -> Result<(), String> {
+    async fn add(&mut self, builder: &Builder<'_>, planned: PlannedMount) -> Result<(), StepError> {
         let key = planned.cache_key();
         let PlannedMount {
             mount,
@@ -153,7 +151,7 @@ impl Mounts {
                     pack::extract(&files, scratch.path())?;
                     match digest(&files)? == expected {
                         true => Ok(scratch),
-                        false => Err(pack::SOURCE_CHANGED.to_owned()),
+                        false => Err(StepError::SourceChanged),
                     }
                 });
                 self.keep(copying.await?)
@@ -169,14 +167,19 @@ impl Mounts {
             }
             MountType::Secret => {
                 let Some(value) = builder.options.secrets.get(&mount.id) else {
-                    return skip_if_optional(&mount, &format!("--secret id={},src=FILE", mount.id));
+                    return skip_if_optional(
+                        &mount,
+                        MountError::MissingSecret {
+                            id: mount.id.clone(),
+                        },
+                    );
                 };
                 if !mount.env.is_empty() {
                     let text = str::from_utf8(value)
                         .ok()
                         .filter(|text| !text.contains('\0'));
-                    let text = text.ok_or_else(|| {
-                        format!("secret {} is not text; mount it as a file", mount.id)
+                    let text = text.ok_or_else(|| MountError::SecretNotText {
+                        id: mount.id.clone(),
                     })?;
                     self.env.insert(mount.env.clone(), text.to_owned());
                 }
@@ -187,18 +190,25 @@ impl Mounts {
             }
             MountType::Ssh => {
                 let Some(agent) = builder.options.ssh_agents.get(&mount.id) else {
-                    return skip_if_optional(&mount, &format!("--ssh {}=SOCKET", mount.id));
+                    return skip_if_optional(
+                        &mount,
+                        MountError::MissingSshAgent {
+                            id: mount.id.clone(),
+                        },
+                    );
                 };
                 let default = format!("/run/buildkit/ssh_agent.{}", self.agents.len());
                 let socket = target.get_or_insert(default.into()).display().to_string();
                 self.env.entry("SSH_AUTH_SOCK".to_owned()).or_insert(socket);
                 let scratch = Scratch::new(&builder.store.inner)?;
-                let failed = |error| format!("failed to create the SSH agent's socket: {error}");
-                self.agents
-                    .spawn(ssh_agent::forward(&scratch, agent.clone()).map_err(failed)?);
+
+                self.agents.spawn(
+                    ssh_agent::forward(&scratch, agent.clone())
+                        .map_err(MountError::CreateSshSocket)?,
+                );
                 scratch
                     .set_content_owner(mount.uid, mount.gid, mount.mode)
-                    .map_err(failed)?;
+                    .map_err(MountError::CreateSshSocket)?;
                 self.keep(scratch)
             }
         };
@@ -217,11 +227,11 @@ impl Mounts {
         builder: &Builder<'_>,
         mount: &Mount,
         content: &[u8],
-    ) -> Result<RunMountSource, String> {
+    ) -> Result<RunMountSource, StepError> {
         let scratch = Scratch::new(&builder.store.inner)?;
         std::fs::write(scratch.content(), content)
             .and_then(|()| scratch.set_content_owner(mount.uid, mount.gid, mount.mode))
-            .map_err(|error| format!("failed to write a file to mount: {error}"))?;
+            .map_err(MountError::WriteFile)?;
         Ok(self.keep(scratch))
     }
 
@@ -232,9 +242,11 @@ impl Mounts {
     }
 }
 
-fn skip_if_optional(mount: &Mount, flag: &str) -> Result<(), String> {
-    match mount.required {
-        true => Err(format!("the mount {:?} is required; pass {flag}", mount.id)),
-        false => Ok(()),
+/// Returns `error` if the mount is required. An optional mount without a source is skipped.
+fn skip_if_optional(mount: &Mount, error: MountError) -> Result<(), StepError> {
+    if mount.required {
+        Err(error.into())
+    } else {
+        Ok(())
     }
 }

@@ -5,10 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::copying::Owner;
+use super::error::{BuildError, NamedContextError};
 use super::remote::Remote;
 use super::scratch::Scratch;
 use super::sources::SourceTree;
-use super::{BuildError, BuildOptions, context};
+use super::{BuildOptions, context};
 use crate::reference::Reference;
 use crate::root::Root;
 use crate::store::Inner;
@@ -35,8 +36,10 @@ impl NamedContexts {
         let mut contexts = NamedContexts::default();
         for (name, source) in &options.named_contexts {
             let context = contexts.fetch(store, options, source).await;
-            let context = context
-                .map_err(|cause| BuildError::Context(format!("--build-context {name}: {cause}")))?;
+            let context = context.map_err(|cause| BuildError::NamedContext {
+                name: name.clone(),
+                cause: Box::new(cause),
+            })?;
             contexts.by_name.insert(key(name), context);
         }
         Ok(contexts)
@@ -51,7 +54,7 @@ impl NamedContexts {
         store: &Inner,
         options: &BuildOptions,
         source: &str,
-    ) -> Result<NamedContext, String> {
+    ) -> Result<NamedContext, NamedContextError> {
         if let Some(image) = source.strip_prefix("docker-image://") {
             return Ok(NamedContext::Image(image.to_owned()));
         }
@@ -65,13 +68,12 @@ impl NamedContexts {
                 self.checkouts.push(checkout);
                 (directory, repository.ignore_rules(false)?)
             } else if source.contains("://") {
-                return Err("expected a directory, a Git URL or docker-image://IMAGE".to_owned());
+                return Err(NamedContextError::UnsupportedUrl);
             } else {
-                let directory =
-                    context::directory(Path::new(source)).map_err(|error| error.to_string())?;
+                let directory = context::directory(Path::new(source))?;
                 // The empty file name selects the directory's own `.dockerignore`.
-                let rules = context::load_ignore_rules(&directory, &directory.join(""));
-                (directory, rules.map_err(|error| error.to_string())?)
+                let rules = context::load_ignore_rules(&directory, &directory.join(""))?;
+                (directory, rules)
             };
         Ok(NamedContext::Files(SourceTree {
             root: Root::context(directory),

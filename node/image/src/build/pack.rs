@@ -13,11 +13,9 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{EntryType, Header};
 
+use super::error::MountError;
 use crate::blobs::GZIP_LEVEL;
 use crate::digest::{self, Hashing};
-
-pub(crate) const SOURCE_CHANGED: &str =
-    "a source file changed while it was being read; run the build again";
 
 /// The files of an image layer, keyed by path relative to the rootfs. They are written to the layer's tar archive in
 /// key order.
@@ -176,9 +174,8 @@ pub(crate) fn pack(
 }
 
 /// Creates the files in the empty directory `target`, exactly as they would be in a layer.
-pub(crate) fn extract(files: &Files, target: &Path) -> Result<(), String> {
-    let failed = |error| format!("failed to copy the files: {error}");
-    let (reader, writer) = io::pipe().map_err(failed)?;
+pub(crate) fn extract(files: &Files, target: &Path) -> Result<(), MountError> {
+    let (reader, writer) = io::pipe().map_err(MountError::CopyFiles)?;
     let mut written = Ok(());
     let unpacked = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -189,8 +186,10 @@ pub(crate) fn extract(files: &Files, target: &Path) -> Result<(), String> {
     });
     match written {
         // The pipe breaks if the reader has failed, or has not read the archive's trailer.
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(error)),
-        _ => unpacked.map(drop).map_err(|error| error.to_string()),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(MountError::CopyFiles(error))
+        }
+        _ => unpacked.map(drop).map_err(MountError::UnpackFiles),
     }
 }
 

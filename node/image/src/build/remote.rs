@@ -9,12 +9,12 @@ use std::time::{Duration, SystemTime};
 
 use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, LAST_MODIFIED};
-use trireme_http::{Client, chain};
+use trireme_http::Client;
 
 use super::copying::DEFAULT_MTIME;
+use super::error::{DownloadError, GitError};
 use super::git::Repository;
 use crate::digest::Hashing;
-
 use crate::unpack::MAX_LAYER_BYTES;
 
 pub(super) enum Remote<'a> {
@@ -24,7 +24,7 @@ pub(super) enum Remote<'a> {
 
 impl Remote<'_> {
     /// Returns `None` if `source` is a local path.
-    pub fn parse(source: &str) -> Result<Option<Remote<'_>>, String> {
+    pub fn parse(source: &str) -> Result<Option<Remote<'_>>, GitError> {
         let starts_with = |prefixes: &[&str]| prefixes.iter().any(|it| source.starts_with(it));
         let url = source.split(['?', '#']).next().unwrap_or_default();
         let is_http = starts_with(&["http://", "https://"]);
@@ -41,42 +41,31 @@ pub(super) async fn download(
     path: &Path,
     checksum: Option<&str>,
     secrets: &BTreeMap<String, Vec<u8>>,
-) -> Result<String, String> {
-    let url = Url::parse(url).map_err(|error| format!("invalid URL: {error}"))?;
+) -> Result<String, DownloadError> {
+    let url = Url::parse(url).map_err(|error| DownloadError::InvalidUrl(error.into()))?;
     if checksum.is_some_and(|it| !it.starts_with("sha256:")) {
-        return Err("--checksum: expected sha256: and a hexadecimal digest".to_owned());
+        return Err(DownloadError::InvalidChecksum);
     }
 
-    // An expanded URL may contain credentials.
-    let failed = |error: reqwest::Error| {
-        format!(
-            "failed to download the file: {}",
-            chain(&error.without_url())
-        )
-    };
-    let unwritable = |error| format!("failed to store the download: {error}");
-    let client = Client::new(&Default::default()).map_err(|error| error.to_string())?;
-    let mut response = request(&client, &url, secrets).await.map_err(failed)?;
-    let mut file = Hashing::new(File::create(path).map_err(unwritable)?);
-    while let Some(chunk) = response.chunk().await.map_err(failed)? {
-        file.write_all(&chunk).map_err(unwritable)?;
+    let client = Client::new(&Default::default()).map_err(DownloadError::CreateClient)?;
+    let mut response = request(&client, &url, secrets).await?;
+    let mut file = Hashing::new(File::create(path).map_err(DownloadError::Store)?);
+    while let Some(chunk) = response.chunk().await? {
+        file.write_all(&chunk).map_err(DownloadError::Store)?;
         if file
             .bytes
             .saturating_add(response.content_length().unwrap_or(0))
             > MAX_LAYER_BYTES
         {
-            return Err(format!(
-                "the download exceeds the limit of {} GiB",
-                MAX_LAYER_BYTES >> 30
-            ));
+            return Err(DownloadError::TooLarge {
+                limit_gib: MAX_LAYER_BYTES >> 30,
+            });
         }
     }
 
     let (file, digest) = file.finish();
     if checksum.is_some_and(|expected| !expected.eq_ignore_ascii_case(&digest)) {
-        return Err(format!(
-            "--checksum does not match the download, which has {digest}"
-        ));
+        return Err(DownloadError::ChecksumMismatch { digest });
     }
 
     let modified = response.headers().get(LAST_MODIFIED);
@@ -84,7 +73,7 @@ pub(super) async fn download(
     let default_time = SystemTime::UNIX_EPOCH + Duration::from_secs(DEFAULT_MTIME);
     file.set_modified(modified.map_or(default_time, SystemTime::from))
         .and_then(|()| file.set_permissions(Permissions::from_mode(0o600)))
-        .map_err(unwritable)?;
+        .map_err(DownloadError::Store)?;
 
     let decoded = percent_encoding::percent_decode_str(url.path()).decode_utf8_lossy();
     Ok(Path::new(&*decoded)

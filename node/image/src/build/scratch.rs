@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use super::error::ScratchError;
 use crate::store::Inner;
 
 /// The name of the only entry of a scratch directory.
@@ -15,11 +16,11 @@ pub(super) const CONTENT: &str = "content";
 pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
-    pub fn new(store: &Inner) -> Result<Scratch, String> {
+    pub fn new(store: &Inner) -> Result<Scratch, ScratchError> {
         let path = store.layers.temporary("scratch");
         match DirBuilder::new().mode(0o700).create(&path) {
             Ok(()) => Ok(Scratch(path)),
-            Err(error) => Err(format!("failed to create {}: {error}", path.display())),
+            Err(cause) => Err(ScratchError { path, cause }),
         }
     }
 

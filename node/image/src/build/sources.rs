@@ -4,6 +4,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use super::copying::Owner;
+use super::error::SourceError;
 use crate::dockerfile::pattern::{self, IgnoreRules};
 use crate::root::{FileInfo, Root};
 
@@ -39,25 +40,32 @@ impl SourceTree {
     }
 
     /// Returns the file or directory with the literal path `source`.
-    pub fn find(&self, source: &str) -> Result<MatchedSource, String> {
+    pub fn find(&self, source: &str) -> Result<MatchedSource, SourceError> {
         match self.resolve(clean(Path::new(source)))? {
             Some(it) if is_excluded(&it.path, &it.found, &self.ignore_rules) => {
-                Err(format!("{source} is excluded by .dockerignore"))
+                Err(SourceError::Excluded(source.to_owned()))
             }
             Some(matched) => Ok(matched),
-            None if source.starts_with("../") => Err(format!(
-                "{source} is outside the build context; move the file into the context directory"
-            )),
-            None => Err(format!(
-                "{source} not found{}",
-                suggest_name(source, &self.root)
-            )),
+            None if source.starts_with("../") => {
+                Err(SourceError::OutsideContext(source.to_owned()))
+            }
+            None => Err(match suggest_name(source, &self.root) {
+                Some(suggestion) => SourceError::WrongCase {
+                    name: source.to_owned(),
+                    suggestion,
+                },
+                None => SourceError::NotFound(source.to_owned()),
+            }),
         }
     }
 
     /// Returns the files that match `source`. A pattern may match none. If `is_recursive`, `**` matches any number of
     /// directories.
-    pub fn matching(&self, source: &str, is_recursive: bool) -> Result<Vec<MatchedSource>, String> {
+    pub fn matching(
+        &self,
+        source: &str,
+        is_recursive: bool,
+    ) -> Result<Vec<MatchedSource>, SourceError> {
         if !pattern::has_wildcards(source) {
             return Ok(vec![self.find(source)?]);
         }
@@ -81,9 +89,10 @@ impl SourceTree {
                 }
                 candidates.extend(descends.then_some(parent));
                 if candidates.len() > MAX_MATCHES {
-                    return Err(format!(
-                        "{source} matches more than the limit of {MAX_MATCHES} paths; copy their directory instead"
-                    ));
+                    return Err(SourceError::TooManyMatches {
+                        pattern: source.to_owned(),
+                        limit: MAX_MATCHES,
+                    });
                 }
             }
             candidates.sort();
@@ -101,9 +110,12 @@ impl SourceTree {
     }
 
     /// Returns the entries of a directory without following their symlinks, or none if `name` is not a directory.
-    fn children(&self, name: &Path) -> Result<Vec<MatchedSource>, String> {
+    fn children(&self, name: &Path) -> Result<Vec<MatchedSource>, SourceError> {
         let directory = self.root.resolve(name)?;
-        let failed = |error| format!("/{}: {error}", name.display());
+        let failed = |cause| SourceError::ListDirectory {
+            path: name.to_owned(),
+            cause,
+        };
         let mut children = Vec::new();
         for entry in self.root.list(&directory.path).map_err(failed)? {
             let path = directory.path.join(&entry);
@@ -120,7 +132,7 @@ impl SourceTree {
         Ok(children)
     }
 
-    fn resolve(&self, name: PathBuf) -> Result<Option<MatchedSource>, String> {
+    fn resolve(&self, name: PathBuf) -> Result<Option<MatchedSource>, SourceError> {
         let resolved = self.root.resolve(&name)?;
         Ok(resolved.found.map(|found| MatchedSource {
             name,
@@ -153,18 +165,15 @@ pub(super) fn is_excluded(path: &Path, found: &FileInfo, rules: &IgnoreRules) ->
 
 /// Suggests a name in the same directory that differs from `source` only in case. Using the wrong case is a common
 /// mistake in Dockerfiles written on case-insensitive file systems.
-fn suggest_name(source: &str, from: &Root) -> String {
+fn suggest_name(source: &str, from: &Root) -> Option<PathBuf> {
     let path = Path::new(source.trim_matches('/'));
     let directory = path.parent().unwrap_or(Path::new(""));
     let expected_name = path.file_name().unwrap_or_default().to_string_lossy();
-    let names = from.resolve(directory).map(|it| from.list(&it.path));
-    let names = names.ok().and_then(Result::ok).unwrap_or_default();
-    let found = names
+
+    let names = from.list(&from.resolve(directory).ok()?.path).ok()?;
+    let similar = names
         .iter()
         .map(|name| name.to_string_lossy())
-        .find(|name| name.eq_ignore_ascii_case(&expected_name));
-    match found {
-        Some(name) => format!("; did you mean {}?", directory.join(&*name).display()),
-        None => String::new(),
-    }
+        .find(|name| name.eq_ignore_ascii_case(&expected_name))?;
+    Some(directory.join(&*similar))
 }

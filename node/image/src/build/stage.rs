@@ -7,6 +7,7 @@ use super::cache::{self, Key};
 use super::copy_job::{CopyJob, Input};
 use super::copying::{Copier, DEFAULT_MTIME, Owner};
 use super::draft::{Draft, Layer};
+use super::error::StepError;
 use super::executor::RunRequest;
 use super::mounts::{Mounts, PlannedMount};
 use super::pack::{self, Files};
@@ -61,7 +62,7 @@ impl StageBuilder {
         builder: &Builder<'_>,
         stage: usize,
         name: String,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, StepError> {
         let text = format!("FROM {name}");
         let everything = CopyArgs {
             from: Some(name),
@@ -88,7 +89,7 @@ impl StageBuilder {
         builder: &mut Builder<'_>,
         stage: usize,
         instruction: &Instruction,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, StepError> {
         let vars = self.variables();
         match &instruction.kind {
             InstructionKind::Arg(list) => {
@@ -119,9 +120,9 @@ impl StageBuilder {
         Ok(false)
     }
 
-    fn user(&self, builder: &Builder<'_>) -> Result<ResolvedUser, String> {
-        resolve_user(&builder.directories(&self.draft), self.draft.user())
-            .map_err(|e| e.to_string())
+    fn user(&self, builder: &Builder<'_>) -> Result<ResolvedUser, StepError> {
+        let layers = builder.directories(&self.draft);
+        Ok(resolve_user(&layers, self.draft.user())?)
     }
 
     /// Returns the diff IDs (digests of the uncompressed archives) of the layers that the image under construction has
@@ -139,9 +140,9 @@ impl StageBuilder {
         builder: &Builder<'_>,
         text: &str,
         instruction_text: &str,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, StepError> {
         if text.trim().is_empty() {
-            return Err("the directory name is empty".to_owned());
+            return Err(StepError::EmptyWorkingDir);
         }
         let path = Path::new("/").join(clean(&Path::new(self.draft.working_dir()).join(text)));
         self.draft.set_working_dir(&path.to_string_lossy());
@@ -153,10 +154,7 @@ impl StageBuilder {
                 return Ok(false);
             }
             Some(_) => {
-                return Err(format!(
-                    "cannot use {} as the working directory: it is a file in the image",
-                    path.display()
-                ));
+                return Err(StepError::WorkingDirIsFile(path));
             }
             None => {}
         }
@@ -189,12 +187,12 @@ impl StageBuilder {
         stage: usize,
         run: &RunArgs,
         instruction_text: &str,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, StepError> {
         if run.network == RunNetwork::Host && !builder.options.allow_host_network {
-            return Err("--network=host requires --allow network.host".to_owned());
+            return Err(StepError::HostNetworkNotAllowed);
         }
         if run.privileged && !builder.options.allow_privileged {
-            return Err("--security=insecure requires --allow security.insecure".to_owned());
+            return Err(StepError::PrivilegedNotAllowed);
         }
 
         let user = self.user(builder)?;
@@ -240,9 +238,7 @@ impl StageBuilder {
 
         let layers = builder.directories(&self.draft);
         if layers.is_empty() {
-            return Err(
-                "cannot run a command in an empty image; COPY an executable first".to_owned(),
-            );
+            return Err(StepError::EmptyImage);
         }
 
         let proxies = builder.options.arguments.iter();
@@ -266,28 +262,18 @@ impl StageBuilder {
             devices: run.devices.clone(),
         };
 
-        let result = builder
-            .executor
-            .run(request)
-            .await
-            .map_err(|error| error.to_string())?;
+        let result = builder.executor.run(request).await?;
         if result.exit_code != 0 {
-            let hint = match result.exit_code {
-                126 => {
-                    ": the command is not executable (check its permissions and CPU architecture)"
-                }
-                127 => ": command not found in the image",
-                137 => ": the command was killed, possibly because it ran out of memory",
-                _ => "",
-            };
-            return Err(format!(
-                "the command failed with exit code {}{hint}",
-                result.exit_code
-            ));
+            return Err(StepError::CommandFailed {
+                exit_code: result.exit_code,
+            });
         }
 
         drop(mounts);
-        let read = move || super::changes::changes(&result.changes, &lower, &result.mounted);
+        let read = move || {
+            super::changes::changes(&result.changes, &lower, &result.mounted)
+                .map_err(StepError::ReadChanges)
+        };
         self.layer(builder, key, instruction_text, read)
             .await
             .map(|_| false)
@@ -299,7 +285,7 @@ impl StageBuilder {
         stage: usize,
         copying: &CopyArgs,
         instruction_text: &str,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, StepError> {
         let vars = self.variables();
         let expand = |word: &str| builder.expand(word, &vars);
         let owner = match &copying.owner {
@@ -310,7 +296,7 @@ impl StageBuilder {
         let exclude: Result<Vec<_>, _> = copying.exclude.iter().map(|it| expand(it)).collect();
         let checksum = copying.checksum.as_deref().map(expand).transpose()?;
         if checksum.as_deref() == Some("") {
-            return Err("--checksum is empty".to_owned());
+            return Err(StepError::EmptyChecksum);
         }
 
         let mut job = CopyJob {
@@ -361,8 +347,7 @@ impl StageBuilder {
         // Read the source files before the build cache lookup, because their content is part of the cache key.
         let (files, digest, scratch) = run_blocking(move || {
             let (files, scratch) = job.files()?;
-            let digest = pack::digest_of(&files)
-                .map_err(|e| format!("failed to read the source files: {e}"))?;
+            let digest = pack::digest_of(&files).map_err(StepError::ReadSources)?;
             Ok((files, digest, scratch))
         })
         .await?;
@@ -376,7 +361,7 @@ impl StageBuilder {
         let expected_digest = digest.clone();
         let files = move || match pack::digest_of(&files) {
             Ok(now) if now == expected_digest => Ok(files),
-            _ => Err(pack::SOURCE_CHANGED.to_owned()),
+            _ => Err(StepError::SourceChanged),
         };
         let layered = self.layer(builder, key, instruction_text, files).await;
 
@@ -386,9 +371,13 @@ impl StageBuilder {
     }
 
     /// Parses `--chown`. If only a numeric UID is given, it is also used as the GID.
-    fn owner(&self, builder: &Builder<'_>, text: &str) -> Result<Owner, String> {
-        let user = resolve_user(&builder.directories(&self.draft), text)
-            .map_err(|e| format!("--chown={text}: {e}"))?;
+    fn owner(&self, builder: &Builder<'_>, text: &str) -> Result<Owner, StepError> {
+        let user = resolve_user(&builder.directories(&self.draft), text).map_err(|cause| {
+            StepError::InvalidOwner {
+                owner: text.to_owned(),
+                cause,
+            }
+        })?;
         let gid = match text.parse() {
             Ok(number) => number,
             Err(_) => user.gid,
@@ -410,8 +399,8 @@ impl StageBuilder {
         builder: &Builder<'_>,
         key: Key,
         instruction_text: &str,
-        files: impl FnOnce() -> Result<Files, String> + Send + 'static,
-    ) -> Result<bool, String> {
+        files: impl FnOnce() -> Result<Files, StepError> + Send + 'static,
+    ) -> Result<bool, StepError> {
         if let Some(found) = self.find_cached(builder, &key) {
             self.draft.record(instruction_text, found);
             return Ok(true);
@@ -424,7 +413,7 @@ impl StageBuilder {
                 true => None,
                 false => Some(store_layer(&store, &files, max_mtime)?),
             };
-            cache::insert(&store, &key, &layer).map_err(|e| e.to_string())?;
+            cache::insert(&store, &key, &layer)?;
             Ok(layer)
         })
         .await?;
@@ -435,27 +424,19 @@ impl StageBuilder {
 
 /// Packs the files into a blob, and then unpacks that blob into the layer store. Local containers therefore see exactly
 /// the same files as nodes that pull the image.
-fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<Layer, String> {
+fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<Layer, StepError> {
     let packed = store.layers.temporary("packed");
-    let layer = pack::pack(files, &packed, max_mtime)
-        .map_err(|e| format!("failed to write the layer: {e}"))?;
+    let layer = pack::pack(files, &packed, max_mtime).map_err(StepError::WriteLayer)?;
     let lock = store.layers.lock_for(&layer.diff_id);
     let _guard = lock.blocking_lock();
-    let to_message = |e: crate::ImageError| e.to_string();
+
     if store.layers.size_bytes(&layer.diff_id).is_none() {
-        let file =
-            std::fs::File::open(&packed).map_err(|e| format!("failed to read the layer: {e}"))?;
-        store
-            .layers
-            .unpack(file, &layer.diff_id)
-            .map_err(to_message)?;
+        let file = std::fs::File::open(&packed).map_err(StepError::ReadLayer)?;
+        store.layers.unpack(file, &layer.diff_id)?;
     }
 
-    let blobs = store
-        .blobs
-        .as_ref()
-        .ok_or("this image store does not retain blobs")?;
-    blobs.commit(&packed, &layer.digest).map_err(to_message)?;
+    let blobs = store.blobs.as_ref().ok_or(StepError::NoBlobStore)?;
+    blobs.commit(&packed, &layer.digest)?;
 
     let times = files.values().map(|entry| entry.modified_s);
     let newest_s = times
@@ -463,7 +444,7 @@ fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<L
         .unwrap_or(DEFAULT_MTIME)
         .min(max_mtime.unwrap_or(u64::MAX));
     Ok(Layer {
-        packed: blobs.layer(&layer.digest).map_err(to_message)?,
+        packed: blobs.layer(&layer.digest)?,
         diff_id: layer.diff_id,
         newest_s,
     })

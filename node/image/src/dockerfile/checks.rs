@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use super::error::{DockerfileError, SyntaxError};
 use super::lines::{Line, directive};
-use super::{Command, DockerfileError, Instruction, InstructionKind, flags, words};
+use super::{Command, Instruction, InstructionKind, flags, words};
 
 const SECRET_WORDS: [&str; 10] = [
     "apikey",
@@ -31,19 +32,20 @@ pub(super) fn run(
     let mut checker = Checker::default();
     let mut is_fatal = false;
     for setting in settings.split(';').filter(|it| !it.trim().is_empty()) {
-        let invalid =
-            |cause| DockerfileError::new(number, format!("invalid check directive: {cause}"));
         match setting
             .split_once('=')
             .map(|(name, value)| (name.trim(), value.trim()))
         {
             Some(("skip", rules)) => checker.skipped.extend(rules.split(',').map(str::trim)),
-            Some(("error", value)) => is_fatal = flags::boolean("error", value).map_err(invalid)?,
+            Some(("error", value)) => {
+                is_fatal = flags::boolean("error", value).map_err(|cause| {
+                    DockerfileError::new(number, SyntaxError::InvalidCheckSetting(cause))
+                })?;
+            }
             Some(("experimental", _)) => {}
             _ => {
-                return Err(invalid(format!(
-                    "expected skip=RULES or error=true, got {setting:?}"
-                )));
+                let cause = SyntaxError::UnknownCheckSetting(setting.to_owned());
+                return Err(DockerfileError::new(number, cause));
             }
         }
     }
@@ -93,8 +95,11 @@ struct Checker<'a> {
 impl<'a> Checker<'a> {
     fn require(&mut self, passes: bool, rule: &str, advice: &str) {
         if !passes && !self.skipped.contains(rule) && !self.skipped.contains("all") {
-            self.findings
-                .push(DockerfileError::new(self.line, format!("{rule}: {advice}")));
+            let finding = SyntaxError::FailedCheck {
+                rule: rule.to_owned(),
+                advice: advice.to_owned(),
+            };
+            self.findings.push(DockerfileError::new(self.line, finding));
         }
     }
 
@@ -241,7 +246,13 @@ mod tests {
                 parse(format!("# check={settings}\nFROM a AS base\n{text}").as_bytes())
             };
             assert_eq!(with("error=false").unwrap().warnings.len(), 1, "{rule}");
-            assert!(with("error=true").unwrap_err().message.starts_with(rule));
+            assert!(
+                with("error=true")
+                    .unwrap_err()
+                    .cause
+                    .to_string()
+                    .starts_with(rule)
+            );
             assert!(with(&format!("skip={rule};error=true")).is_ok());
         }
     }

@@ -1,5 +1,6 @@
 //! The `--device` flag of `RUN`.
 
+use super::error::ArgumentError;
 use super::flags::boolean;
 
 /// A request for CDI devices.
@@ -12,9 +13,9 @@ pub struct RunDevice {
 }
 
 impl RunDevice {
-    pub(super) fn parse(text: &str) -> Result<RunDevice, String> {
+    pub(super) fn parse(text: &str) -> Result<RunDevice, ArgumentError> {
         let mut device = RunDevice::default();
-        let usage = || format!("--device={text}: expected NAME or NAME,required");
+        let usage = || ArgumentError::invalid_flag_value("device", text, "NAME or NAME,required");
         for field in text.split(',') {
             match field.split_once('=').unwrap_or((field, "")) {
                 ("required", value) => device.required = boolean("required", value)?,
@@ -23,8 +24,10 @@ impl RunDevice {
                 _ => device.name = field.to_owned(),
             }
         }
-        Some(device)
-            .filter(|it| !it.name.is_empty())
-            .ok_or_else(usage)
+
+        if device.name.is_empty() {
+            return Err(usage());
+        }
+        Ok(device)
     }
 }

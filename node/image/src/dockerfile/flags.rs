@@ -1,5 +1,6 @@
 //! Instruction flags: the `--name=value` words that precede an instruction's arguments.
 
+use super::error::{ArgumentError, InvalidBoolean};
 use super::words;
 
 /// Flags that can be given more than once.
@@ -13,8 +14,8 @@ impl Flags {
     pub fn parse<'a>(
         text: &'a str,
         escape: char,
-        known: &[&str],
-    ) -> Result<(Flags, &'a str), String> {
+        known: &[&'static str],
+    ) -> Result<(Flags, &'a str), ArgumentError> {
         let mut flags = Flags(Vec::new());
         let mut rest = text;
         for word in words::split(text, escape) {
@@ -27,13 +28,15 @@ impl Flags {
             }
             let (name, value) = flag.split_once('=').unwrap_or((flag, ""));
             if !known.contains(&name) {
-                let known = known.join(", --");
-                return Err(format!(
-                    "--{name} is not supported; supported flags: --{known}"
-                ));
+                return Err(ArgumentError::UnsupportedFlag {
+                    name: name.to_owned(),
+                    supported: known.to_vec(),
+                });
             }
             if value.is_empty() && REPEATABLE.contains(&name) {
-                return Err(format!("--{name} has no value; use --{name}=VALUE"));
+                return Err(ArgumentError::MissingFlagValue {
+                    name: name.to_owned(),
+                });
             }
             flags.0.push((name.to_owned(), unquote(value)));
         }
@@ -49,7 +52,7 @@ impl Flags {
         self.all(name).last()
     }
 
-    pub fn boolean(&self, name: &str) -> Result<Option<bool>, String> {
+    pub fn boolean(&self, name: &str) -> Result<Option<bool>, InvalidBoolean> {
         self.get(name)
             .map(|value| boolean(name, &value))
             .transpose()
@@ -57,11 +60,14 @@ impl Flags {
 }
 
 /// Parses the value of a Boolean option. An option without a value is true.
-pub(crate) fn boolean(name: &str, value: &str) -> Result<bool, String> {
+pub(crate) fn boolean(name: &str, value: &str) -> Result<bool, InvalidBoolean> {
     match value.to_lowercase().as_str() {
         "" | "true" | "t" | "1" => Ok(true),
         "false" | "f" | "0" => Ok(false),
-        _ => Err(format!("{name}={value}: expected true or false")),
+        _ => Err(InvalidBoolean {
+            name: name.to_owned(),
+            value: value.to_owned(),
+        }),
     }
 }
 

@@ -1,10 +1,11 @@
 //! Parses individual Dockerfile instructions.
 
 use super::device::RunDevice;
+use super::error::{ArgumentError, DockerfileError, SyntaxError, TriggerError};
 use super::flags::Flags;
 use super::lines::{self, Line};
 use super::mount::MountFlag;
-use super::{DockerfileError, words};
+use super::words;
 
 /// The path at which a heredoc script with a shebang line is mounted. Files in `/dev` never become part of a layer.
 pub(crate) const SCRIPT_PATH: &str = "/dev/pipes/script";
@@ -154,18 +155,22 @@ const KEYWORDS: [&str; 18] = [
 ];
 
 pub(super) fn read(line: Line, escape: char) -> Result<Instruction, DockerfileError> {
-    let line_error = |message: String| DockerfileError::new(line.number, message);
+    let line_error = |cause: SyntaxError| DockerfileError::new(line.number, cause);
     let keyword = line.keyword.as_str();
     if !KEYWORDS.contains(&keyword) {
-        return Err(line_error(unknown_instruction_message(keyword)));
+        return Err(line_error(unknown_instruction(keyword)));
     }
     if line.rest.is_empty() {
-        return Err(line_error(format!(
-            "{keyword} requires at least one argument"
-        )));
+        return Err(line_error(SyntaxError::MissingArguments {
+            keyword: keyword.to_owned(),
+        }));
     }
-    let kind =
-        parse_kind(&line, escape).map_err(|message| line_error(format!("{keyword}: {message}")))?;
+    let kind = parse_kind(&line, escape).map_err(|cause| {
+        line_error(SyntaxError::InvalidArguments {
+            keyword: keyword.to_owned(),
+            cause,
+        })
+    })?;
     Ok(Instruction {
         line: line.number,
         text: format!(
@@ -176,18 +181,22 @@ pub(super) fn read(line: Line, escape: char) -> Result<Instruction, DockerfileEr
     })
 }
 
-fn unknown_instruction_message(keyword: &str) -> String {
+/// Returns the error for an unknown keyword, which suggests a similar one if there is any.
+fn unknown_instruction(keyword: &str) -> SyntaxError {
     let nearest = KEYWORDS
         .into_iter()
         .map(|known| (edit_distance(keyword, known), known))
         .min();
     match nearest {
         Some((distance, known)) if distance <= 1 + known.len() / 3 => {
-            format!("unknown instruction {keyword:?}; did you mean {known}?")
+            SyntaxError::MisspelledInstruction {
+                keyword: keyword.to_owned(),
+                suggestion: known,
+            }
         }
-        _ => format!(
-            "unknown instruction {keyword:?}; to continue the previous line, end it with a backslash"
-        ),
+        _ => SyntaxError::UnknownInstruction {
+            keyword: keyword.to_owned(),
+        },
     }
 }
 
@@ -215,12 +224,15 @@ fn edit_distance(left: &str, right: &str) -> usize {
     rows[left.len()][right.len()]
 }
 
-fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
+fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, ArgumentError> {
     let rest = line.rest.as_str();
-    let one = |description: &str| -> Result<String, String> {
+    let one = |expected: &'static str| -> Result<String, ArgumentError> {
         match words::split(rest, escape).as_slice() {
             [word] => Ok(word.clone()),
-            _ => Err(format!("expected exactly one {description}, got {rest:?}")),
+            _ => Err(ArgumentError::NotOneArgument {
+                expected,
+                arguments: rest.to_owned(),
+            }),
         }
     };
     Ok(match line.keyword.as_str() {
@@ -232,7 +244,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
                     Some((name, value)) => Ok((variable(name)?, Some(value.to_owned()))),
                     None => Ok((variable(&word)?, None)),
                 })
-                .collect::<Result<_, String>>()?,
+                .collect::<Result<_, ArgumentError>>()?,
         ),
         "ENV" => InstructionKind::Env(pairs(rest, escape)?),
         "LABEL" => InstructionKind::Label(pairs(rest, escape)?),
@@ -251,9 +263,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
         "SHELL" => match json(rest)? {
             Some(list) if !list.is_empty() => InstructionKind::Shell(list),
             _ => {
-                return Err(
-                    "expected a JSON array, such as SHELL [\"/bin/bash\", \"-c\"]".to_owned(),
-                );
+                return Err(ArgumentError::InvalidShell);
             }
         },
         "HEALTHCHECK" => InstructionKind::HealthCheck(health(rest, escape)?),
@@ -272,20 +282,22 @@ pub(crate) fn parse_trigger(
     text: &str,
     number: usize,
     escape: char,
-) -> Result<Instruction, String> {
-    let lines = lines::split(text, escape).map_err(|error| error.message)?;
+) -> Result<Instruction, TriggerError> {
+    let lines = lines::split(text, escape)?;
     let [line]: [Line; 1] = lines
         .try_into()
-        .map_err(|_| "expected one instruction as the trigger")?;
+        .map_err(|_| TriggerError::NotOneInstruction)?;
     if matches!(line.keyword.as_str(), "ONBUILD" | "FROM" | "MAINTAINER") {
-        return Err(format!("{} cannot be a trigger", line.keyword));
+        return Err(TriggerError::ForbiddenInstruction {
+            keyword: line.keyword,
+        });
     }
-    let mut instruction = read(Line { number, ..line }, escape).map_err(|error| error.message)?;
+    let mut instruction = read(Line { number, ..line }, escape)?;
     instruction.text.insert_str(0, "ONBUILD ");
     Ok(instruction)
 }
 
-fn variable(name: &str) -> Result<String, String> {
+fn variable(name: &str) -> Result<String, ArgumentError> {
     let valid_start = name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_');
     // Docker allows dots and dashes in variable names, and some applications use such names for their settings.
     match valid_start
@@ -294,11 +306,11 @@ fn variable(name: &str) -> Result<String, String> {
             .all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it))
     {
         true => Ok(name.to_owned()),
-        false => Err(format!("invalid variable name {name:?}")),
+        false => Err(ArgumentError::InvalidVariableName(name.to_owned())),
     }
 }
 
-fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
+fn from(rest: &str, escape: char) -> Result<InstructionKind, ArgumentError> {
     let (flags, rest) = Flags::parse(rest, escape, &["platform"])?;
     let words = words::split(rest, escape);
     let (image, name) = match words.as_slice() {
@@ -306,7 +318,7 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
         [image, word, name] if word.eq_ignore_ascii_case("as") => {
             (image, Some(name.to_lowercase()))
         }
-        _ => return Err(format!("expected IMAGE or IMAGE AS NAME, got {rest:?}")),
+        _ => return Err(ArgumentError::InvalidFrom(rest.to_owned())),
     };
     let is_name = |name: &String| {
         name.starts_with(|it: char| it.is_ascii_lowercase())
@@ -315,9 +327,7 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
                 .all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it))
     };
     if let Some(name) = name.as_ref().filter(|name| !is_name(name)) {
-        return Err(format!(
-            "invalid stage name {name:?}: it must start with a letter and contain only letters, digits, '_', '.' and '-'"
-        ));
+        return Err(ArgumentError::InvalidStageName(name.clone()));
     }
     Ok(InstructionKind::From {
         image: image.clone(),
@@ -328,13 +338,15 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
 
 /// Parses the arguments of `ENV` or `LABEL`. They are either `NAME=value ...` pairs, or the legacy form in which one
 /// name is followed by a value that fills the rest of the line. Quotes are not removed from the values.
-fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
+fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, ArgumentError> {
     let words = words::split(rest, escape);
     let first = words.first().map(String::as_str).unwrap_or_default();
     if !first.contains('=') {
         let value = rest[first.len()..].trim();
         return match value.is_empty() {
-            true => Err(format!("{first} has no value; use {first}=value")),
+            true => Err(ArgumentError::MissingValue {
+                name: first.to_owned(),
+            }),
             false => Ok(vec![(first.to_owned(), value.to_owned())]),
         };
     }
@@ -342,9 +354,7 @@ fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
         .iter()
         .map(|word| match word.split_once('=') {
             Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-            _ => Err(format!(
-                "{word:?} is not NAME=value; put values that contain spaces in quotes"
-            )),
+            _ => Err(ArgumentError::InvalidAssignment(word.clone())),
         })
         .collect()
 }
@@ -352,7 +362,7 @@ fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
 /// Parses the exec form of a Dockerfile instruction's arguments, which is a JSON array. Returns `None` if the arguments
 /// are in shell form. A malformed array is an error, because the shell would otherwise try to run the array's text as a
 /// command.
-fn json(text: &str) -> Result<Option<Vec<String>>, String> {
+fn json(text: &str) -> Result<Option<Vec<String>>, ArgumentError> {
     let Some(inner) = text.strip_prefix('[') else {
         return Ok(None);
     };
@@ -361,26 +371,27 @@ fn json(text: &str) -> Result<Option<Vec<String>>, String> {
         // Text that starts with `[` and whitespace but is not valid JSON is the shell's `[` test command, so treat it
         // as the shell form.
         Err(_) if inner.starts_with(char::is_whitespace) => Ok(None),
-        Err(_) if text.contains(['“', '”', '„', '‘', '’', '«', '»']) => Err(format!(
-            "{text} contains typographic quotes; replace them with \""
-        )),
-        Err(_) if text.contains('\'') && !text.contains('"') => Err(format!(
-            "{text} is not a JSON array; use double quotes: [\"like\", \"this\"]"
-        )),
-        Err(error) => Err(format!(
-            "{text} is not a JSON array of strings in double quotes, [\"like\", \"this\"]: {error}"
-        )),
+        Err(_) if text.contains(['“', '”', '„', '‘', '’', '«', '»']) => {
+            Err(ArgumentError::TypographicQuotes(text.to_owned()))
+        }
+        Err(_) if text.contains('\'') && !text.contains('"') => {
+            Err(ArgumentError::SingleQuotes(text.to_owned()))
+        }
+        Err(error) => Err(ArgumentError::InvalidJsonArray {
+            text: text.to_owned(),
+            cause: error.to_string(),
+        }),
     }
 }
 
-fn command(rest: &str) -> Result<Command, String> {
+fn command(rest: &str) -> Result<Command, ArgumentError> {
     match json(rest)? {
         Some(list) => Ok(Command::Exec(list)),
         None => Ok(Command::Shell(rest.to_owned())),
     }
 }
 
-fn run(line: &Line, escape: char) -> Result<RunArgs, String> {
+fn run(line: &Line, escape: char) -> Result<RunArgs, ArgumentError> {
     let (flags, rest) = Flags::parse(
         &line.rest,
         escape,
@@ -400,13 +411,11 @@ fn run(line: &Line, escape: char) -> Result<RunArgs, String> {
         _ => (Command::Shell(line.with_heredocs(rest) + "\n"), None),
     };
     if rest.is_empty() || command == Command::Exec(Vec::new()) {
-        return Err("expected a command".to_owned());
+        return Err(ArgumentError::MissingCommand);
     }
 
     if flags.all("mount").count() > MAX_MOUNTS {
-        return Err(format!(
-            "the number of mounts exceeds the limit of {MAX_MOUNTS}"
-        ));
+        return Err(ArgumentError::TooManyMounts { limit: MAX_MOUNTS });
     }
 
     let mounts = flags.all("mount").map(|text| MountFlag::parse(&text));
@@ -423,18 +432,28 @@ fn run(line: &Line, escape: char) -> Result<RunArgs, String> {
             Some("none") => RunNetwork::None,
             Some("host") => RunNetwork::Host,
             Some(other) => {
-                return Err(format!("--network={other}: expected default, none or host"));
+                return Err(ArgumentError::invalid_flag_value(
+                    "network",
+                    other,
+                    "default, none or host",
+                ));
             }
         },
         privileged: match flags.get("security").as_deref() {
             None | Some("sandbox") => false,
             Some("insecure") => true,
-            Some(other) => return Err(format!("--security={other}: expected sandbox or insecure")),
+            Some(other) => {
+                return Err(ArgumentError::invalid_flag_value(
+                    "security",
+                    other,
+                    "sandbox or insecure",
+                ));
+            }
         },
     })
 }
 
-fn health(rest: &str, escape: char) -> Result<Option<HealthCheckArgs>, String> {
+fn health(rest: &str, escape: char) -> Result<Option<HealthCheckArgs>, ArgumentError> {
     const TIMES: [(&str, &str); 4] = [
         ("interval", "Interval"),
         ("timeout", "Timeout"),
@@ -451,16 +470,14 @@ fn health(rest: &str, escape: char) -> Result<Option<HealthCheckArgs>, String> {
     }
 
     if !word.eq_ignore_ascii_case("cmd") || command_text.trim().is_empty() {
-        return Err(format!(
-            "expected CMD followed by a command, or NONE, got {rest:?}"
-        ));
+        return Err(ArgumentError::InvalidHealthCheck(rest.to_owned()));
     }
 
     let mut times_ns = Vec::new();
     for (name, field) in TIMES {
         if let Some(value) = flags.get(name) {
             let time = duration_ns(&value).ok_or_else(|| {
-                format!("--{name}={value}: expected a duration such as 30s or 1m30s")
+                ArgumentError::invalid_flag_value(name, &value, "a duration such as 30s or 1m30s")
             })?;
             times_ns.push((field, time));
         }
@@ -469,7 +486,7 @@ fn health(rest: &str, escape: char) -> Result<Option<HealthCheckArgs>, String> {
     let retries = flags.get("retries").map(|value| {
         value
             .parse()
-            .map_err(|_| format!("--retries={value}: expected a number"))
+            .map_err(|_| ArgumentError::invalid_flag_value("retries", &value, "a number"))
     });
     Ok(Some(HealthCheckArgs {
         command: command(command_text.trim())?,
@@ -504,7 +521,7 @@ fn duration_ns(text: &str) -> Option<i64> {
     (!text.is_empty()).then_some(total as i64)
 }
 
-fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
+fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, ArgumentError> {
     let is_add = line.keyword == "ADD";
     let known: &[&str] = match is_add {
         true => &[
@@ -522,13 +539,13 @@ fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
     let (flags, rest) = Flags::parse(&line.rest, escape, known)?;
     let mut words = match json(rest) {
         Ok(Some(list)) => list,
-        Err(message) if rest.ends_with(']') => return Err(message),
+        Err(error) if rest.ends_with(']') => return Err(error),
         // A pattern can start with a bracket too, as in `COPY [a-c]*.txt /`.
         _ => lines::arguments(rest, escape),
     };
     let target = words.pop().unwrap_or_default();
     if words.is_empty() {
-        return Err("expected at least two paths: a source and a destination".to_owned());
+        return Err(ArgumentError::MissingCopyPath);
     }
 
     let mut heredocs = line.heredocs.iter();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::error::ExpansionError;
 use super::pattern::{self, IgnoreRules, MAX_IGNORE_RULES, MAX_PATTERN_BYTES};
 use super::words::{self, MAX_EXPANDED_BYTES};
 
@@ -27,7 +28,7 @@ fn with_cpu_budget<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-fn expand(word: &str, value: &str) -> Result<String, String> {
+fn expand(word: &str, value: &str) -> Result<String, ExpansionError> {
     with_cpu_budget(|| words::expand(word, '\\', &|_| Some(value.to_owned())))
 }
 
@@ -39,7 +40,9 @@ fn variables_expand_up_to_the_limit() {
         Ok(MAX_EXPANDED_BYTES)
     );
     for word in ["$a$a", "${a//a/$a}", "${a:+$a}"] {
-        let error = expand(word, &format!("{half}a")).expect_err(word);
+        let error = expand(word, &format!("{half}a"))
+            .expect_err(word)
+            .to_string();
         assert!(error.contains("limit of 131072 bytes"), "{error}");
     }
     assert!(expand("${a//a/bbbb}", &half).is_err());
@@ -66,7 +69,9 @@ fn stripping_a_pattern_takes_linear_time() {
 #[test]
 fn patterns_and_ignore_rules_are_limited() {
     assert!(with_cpu_budget(|| pattern::name(&"[".repeat(MAX_PATTERN_BYTES))).is_ok());
-    let error = pattern::name(&"[".repeat(MAX_PATTERN_BYTES + 1)).expect_err("too long");
+    let error = pattern::name(&"[".repeat(MAX_PATTERN_BYTES + 1))
+        .expect_err("too long")
+        .to_string();
     assert!(error.contains("limit of 4096 bytes"), "{error}");
     let rules = |count| with_cpu_budget(|| IgnoreRules::parse("a\n".repeat(count).as_bytes()));
     assert!(rules(MAX_IGNORE_RULES).is_ok());
@@ -85,5 +90,8 @@ fn the_largest_dockerfile_parses_in_linear_time() {
     assert!(with_cpu_budget(|| super::parse(text.as_bytes())).is_ok());
     text.push('x');
     let error = super::parse(text.as_bytes()).expect_err("too large");
-    assert!(error.message.contains("at most 4194304"), "{error:?}");
+    assert!(
+        error.cause.to_string().contains("at most 4194304"),
+        "{error:?}"
+    );
 }

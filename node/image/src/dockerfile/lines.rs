@@ -1,6 +1,7 @@
 //! Splits a Dockerfile into logical lines, handling comments, line continuations and heredocs.
 
-use super::{DockerfileError, words};
+use super::error::{DockerfileError, SyntaxError};
+use super::words;
 
 /// A logical line: the unparsed text of one instruction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +46,7 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
         Some((line, other)) => {
             return Err(DockerfileError::new(
                 line,
-                format!("invalid escape={other}: must be \\ or `"),
+                SyntaxError::InvalidEscapeDirective(other.to_owned()),
             ));
         }
     };
@@ -114,10 +115,7 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, DockerfileErr
                 if !ended {
                     return Err(DockerfileError::new(
                         number,
-                        format!(
-                            "unterminated heredoc <<{0}: add a line that contains only {0}",
-                            heredoc.name
-                        ),
+                        SyntaxError::UnterminatedHeredoc { name: heredoc.name },
                     ));
                 }
                 heredocs.push(heredoc);

@@ -1,5 +1,7 @@
 //! File modes of `COPY --chmod`, in the octal or symbolic notation of chmod(1).
 
+use super::error::ArgumentError;
+
 const ALL_BITS: u32 = 0o7777;
 /// Maximum length of a mode, which is evaluated for each file. Real modes have fewer than 30 characters.
 const MAX_MODE_BYTES: usize = 256;
@@ -10,11 +12,13 @@ const OPERATORS: [char; 3] = ['+', '-', '='];
 pub(crate) struct Mode(String);
 
 impl Mode {
-    pub fn parse(text: &str) -> Result<Mode, String> {
+    pub fn parse(text: &str) -> Result<Mode, ArgumentError> {
         match text.len() <= MAX_MODE_BYTES && evaluate(text, 0, false).is_some() {
             true => Ok(Mode(text.to_owned())),
-            false => Err(format!(
-                "--chmod={text}: expected a mode such as 755 or u=rwX,go=rX"
+            false => Err(ArgumentError::invalid_flag_value(
+                "chmod",
+                text,
+                "a mode such as 755 or u=rwX,go=rX",
             )),
         }
     }

@@ -1,5 +1,6 @@
 //! `RUN --mount`: the options of BuildKit's bind, cache, tmpfs, secret and ssh mounts.
 
+use super::error::{ExpansionError, MountFlagError, MountOptionError};
 use super::{flags, mode};
 
 /// The `name=value` options of one `--mount` flag, with variables not yet expanded.
@@ -44,17 +45,14 @@ pub(crate) struct Mount {
 }
 
 impl MountFlag {
-    pub(super) fn parse(text: &str) -> Result<MountFlag, String> {
+    pub(super) fn parse(text: &str) -> Result<MountFlag, MountFlagError> {
         let option = |field: &str| {
             let (name, value) = field.split_once('=').unwrap_or((field, ""));
             (name.to_lowercase(), value.to_owned())
         };
         let flag = MountFlag(text.split(',').map(option).collect());
         if flag.source_image().is_some_and(|name| name.contains('$')) {
-            return Err(
-                "--mount: from cannot contain a variable; add a stage, FROM $IMAGE AS NAME"
-                    .to_owned(),
-            );
+            return Err(MountFlagError::VariableInFrom);
         }
         // Report a mistake before the build starts, unless it depends on a variable.
         if !text.contains('$') {
@@ -76,8 +74,8 @@ impl MountFlag {
     /// Expands the variables in the options, validates them, and applies the defaults.
     pub fn resolve(
         &self,
-        expand: &dyn Fn(&str) -> Result<String, String>,
-    ) -> Result<Mount, String> {
+        expand: &dyn Fn(&str) -> Result<String, ExpansionError>,
+    ) -> Result<Mount, MountFlagError> {
         let type_name = expand(self.get("type").unwrap_or("bind"))?.to_lowercase();
         let resolve = || {
             let mut mount = Mount::of_type(&type_name)?;
@@ -86,19 +84,19 @@ impl MountFlag {
             }
             mount.with_defaults()
         };
-        resolve().map_err(|message| format!("--mount=type={type_name}: {message}"))
+        resolve().map_err(|cause| MountFlagError::InvalidOptions { type_name, cause })
     }
 }
 
 impl Mount {
-    fn of_type(name: &str) -> Result<Mount, String> {
+    fn of_type(name: &str) -> Result<Mount, MountOptionError> {
         let (kind, read_only, mode) = match name {
             "bind" => (MountType::Bind, true, 0),
             "cache" => (MountType::Cache, false, 0o755),
             "tmpfs" => (MountType::Tmpfs, false, 0),
             "secret" => (MountType::Secret, true, 0o400),
             "ssh" => (MountType::Ssh, true, 0o600),
-            _ => return Err("expected the type bind, cache, tmpfs, secret or ssh".to_owned()),
+            _ => return Err(MountOptionError::UnknownType),
         };
         Ok(Mount {
             kind,
@@ -108,10 +106,14 @@ impl Mount {
         })
     }
 
-    fn set(&mut self, name: &str, value: String) -> Result<(), String> {
+    fn set(&mut self, name: &str, value: String) -> Result<(), MountOptionError> {
         use MountType::{Bind, Cache, Secret, Ssh, Tmpfs};
-        let expected = |form: &str| format!("{name}={value}: expected {form}");
-        let number = || value.parse().map_err(|_| expected("a number"));
+        let invalid = |expected| MountOptionError::InvalidValue {
+            name: name.to_owned(),
+            value: value.clone(),
+            expected,
+        };
+        let number = || value.parse().map_err(|_| invalid("a number"));
         match (name, self.kind) {
             ("type", _) => {}
             ("id", _) | ("source" | "src", Secret) => self.id = value,
@@ -125,10 +127,10 @@ impl Mount {
             ("uid", Cache | Secret | Ssh) => self.uid = number()?,
             ("gid", Cache | Secret | Ssh) => self.gid = number()?,
             ("mode", Cache | Secret | Ssh) => {
-                self.mode = mode::octal(&value).ok_or_else(|| expected("an octal mode"))?;
+                self.mode = mode::octal(&value).ok_or_else(|| invalid("an octal mode"))?;
             }
             ("size", Tmpfs) => {
-                let bytes = size_bytes(&value).ok_or_else(|| expected("a size such as 64m"))?;
+                let bytes = size_bytes(&value).ok_or_else(|| invalid("a size such as 64m"))?;
                 self.size_bytes = (bytes > 0).then_some(bytes);
             }
             ("sharing", Cache) => {
@@ -136,15 +138,15 @@ impl Mount {
                     "shared" => Sharing::Shared,
                     "private" => Sharing::Private,
                     "locked" => Sharing::Locked,
-                    _ => return Err(expected("shared, private or locked")),
+                    _ => return Err(invalid("shared, private or locked")),
                 };
             }
-            _ => return Err(format!("this type has no option {name:?}")),
+            _ => return Err(MountOptionError::UnknownOption(name.to_owned())),
         }
         Ok(())
     }
 
-    fn with_defaults(mut self) -> Result<Mount, String> {
+    fn with_defaults(mut self) -> Result<Mount, MountOptionError> {
         let base_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
         if self.id.is_empty() {
             self.id = match self.kind {
@@ -155,13 +157,13 @@ impl Mount {
         }
         match self.kind {
             MountType::Secret if self.id.is_empty() => {
-                return Err("id or target is required".to_owned());
+                return Err(MountOptionError::MissingSecretId);
             }
             MountType::Secret if self.target.is_empty() && self.env.is_empty() => {
                 self.target = format!("/run/secrets/{}", base_name(&self.id));
             }
             MountType::Secret | MountType::Ssh => {}
-            _ if self.target.is_empty() => return Err("target is required".to_owned()),
+            _ if self.target.is_empty() => return Err(MountOptionError::MissingTarget),
             _ => {}
         }
         Ok(self)
@@ -187,7 +189,7 @@ fn size_bytes(text: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn mount(text: &str) -> Result<Mount, String> {
+    fn mount(text: &str) -> Result<Mount, MountFlagError> {
         MountFlag::parse(text)?.resolve(&|value| Ok(value.replace("$UID", "7")))
     }
 
@@ -223,7 +225,7 @@ mod tests {
             ("dst=a,rw=maybe", "true or false"),
             ("dst=a,from=$A", "cannot contain a variable"),
         ] {
-            let error = mount(text).unwrap_err();
+            let error = mount(text).unwrap_err().to_string();
             assert!(error.contains(message), "{error}");
         }
     }

@@ -3,6 +3,8 @@
 
 use regex::Regex;
 
+use super::error::{DockerfileError, ExpansionError, PatternError};
+
 /// Maximum pattern length, equal to Linux's `PATH_MAX`.
 pub(super) const MAX_PATTERN_BYTES: usize = 4096;
 
@@ -15,21 +17,20 @@ pub(crate) fn has_wildcards(text: &str) -> bool {
 }
 
 /// Compiles a glob for a single path component.
-pub(crate) fn name(pattern: &str) -> Result<Regex, String> {
+pub(crate) fn name(pattern: &str) -> Result<Regex, PatternError> {
     compile(&format!("^{}$", expression(pattern, "[^/]")?), pattern)
 }
 
-fn compile(expression: &str, pattern: &str) -> Result<Regex, String> {
-    Regex::new(&format!("(?s){expression}"))
-        .map_err(|_| format!("invalid glob pattern {pattern:?}"))
+fn compile(expression: &str, pattern: &str) -> Result<Regex, PatternError> {
+    Regex::new(&format!("(?s){expression}")).map_err(|_| PatternError::Invalid(pattern.to_owned()))
 }
 
 /// Translates a glob to a regular expression. `any` is the character class that `*` and `?` match.
-fn expression(pattern: &str, any: &str) -> Result<String, String> {
+fn expression(pattern: &str, any: &str) -> Result<String, PatternError> {
     if pattern.len() > MAX_PATTERN_BYTES {
-        return Err(format!(
-            "a pattern exceeds the limit of {MAX_PATTERN_BYTES} bytes"
-        ));
+        return Err(PatternError::TooLong {
+            limit: MAX_PATTERN_BYTES,
+        });
     }
 
     let mut out = String::new();
@@ -93,7 +94,7 @@ pub(super) fn strip(
     pattern: &str,
     is_prefix: bool,
     longest: bool,
-) -> Result<String, String> {
+) -> Result<String, PatternError> {
     let part = expression(pattern, ".")?;
     // Use one regex search instead of testing every possible prefix or suffix of the value. `(?U)` makes wildcards
     // non-greedy.
@@ -118,8 +119,8 @@ pub(super) fn replace(
     pattern: &str,
     other: &str,
     all: bool,
-    mut reserve: impl FnMut(usize) -> Result<(), String>,
-) -> Result<String, String> {
+    mut reserve: impl FnMut(usize) -> Result<(), ExpansionError>,
+) -> Result<String, ExpansionError> {
     if pattern.is_empty() {
         return Ok(value.to_owned());
     }
@@ -145,14 +146,14 @@ pub(crate) struct IgnoreRules {
 
 impl IgnoreRules {
     /// Parses a `.dockerignore` file. Errors include the line number.
-    pub fn parse(bytes: &[u8]) -> Result<Self, super::DockerfileError> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, DockerfileError> {
         let text = super::text::decode(bytes)?;
         let mut rules = IgnoreRules::default();
         for (index, line) in text.lines().map(str::trim).enumerate() {
             if !line.starts_with('#') {
                 rules
                     .push(line)
-                    .map_err(|message| super::DockerfileError::new(index + 1, message))?;
+                    .map_err(|cause| DockerfileError::new(index + 1, cause))?;
             }
         }
         Ok(rules)
@@ -161,7 +162,7 @@ impl IgnoreRules {
     /// Compiles the patterns of `COPY --exclude`.
     pub fn from_patterns(
         patterns: impl IntoIterator<Item = impl AsRef<str>>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, PatternError> {
         let mut rules = IgnoreRules::default();
         for pattern in patterns {
             rules.push(pattern.as_ref())?;
@@ -169,7 +170,7 @@ impl IgnoreRules {
         Ok(rules)
     }
 
-    fn push(&mut self, rule: &str) -> Result<(), String> {
+    fn push(&mut self, rule: &str) -> Result<(), PatternError> {
         let (is_exception, pattern) = match rule.strip_prefix('!') {
             Some(rest) => (true, rest.trim()),
             None => (false, rule),
@@ -182,9 +183,9 @@ impl IgnoreRules {
             return Ok(());
         }
         if self.rules.len() == MAX_IGNORE_RULES {
-            return Err(format!(
-                "the number of ignore rules exceeds the limit of {MAX_IGNORE_RULES}"
-            ));
+            return Err(PatternError::TooManyRules {
+                limit: MAX_IGNORE_RULES,
+            });
         }
         let pattern = parts.join("/");
         // A rule that matches a directory also matches everything in it.

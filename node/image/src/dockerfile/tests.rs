@@ -5,13 +5,14 @@ use proptest::prelude::*;
 use super::*;
 
 fn parse_kinds(text: &str) -> Vec<InstructionKind> {
-    let file = parse(text.as_bytes()).unwrap_or_else(|it| panic!("{}: {}", it.line, it.message));
+    let file =
+        parse(text.as_bytes()).unwrap_or_else(|error| panic!("{}: {}", error.line, error.cause));
     file.instructions.into_iter().map(|it| it.kind).collect()
 }
 
 fn parse_error(text: &str) -> (usize, String) {
     let error = parse(text.as_bytes()).expect_err("parsing should fail");
-    (error.line, error.message)
+    (error.line, error.cause.to_string())
 }
 
 fn list(words: &[&str]) -> Vec<String> {
@@ -185,7 +186,7 @@ fn errors_report_line_and_fix() {
 
     let latin = parse(b"FROM a\nENV NAME=J\xfcrgen\n").expect_err("parsing should fail");
     assert!(
-        latin.line == 2 && latin.message.contains("UTF-8"),
+        latin.line == 2 && latin.cause.to_string().contains("UTF-8"),
         "{latin:?}"
     );
     assert_eq!(
@@ -250,7 +251,7 @@ fn variable_expansion_matches_docker() {
         ("'a", "missing closing"),
         ("\"a", "missing closing"),
     ] {
-        let error = of(word).expect_err(word);
+        let error = of(word).expect_err(word).to_string();
         assert!(error.contains(words), "{word}: {error}");
     }
 }
@@ -294,7 +295,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_parse_or_fail_with_a_line_number(bytes in any::<Vec<u8>>()) {
         if let Err(mistake) = parse(&bytes) {
-            prop_assert!(mistake.line >= 1 && !mistake.message.is_empty());
+            prop_assert!(mistake.line >= 1 && !mistake.cause.to_string().is_empty());
         }
     }
 

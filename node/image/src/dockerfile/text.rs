@@ -1,6 +1,6 @@
 //! Decodes Dockerfile text, handling byte order marks, UTF-16, and CRLF or CR line endings.
 
-use super::DockerfileError;
+use super::error::{DecodeError, DockerfileError};
 
 /// Maximum size of a Dockerfile.
 const MAX_BYTES: usize = 4 * 1024 * 1024;
@@ -10,19 +10,16 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
     if bytes.len() > MAX_BYTES {
         return Err(DockerfileError::new(
             1,
-            format!(
-                "the file has {} bytes; a Dockerfile can have at most {MAX_BYTES}",
-                bytes.len()
-            ),
+            DecodeError::TooLarge {
+                bytes: bytes.len(),
+                limit: MAX_BYTES,
+            },
         ));
     }
 
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(DockerfileError::new(
-                1,
-                "UTF-32 is not supported; save the file as UTF-8",
-            ));
+            return Err(DockerfileError::new(1, DecodeError::Utf32));
         }
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
@@ -36,10 +33,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
 
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     match text.lines().position(|line| line.contains('\0')) {
-        Some(index) => Err(DockerfileError::new(
-            index + 1,
-            "unexpected NUL byte; this is not a text file",
-        )),
+        Some(index) => Err(DockerfileError::new(index + 1, DecodeError::NulByte)),
         None => Ok(text),
     }
 }
@@ -56,7 +50,7 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Docker
         let Ok(character) = character else {
             return Err(DockerfileError::new(
                 text.matches('\n').count() + 1,
-                "invalid UTF-16; save the file as UTF-8",
+                DecodeError::InvalidUtf16,
             ));
         };
         text.push(character);
@@ -81,10 +75,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<String, DockerfileError> {
                 let byte = line.get(error.valid_up_to()).copied().unwrap_or_default();
                 return Err(DockerfileError::new(
                     index + 1,
-                    format!(
-                        "byte {byte:#04x} is not UTF-8: the file has another encoding (Windows-1252, perhaps); save it \
-                         as UTF-8"
-                    ),
+                    DecodeError::InvalidUtf8 { byte },
                 ));
             }
         }

@@ -1,5 +1,6 @@
 //! Word splitting and variable expansion with Docker's shell-like rules for quotes, escapes and `${...}`.
 
+use super::error::ExpansionError;
 use super::pattern;
 
 /// Maximum nesting of expansions such as `${a:-${b:-c}}`. It bounds stack use and is far above real usage.
@@ -43,7 +44,7 @@ pub(crate) fn expand(
     word: &str,
     escape: char,
     value: &dyn Fn(&str) -> Option<String>,
-) -> Result<String, String> {
+) -> Result<String, ExpansionError> {
     let characters: Vec<char> = word.chars().collect();
     let mut reader = Reader::new(&characters, escape, value);
     reader.read_until(None)
@@ -54,7 +55,7 @@ pub(crate) fn expand_text(
     text: &str,
     escape: char,
     value: &dyn Fn(&str) -> Option<String>,
-) -> Result<String, String> {
+) -> Result<String, ExpansionError> {
     let characters: Vec<char> = text.chars().collect();
     let mut reader = Reader::new(&characters, escape, value);
     let mut out = String::new();
@@ -108,25 +109,23 @@ impl<'a> Reader<'a> {
 
     /// Reads and expands input up to and including the next unquoted `end` character. If `end` is `None`, reads to the
     /// end of the input.
-    fn read_until(&mut self, end: Option<char>) -> Result<String, String> {
+    fn read_until(&mut self, end: Option<char>) -> Result<String, ExpansionError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(format!(
-                "variable expansions are nested more than {MAX_DEPTH} levels deep"
-            ));
+            return Err(ExpansionError::TooDeep { limit: MAX_DEPTH });
         }
 
         let mut text = String::new();
         loop {
             match self.next() {
                 None if end.is_none() => break,
-                None => return Err("missing closing } in variable expansion".to_owned()),
+                None => return Err(ExpansionError::UnclosedBrace),
                 found if found == end => break,
                 Some('\'') => loop {
                     match self.next() {
                         Some('\'') => break,
                         Some(character) => text.push(character),
-                        None => return Err("missing closing ' quote".to_owned()),
+                        None => return Err(ExpansionError::UnclosedQuote('\'')),
                     }
                 },
                 Some('"') => self.quoted(&mut text)?,
@@ -144,7 +143,7 @@ impl<'a> Reader<'a> {
         Ok(text)
     }
 
-    fn quoted(&mut self, text: &mut String) -> Result<(), String> {
+    fn quoted(&mut self, text: &mut String) -> Result<(), ExpansionError> {
         loop {
             match self.next() {
                 Some('"') => return Ok(()),
@@ -157,7 +156,7 @@ impl<'a> Reader<'a> {
                     _ => text.push(character),
                 },
                 Some(character) => text.push(character),
-                None => return Err("missing closing \" quote".to_owned()),
+                None => return Err(ExpansionError::UnclosedQuote('"')),
             }
         }
     }
@@ -172,24 +171,24 @@ impl<'a> Reader<'a> {
         self.characters[begin..self.position].iter().collect()
     }
 
-    fn lookup(&mut self, name: &str) -> Result<Option<String>, String> {
+    fn lookup(&mut self, name: &str) -> Result<Option<String>, ExpansionError> {
         let value = (self.value)(name);
         self.count_expansion(value.as_ref().map_or(0, String::len))?;
         Ok(value)
     }
 
-    fn count_expansion(&mut self, bytes: usize) -> Result<(), String> {
+    fn count_expansion(&mut self, bytes: usize) -> Result<(), ExpansionError> {
         self.expanded_bytes = self.expanded_bytes.saturating_add(bytes);
         if self.expanded_bytes > MAX_EXPANDED_BYTES {
-            return Err(format!(
-                "variables expand to more than the limit of {MAX_EXPANDED_BYTES} bytes"
-            ));
+            return Err(ExpansionError::TooLarge {
+                limit: MAX_EXPANDED_BYTES,
+            });
         }
         Ok(())
     }
 
     /// Expands a variable reference such as `$name` or `${name}`. The caller has already consumed the `$`.
-    fn variable(&mut self) -> Result<String, String> {
+    fn variable(&mut self) -> Result<String, ExpansionError> {
         if self.peek() != Some('{') {
             let name = self.name();
             return Ok(match name.is_empty() {
@@ -201,7 +200,7 @@ impl<'a> Reader<'a> {
         self.position += 1;
         let name = self.name();
         if name.is_empty() {
-            return Err("expected a variable name after ${".to_owned());
+            return Err(ExpansionError::MissingName);
         }
 
         let value = self.lookup(&name)?;
@@ -226,8 +225,8 @@ impl<'a> Reader<'a> {
             Some('?') => {
                 let message = self.read_until(Some('}'))?;
                 set.ok_or_else(|| match message.is_empty() {
-                    true => format!("{name} is not set"),
-                    false => format!("{name}: {message}"),
+                    true => ExpansionError::Unset { name },
+                    false => ExpansionError::UnsetWithMessage { name, message },
                 })
             }
             Some(side @ ('#' | '%')) if !colon => {
@@ -236,7 +235,7 @@ impl<'a> Reader<'a> {
                     self.position += 1;
                 }
                 let cut = self.read_until(Some('}'))?;
-                pattern::strip(&value, &cut, side == '#', longest)
+                Ok(pattern::strip(&value, &cut, side == '#', longest)?)
             }
             Some('/') if !colon => {
                 let all = self.peek() == Some('/');
@@ -246,15 +245,12 @@ impl<'a> Reader<'a> {
                 let (old, new) = self.replacement()?;
                 pattern::replace(&value, &old, &new, all, |bytes| self.count_expansion(bytes))
             }
-            _ => Err(format!(
-                "unsupported expansion ${{{name}…}}; supported forms are ${{{name}}}, ${{{name}:-value}}, \
-                 ${{{name}:+value}} and ${{{name}:?message}}"
-            )),
+            _ => Err(ExpansionError::UnsupportedForm { name }),
         }
     }
 
     /// Parses the `old/new}` part of `${name/old/new}`. If there is no slash, `new` is empty.
-    fn replacement(&mut self) -> Result<(String, String), String> {
+    fn replacement(&mut self) -> Result<(String, String), ExpansionError> {
         let rest = &self.characters[self.position..];
         let slash = rest.iter().position(|it| *it == '/');
         let end = rest.iter().position(|it| *it == '}');

@@ -7,7 +7,7 @@ use reqwest::StatusCode;
 use reqwest::header::{CONTENT_RANGE, RANGE};
 use tokio::io::AsyncWriteExt;
 
-use super::{INITIAL_BACKOFF, MAX_ATTEMPTS, RegistryError, Session};
+use super::{INITIAL_BACKOFF, MAX_ATTEMPTS, RegistryError, RegistryErrorKind, Session};
 use crate::digest::{self, Hashing};
 use crate::manifest::Descriptor;
 
@@ -114,7 +114,7 @@ impl Session {
             ));
             // Without a length, a broken connection looks like the end of the body.
             if !has_length || response.status() == StatusCode::PARTIAL_CONTENT {
-                error.kind = super::RegistryErrorKind::Transient;
+                error.kind = RegistryErrorKind::Transient;
             }
             return Err(error);
         }
@@ -122,8 +122,13 @@ impl Session {
     }
 
     fn unwritable(&self, error: &std::io::Error) -> RegistryError {
-        self.other(format!(
-            "failed to write a layer to the image store: {error}"
-        ))
+        let kind = match error.kind() {
+            std::io::ErrorKind::StorageFull => RegistryErrorKind::DiskFull,
+            _ => RegistryErrorKind::Other,
+        };
+        RegistryError {
+            kind,
+            message: format!("failed to write a layer to the image store: {error}"),
+        }
     }
 }
