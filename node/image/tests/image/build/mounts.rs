@@ -8,27 +8,34 @@ use trireme_image::RunMountSource;
 
 use super::*;
 
+#[derive(Debug)]
+enum BuildEvent {
+    /// A step has started. The path is the source of its first mount.
+    Mounted(PathBuf),
+    Warning(String),
+}
+
 /// Reports the source of the first mount, or a warning. Its steps never finish.
-struct HangingExecutor(mpsc::UnboundedSender<Result<PathBuf, String>>);
+struct HangingExecutor(mpsc::UnboundedSender<BuildEvent>);
 
 impl BuildExecutor for HangingExecutor {
     fn run(&self, request: RunRequest) -> BoxFuture<'_, Result<RunResult, RunError>> {
         if let RunMountSource::Bind(path) = &request.mounts[0].source {
-            self.0.send(Ok(path.clone())).unwrap();
+            self.0.send(BuildEvent::Mounted(path.clone())).unwrap();
         }
         Box::pin(std::future::pending())
     }
 
     fn on_progress(&self, progress: Progress<'_>) {
         if let Progress::Warning(text) = progress {
-            self.0.send(Err(text.to_owned())).unwrap();
+            self.0.send(BuildEvent::Warning(text.to_owned())).unwrap();
         }
     }
 }
 
 struct RunningBuild {
     task: JoinHandle<Image>,
-    events: mpsc::UnboundedReceiver<Result<PathBuf, String>>,
+    events: mpsc::UnboundedReceiver<BuildEvent>,
 }
 
 impl RunningBuild {
@@ -52,8 +59,20 @@ impl RunningBuild {
         RunningBuild { task, events }
     }
 
-    async fn source(&mut self) -> Result<PathBuf, String> {
-        self.events.recv().await.expect("the build ended")
+    /// Returns the source of the first mount, which must be the next event.
+    async fn source(&mut self) -> PathBuf {
+        match self.events.recv().await {
+            Some(BuildEvent::Mounted(path)) => path,
+            other => panic!("expected a mount, got {other:?}"),
+        }
+    }
+
+    /// Returns the warning that must be the next event.
+    async fn warning(&mut self) -> String {
+        match self.events.recv().await {
+            Some(BuildEvent::Warning(text)) => text,
+            other => panic!("expected a warning, got {other:?}"),
+        }
     }
 
     async fn interrupt(self) {
@@ -70,22 +89,16 @@ async fn concurrent_builds_share_a_cache_get_their_own_or_wait() {
     let start =
         |sharing| RunningBuild::start(&fixture, &format!("type=cache,dst=/c,sharing={sharing}"));
     let mut first = start("shared");
-    let cache = first.source().await.unwrap();
+    let cache = first.source().await;
     for (sharing, is_same) in [("shared", true), ("private", false)] {
         let mut second = start(sharing);
-        assert_eq!(second.source().await.unwrap() == cache, is_same);
+        assert_eq!(second.source().await == cache, is_same);
         second.interrupt().await;
     }
     let mut locked = start("locked");
-    assert!(
-        locked
-            .source()
-            .await
-            .unwrap_err()
-            .contains("waiting for another build")
-    );
+    assert!(locked.warning().await.contains("waiting for another build"));
     first.interrupt().await;
-    assert_eq!(locked.source().await, Ok(cache));
+    assert_eq!(locked.source().await, cache);
     locked.interrupt().await;
 }
 
@@ -96,7 +109,7 @@ async fn the_ssh_agent_is_reachable_only_during_the_step() {
     };
     let agent = UnixListener::bind(fixture.scratch.path().join("agent")).unwrap();
     let mut build = RunningBuild::start(&fixture, "type=ssh,uid=7");
-    let socket = build.source().await.unwrap();
+    let socket = build.source().await;
     assert_eq!(socket.metadata().unwrap().uid(), 7);
     assert_eq!(
         socket.parent().unwrap().metadata().unwrap().mode() & 0o777,

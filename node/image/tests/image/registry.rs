@@ -1,16 +1,14 @@
 //! Pull and import tests against a real registry, Debian's docker-registry.
 
-mod support;
-
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::process::Command;
 
-use support::{Registry, make_layout, run};
 use trireme_image::{Image, ImageError, ImageStore, PullSecrets, Registries, resolve_user};
-
 use trireme_skip::require_root;
+
+use crate::support::{Registry, make_layout, run};
 
 async fn store(root: &Path, registries: &str) -> ImageStore {
     let registries = Registries::parse(registries, Path::new("registries.yaml")).expect("yaml");

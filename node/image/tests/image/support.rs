@@ -1,7 +1,5 @@
 //! Test support: runs Debian's docker-registry on a free port and builds images with umoci.
 
-#![allow(dead_code)]
-
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

@@ -2,8 +2,6 @@
 
 mod mounts;
 mod remote;
-#[path = "../support/mod.rs"]
-mod support;
 mod syntax;
 mod tar_formats;
 
@@ -13,11 +11,12 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use futures_util::future::BoxFuture;
-use support::{Registry, run};
 use trireme_image::{
     BuildExecutor, BuildOptions, Image, ImageStore, Progress, PullSecrets, Registries, RunError,
     RunRequest, RunResult,
 };
+
+use crate::support::{Registry, run};
 
 /// A fake executor that runs nothing. The test supplies the file changes of each `RUN`.
 #[derive(Default)]
