@@ -238,7 +238,10 @@ impl<'a> ExtractedArchive<'a> {
 
             // If an earlier entry of the archive's index already imported this image, only add this entry's name to
             // that image.
-            if let Some(existing) = images.iter_mut().find(|it| it.id == manifest.config.digest) {
+            if let Some(existing) = images
+                .iter_mut()
+                .find(|image| image.id == manifest.config.digest)
+            {
                 existing
                     .names
                     .extend(archive_names.filter(|_| name.is_none()));
@@ -248,7 +251,11 @@ impl<'a> ExtractedArchive<'a> {
             let config_bytes = self.read(&self.blob(&manifest.config))?;
             digest::verify("configuration", &config_bytes, &manifest.config.digest)?;
             let config = parse_config(&config_bytes, &manifest, &self.display_name)?;
-            let files: Vec<String> = manifest.layers.iter().map(|it| self.blob(it)).collect();
+            let files: Vec<String> = manifest
+                .layers
+                .iter()
+                .map(|layer| self.blob(layer))
+                .collect();
             for (file, diff_id) in files.iter().zip(&config.rootfs.diff_ids) {
                 self.unpack_layer(file, diff_id)?;
             }

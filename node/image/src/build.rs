@@ -169,7 +169,7 @@ impl ImageStore {
                 source_date_epoch: options
                     .arguments
                     .get("SOURCE_DATE_EPOCH")
-                    .and_then(|it| it.parse().ok()),
+                    .and_then(|seconds| seconds.parse().ok()),
             };
             let draft = builder
                 .build_stages(&parsed.instructions)
@@ -210,7 +210,8 @@ impl ImageStore {
 }
 
 fn stages(instructions: &[Instruction]) -> Vec<Stage<'_>> {
-    let is_from = |it: &Instruction| matches!(it.kind, InstructionKind::From { .. });
+    let is_from =
+        |instruction: &Instruction| matches!(instruction.kind, InstructionKind::From { .. });
     let mut found = Vec::new();
     let mut rest = instructions;
     while let Some(begin) = rest.iter().position(is_from) {
@@ -405,7 +406,7 @@ impl<'a> Builder<'a> {
         let stage_name = word.to_lowercase();
         let by_name = stages
             .iter()
-            .rposition(|it| it.name == Some(stage_name.as_str()));
+            .rposition(|stage| stage.name == Some(stage_name.as_str()));
         by_name.or_else(|| word.parse().ok().filter(|number| *number < before))
     }
 
@@ -420,7 +421,7 @@ impl<'a> Builder<'a> {
         let stages = &self.stages[..number];
         stages
             .iter()
-            .rposition(|it| it.name == Some(stage_name.as_str()))
+            .rposition(|stage| stage.name == Some(stage_name.as_str()))
     }
 
     /// Returns the stages from which `instructions`, which run in stage `number`, copy or mount files.
@@ -457,7 +458,7 @@ impl<'a> Builder<'a> {
         }
         let layers = match self
             .find_stage(name, number)
-            .and_then(|it| self.built.get(&it))
+            .and_then(|index| self.built.get(&index))
         {
             Some(stage) => self.directories(&stage.draft),
             None => self.directories(&self.image(name).await?),
@@ -467,7 +468,10 @@ impl<'a> Builder<'a> {
 
     /// Returns the initial state of a stage. It inherits the `ARG`s of the stage that it is based on.
     async fn base(&self, number: usize) -> Result<StageBuilder, StepError> {
-        if let Some(stage) = self.base_stage(number).and_then(|it| self.built.get(&it)) {
+        if let Some(stage) = self
+            .base_stage(number)
+            .and_then(|index| self.built.get(&index))
+        {
             return Ok(stage.clone());
         }
         let stage = &self.stages[number];
@@ -515,7 +519,7 @@ impl<'a> Builder<'a> {
     /// Returns an image's config and layers, or `None` if the store lacks any of its blobs.
     fn layers_of(&self, image: &Image) -> Result<Option<(Vec<u8>, Vec<Layer>)>, ImageError> {
         let record = self.store.find(&image.id)?;
-        let Some(digest) = record.manifest.filter(|it| self.blobs.has(it)) else {
+        let Some(digest) = record.manifest.filter(|digest| self.blobs.has(digest)) else {
             return Ok(None);
         };
         let manifest = manifest::read(&self.blobs.read(&digest)?, &digest)?;
@@ -538,7 +542,7 @@ impl<'a> Builder<'a> {
     }
 
     fn directories(&self, draft: &Draft) -> Vec<PathBuf> {
-        let digests = draft.layers.iter().map(|it| &it.diff_id);
+        let digests = draft.layers.iter().map(|layer| &layer.diff_id);
         self.store.inner.layers.stack(digests)
     }
 }

@@ -90,7 +90,7 @@ impl CredentialProviders {
             if !provider
                 .match_images
                 .iter()
-                .any(|it| key_matches(it, image))
+                .any(|pattern| key_matches(pattern, image))
             {
                 continue;
             }
@@ -165,7 +165,12 @@ impl Provider {
     async fn run(&self, image: &str) -> io::Result<serde_json::Value> {
         let mut child = tokio::process::Command::new(&self.program)
             .args(self.args.iter().flatten())
-            .envs(self.env.iter().flatten().map(|it| (&it.name, &it.value)))
+            .envs(
+                self.env
+                    .iter()
+                    .flatten()
+                    .map(|variable| (&variable.name, &variable.value)),
+            )
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

@@ -110,7 +110,9 @@ fn credential(key: &str, auth: DockerAuth) -> Result<Option<Credential>, ImageEr
     if let Some(token) = filled(auth.identitytoken) {
         return Ok(Some(Credential::Identity(token)));
     }
-    if let (Some(username), Some(password)) = (filled(auth.username), auth.password) {
+    if let Some(username) = filled(auth.username)
+        && let Some(password) = auth.password
+    {
         return Ok(Some(Credential::Basic { username, password }));
     }
     let Some(encoded) = filled(auth.auth) else {
@@ -156,7 +158,7 @@ pub(crate) fn key_matches(key: &str, reference: &Reference) -> bool {
     let pattern = format!("^{}$", regex::escape(host).replace(r"\*", "[^.:]*"));
     let host_matches = host == reference.registry
         || (host.contains('*')
-            && regex::Regex::new(&pattern).is_ok_and(|it| it.is_match(&reference.registry)));
+            && regex::Regex::new(&pattern).is_ok_and(|regex| regex.is_match(&reference.registry)));
     host_matches
         && (path.is_empty()
             || reference.repository == path

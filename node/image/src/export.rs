@@ -63,14 +63,14 @@ impl ImageStore {
                 annotations,
             });
 
-            let layers = manifest.layers.iter().map(|it| blob_path(&it.digest));
+            let layers = manifest.layers.iter().map(|layer| blob_path(&layer.digest));
             docker.push(json!({
                 "Config": blob_path(&manifest.config.digest),
                 "RepoTags": name.iter().map(key).collect::<Vec<_>>(),
                 "Layers": layers.collect::<Vec<_>>(),
             }));
 
-            let all = manifest.layers.iter().map(|it| &it.digest);
+            let all = manifest.layers.iter().map(|layer| &layer.digest);
             for digest in all.chain([&manifest.config.digest, &digest]) {
                 if written.insert(digest.clone()) {
                     blob(&mut archive, blobs, digest)?;

@@ -23,7 +23,7 @@ pub(crate) fn record(content: &Path, directories: &BTreeSet<PathBuf>) -> io::Res
     }
     let paths: Vec<_> = directories
         .iter()
-        .map(|it| it.as_os_str().as_bytes())
+        .map(|path| path.as_os_str().as_bytes())
         .collect();
     fs::write(content.with_file_name(LIST), paths.join(&0))
 }
@@ -33,13 +33,13 @@ pub(crate) fn correction(layers: &[PathBuf], staging: &Path) -> io::Result<Optio
     let has_implicit = layers
         .iter()
         .skip(1)
-        .any(|it| it.with_file_name(LIST).exists());
+        .any(|layer| layer.with_file_name(LIST).exists());
     let Some(top) = layers.last().filter(|_| has_implicit) else {
         return Ok(None);
     };
     let names: Vec<_> = layers
         .iter()
-        .filter_map(|it| Some(it.parent()?.file_name()?.as_bytes()))
+        .filter_map(|layer| Some(layer.parent()?.file_name()?.as_bytes()))
         .collect();
     let directory =
         top.with_file_name(crate::digest::of(&names.concat()).replace("sha256:", "parents-"));
@@ -53,16 +53,19 @@ pub(crate) fn correction(layers: &[PathBuf], staging: &Path) -> io::Result<Optio
             created?;
         }
     }
-    Ok(Some(directory.join("content")).filter(|it| it.exists()))
+    Ok(Some(directory.join("content")).filter(|content| content.exists()))
 }
 
 /// Creates `target`, unless all directories already have the right attributes.
 fn create(layers: &[PathBuf], target: &Path) -> io::Result<()> {
     let mut candidates = BTreeSet::new();
     let mut implicit = BTreeSet::new();
-    for layer in layers.iter().filter(|it| it.with_file_name(LIST).exists()) {
+    for layer in layers
+        .iter()
+        .filter(|layer| layer.with_file_name(LIST).exists())
+    {
         for path in fs::read(layer.with_file_name(LIST))?
-            .split(|it| *it == 0)
+            .split(|byte| *byte == 0)
             .map(OsStr::from_bytes)
         {
             candidates.insert(PathBuf::from(path));
@@ -70,12 +73,12 @@ fn create(layers: &[PathBuf], target: &Path) -> io::Result<()> {
         }
     }
 
-    let attributes = |it: &FileInfo| {
+    let attributes = |info: &FileInfo| {
         (
-            it.metadata.mode(),
-            it.metadata.uid(),
-            it.metadata.gid(),
-            xattr::list(&it.host_path).map_or(0, Iterator::count),
+            info.metadata.mode(),
+            info.metadata.uid(),
+            info.metadata.gid(),
+            xattr::list(&info.host_path).map_or(0, Iterator::count),
         )
     };
     let mut needed = BTreeSet::new();
@@ -112,11 +115,11 @@ fn versions(
     let mut found = Vec::new();
     while let Some(directory) = Root::image(layers.to_vec())
         .lookup(path)?
-        .filter(|it| it.metadata.is_dir())
+        .filter(|info| info.metadata.is_dir())
     {
         let index = layers
             .iter()
-            .position(|it| directory.host_path.starts_with(it));
+            .position(|layer| directory.host_path.starts_with(layer));
         layers = &layers[..index
             .filter(|_| implicit.contains(&directory.host_path))
             .unwrap_or(0)];

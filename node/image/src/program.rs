@@ -85,13 +85,13 @@ impl ProgramLayer {
         put(target, 0o755, &bytes)?;
         for tool in tools {
             let mut places = ["/usr/bin", "/bin"].into_iter();
-            let Some((bytes, mut more)) =
-                places.find_map(|it| elf::dependency_closure(&Path::new(it).join(tool)).ok())
-            else {
+            let Some((bytes, mut more)) = places.find_map(|directory| {
+                elf::dependency_closure(&Path::new(directory).join(tool)).ok()
+            }) else {
                 continue;
             };
             put(&format!("bin/{tool}"), 0o755, &bytes)?;
-            more.retain(|file| needed.iter().all(|it| it.path != file.path));
+            more.retain(|file| needed.iter().all(|existing| existing.path != file.path));
             needed.extend(more);
         }
 

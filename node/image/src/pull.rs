@@ -112,22 +112,24 @@ pub(crate) async fn resolve(
                 Ok::<_, RegistryError>(
                     read(session, bytes, reference)
                         .await
-                        .map(|it| Resolution::Remote(Box::new(it))),
+                        .map(|remote| Resolution::Remote(Box::new(remote))),
                 )
             };
             match attempt.await {
                 Ok(Ok(Resolution::Remote(mut image))) => {
-                    for next in endpoints.filter(|it| !it.fallback || it.host != endpoint.host) {
+                    for next in
+                        endpoints.filter(|other| !other.fallback || other.host != endpoint.host)
+                    {
                         let credentials =
                             candidates(&next, registries, reference, secrets).into_iter();
                         image
                             .fallbacks
-                            .extend(credentials.map(|it| (next.clone(), it)));
+                            .extend(credentials.map(|credential| (next.clone(), credential)));
                     }
                     return Ok(Resolution::Remote(image));
                 }
                 // A mirror can lack a part of the image, or answer with a login page.
-                Ok(Err(error)) if endpoints.as_slice().iter().any(|it| !it.fallback) => {
+                Ok(Err(error)) if endpoints.as_slice().iter().any(|other| !other.fallback) => {
                     failures.push(RegistryError {
                         kind: RegistryErrorKind::Other,
                         message: format!("{}: {error}", endpoint.url),
@@ -332,8 +334,10 @@ pub(crate) async fn fetch_layers(
     // also use.
     let disk = rustix::fs::statvfs(&store.root)
         .ok()
-        .filter(|it| it.f_blocks > 0);
-    let free = disk.map_or(u64::MAX, |it| it.f_bfree.saturating_mul(it.f_frsize));
+        .filter(|stats| stats.f_blocks > 0);
+    let free = disk.map_or(u64::MAX, |stats| {
+        stats.f_bfree.saturating_mul(stats.f_frsize)
+    });
     if missing > free {
         return Err(ImageError::Pull {
             reference: reference.to_string(),

@@ -36,7 +36,8 @@ impl ImageStore {
             let digest = self.find(&image.id)?.manifest.ok_or_else(incomplete)?;
             let bytes = blobs.read(&digest)?;
             let manifest = manifest::read(&bytes, reference)?;
-            let mut digests: Vec<&str> = manifest.layers.iter().map(|it| &*it.digest).collect();
+            let mut digests: Vec<&str> =
+                manifest.layers.iter().map(|layer| &*layer.digest).collect();
             digests.push(&manifest.config.digest);
             let tag = parsed.tag.as_deref().unwrap_or(&digest);
             let mut failures: Vec<RegistryError> = Vec::new();
@@ -44,7 +45,10 @@ impl ImageStore {
             // endpoints have `namespace` set.
             let registries = &self.inner.registries;
             let endpoints = registries.endpoints(&parsed.registry, &parsed.repository);
-            for endpoint in endpoints.into_iter().filter(|it| it.namespace.is_none()) {
+            for endpoint in endpoints
+                .into_iter()
+                .filter(|endpoint| endpoint.namespace.is_none())
+            {
                 let reached = |f: &RegistryError| f.kind != RegistryErrorKind::Unreachable;
                 if endpoint.fallback && failures.last().is_some_and(reached) {
                     continue;
@@ -78,10 +82,13 @@ impl ImageStore {
                     }
                 }
             }
-            let messages: Vec<&str> = failures.iter().map(|it| it.message.as_str()).collect();
+            let messages: Vec<&str> = failures
+                .iter()
+                .map(|failure| failure.message.as_str())
+                .collect();
             let denied = failures
                 .iter()
-                .any(|it| it.kind == RegistryErrorKind::Denied);
+                .any(|failure| failure.kind == RegistryErrorKind::Denied);
             let hint = match denied {
                 true => "; set the username and password under `configs` in the --registries file",
                 false => "",
@@ -121,8 +128,8 @@ impl Session {
         let location = start_response
             .headers()
             .get(LOCATION)
-            .and_then(|it| it.to_str().ok());
-        let location = location.and_then(|it| start_url.join(it).ok());
+            .and_then(|header| header.to_str().ok());
+        let location = location.and_then(|location| start_url.join(location).ok());
         let mut location: Url = location.ok_or_else(|| {
             self.other("the registry did not return an upload location".to_string())
         })?;

@@ -350,7 +350,7 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, HostConfigError> {
             }
         };
         let [ca_file, cert_file, key_file] = [&tls.ca_file, &tls.cert_file, &tls.key_file]
-            .map(|it| it.as_ref().filter(|path| !path.as_os_str().is_empty()));
+            .map(|file| file.as_ref().filter(|path| !path.as_os_str().is_empty()));
         if let Some(path) = ca_file {
             parsed.tls.ca = Some(read("ca_file", path)?);
         }

@@ -158,7 +158,9 @@ impl Session {
             .await?;
         let digest = response.headers().get("docker-content-digest");
         let digest = digest.filter(|_| response.status().is_success());
-        Ok(digest.and_then(|it| it.to_str().ok()).map(str::to_string))
+        Ok(digest
+            .and_then(|value| value.to_str().ok())
+            .map(str::to_string))
     }
 
     /// Downloads a small blob into memory and verifies its digest.
@@ -345,7 +347,7 @@ impl Session {
             other => {
                 url.query_pairs_mut()
                     .append_pair("service", &service)
-                    .extend_pairs(scope.split(' ').map(|it| ("scope", it)));
+                    .extend_pairs(scope.split(' ').map(|scope| ("scope", scope)));
                 let request = self.client.downloads.get(url);
                 match other {
                     Some(Credential::Basic { username, password }) => {
@@ -368,7 +370,7 @@ impl Session {
             .map_err(|e| self.other(format!("invalid token response from {realm}: {e}")))?;
         parsed
             .token
-            .filter(|it| !it.is_empty())
+            .filter(|token| !token.is_empty())
             .or(parsed.access_token)
             .map(|token| format!("Bearer {token}"))
             .ok_or_else(|| self.other(format!("the response from {realm} contains no token")))

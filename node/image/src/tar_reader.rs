@@ -46,7 +46,7 @@ fn invalid(what: &str) -> io::Error {
 fn decimal(text: &[u8]) -> io::Result<u64> {
     str::from_utf8(text)
         .ok()
-        .and_then(|it| it.parse().ok())
+        .and_then(|digits| digits.parse().ok())
         .ok_or_else(|| invalid("number in a PAX header"))
 }
 
@@ -59,7 +59,7 @@ fn numeric(field: &[u8]) -> io::Result<u64> {
         _ => str::from_utf8(field).ok().and_then(|text| {
             u64::from_str_radix(
                 text.split([' ', '\0'])
-                    .find(|it| !it.is_empty())
+                    .find(|digits| !digits.is_empty())
                     .unwrap_or("0"),
                 8,
             )
@@ -71,7 +71,9 @@ fn numeric(field: &[u8]) -> io::Result<u64> {
 
 /// Parses `SECONDS[.FRACTION]`. Returns `None` for a time before 1970.
 fn timestamp(text: &[u8]) -> Option<Timespec> {
-    let text = str::from_utf8(text).ok().filter(|it| !it.contains('-'))?;
+    let text = str::from_utf8(text)
+        .ok()
+        .filter(|text| !text.contains('-'))?;
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     Some(Timespec {
         tv_sec: seconds.parse().ok()?,
@@ -83,13 +85,13 @@ fn timestamp(text: &[u8]) -> Option<Timespec> {
 fn parse_records(mut text: &[u8]) -> Option<Records> {
     let mut records = Vec::new();
     while !text.is_empty() {
-        let digits = text.iter().position(|it| *it == b' ')?;
+        let digits = text.iter().position(|byte| *byte == b' ')?;
         let (record, rest) =
             text.split_at_checked(decimal(&text[..digits]).ok()?.try_into().ok()?)?;
         let mut parts = record
             .get(digits + 1..)?
             .strip_suffix(b"\n")?
-            .splitn(2, |it| *it == b'=');
+            .splitn(2, |byte| *byte == b'=');
         records.push((
             String::from_utf8_lossy(parts.next()?).into_owned(),
             parts.next()?.to_vec(),
@@ -129,7 +131,7 @@ impl<R: Read> TarReader<R> {
                     let key = if kind == b'L' { "path" } else { "linkpath" };
                     long_names.insert(
                         key.to_owned(),
-                        data.into_iter().take_while(|it| *it != 0).collect(),
+                        data.into_iter().take_while(|byte| *byte != 0).collect(),
                     );
                 }
             }
@@ -149,7 +151,7 @@ impl<R: Read> TarReader<R> {
         self.input.read_to_end(&mut bytes)?;
         // Some tools omit the last entry's padding and the end-of-archive blocks.
         let block = bytes.get(self.padding as usize..).unwrap_or_default();
-        if block.iter().all(|it| *it == 0) {
+        if block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
         let mut header = Header::new_old();
@@ -160,7 +162,9 @@ impl<R: Read> TarReader<R> {
         ))?;
         // Old implementations add the bytes as signed numbers.
         let sum = |widen: fn(u8) -> i64| header.as_bytes().iter().copied().map(widen).sum::<i64>();
-        if ![sum(i64::from), sum(|it| it.cast_signed().into())].contains(&expected.cast_signed()) {
+        if ![sum(i64::from), sum(|byte| byte.cast_signed().into())]
+            .contains(&expected.cast_signed())
+        {
             return Err(invalid("tar header checksum"));
         }
         Ok(Some(header))
@@ -171,8 +175,8 @@ impl<R: Read> TarReader<R> {
         let pax = |key: &str| {
             records
                 .iter()
-                .rfind(|it| it.0 == key && !it.1.is_empty())
-                .map(|it| it.1.as_slice())
+                .rfind(|(name, value)| name == key && !value.is_empty())
+                .map(|(_, value)| value.as_slice())
         };
         let number = |key, field| pax(key).map_or_else(|| numeric(field), decimal);
 
@@ -180,7 +184,7 @@ impl<R: Read> TarReader<R> {
         let id = |key, field| {
             u32::try_from(number(key, field)?)
                 .ok()
-                .filter(|it| *it != u32::MAX)
+                .filter(|id| *id != u32::MAX)
                 .ok_or_else(|| invalid(key))
         };
         let name = pax("GNU.sparse.name")
@@ -202,11 +206,12 @@ impl<R: Read> TarReader<R> {
 
         let mut sparse_map = None;
         if let Some(gnu) = header.as_gnu().filter(|_| old.linkflag == [b'S']) {
-            (size, sparse_map) = (numeric(&gnu.realsize)?, Some(self.gnu_sparse_map(gnu)?));
+            size = numeric(&gnu.realsize)?;
+            sparse_map = Some(self.gnu_sparse_map(gnu)?);
         } else if let Some(real_size) = pax("GNU.sparse.realsize").or(pax("GNU.sparse.size")) {
-            let listed = records.iter().filter(|it| {
+            let listed = records.iter().filter(|(name, _)| {
                 matches!(
-                    it.0.strip_prefix("GNU.sparse."),
+                    name.strip_prefix("GNU.sparse."),
                     Some("map" | "offset" | "numbytes")
                 )
             });
@@ -214,14 +219,14 @@ impl<R: Read> TarReader<R> {
             sparse_map = Some(match pax("GNU.sparse.major") {
                 Some(b"1") => self.inline_sparse_map()?,
                 _ => listed
-                    .flat_map(|it| it.1.split(|byte| *byte == b','))
+                    .flat_map(|(_, value)| value.split(|byte| *byte == b','))
                     .map(decimal)
                     .collect::<Result<_, _>>()?,
             });
         }
 
-        let [major, minor] =
-            [header.device_major(), header.device_minor()].map(|it| it.ok().flatten().unwrap_or(0));
+        let [major, minor] = [header.device_major(), header.device_minor()]
+            .map(|number| number.ok().flatten().unwrap_or(0));
         let seconds = numeric(&old.mtime).unwrap_or(0).try_into().unwrap_or(0);
         Ok(Entry {
             kind,
@@ -256,14 +261,15 @@ impl<R: Read> TarReader<R> {
         let mut parts = &header.sparse[..];
         let mut continues = header.is_extended();
         for _ in 0..MAX_METADATA_BYTES / BLOCK_BYTES {
-            for part in parts.iter().take_while(|it| it.offset[0] != 0) {
+            for part in parts.iter().take_while(|part| part.offset[0] != 0) {
                 map.extend([numeric(&part.offset)?, numeric(&part.numbytes)?]);
             }
             if !continues {
                 return Ok(map);
             }
             self.input.get_mut().read_exact(block.as_mut_bytes())?;
-            (parts, continues) = (&block.sparse[..], block.is_extended());
+            parts = &block.sparse[..];
+            continues = block.is_extended();
         }
         Err(io::Error::other("a sparse map exceeds 1 MiB"))
     }
@@ -305,7 +311,7 @@ impl<R: Read> TarReader<R> {
         for [offset, length] in map.as_chunks().0 {
             end = offset
                 .checked_add(*length)
-                .filter(|it| *offset >= end && *it <= entry.size)
+                .filter(|part_end| *offset >= end && *part_end <= entry.size)
                 .ok_or_else(|| invalid("sparse map"))?;
             file.seek(SeekFrom::Start(*offset))?;
             self.copy(*length, file)?;

@@ -122,7 +122,7 @@ fn size_bytes(root: &Path) -> u64 {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             match entry.metadata() {
                 Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
-                metadata => bytes += metadata.map_or(0, |it| it.len()),
+                metadata => bytes += metadata.map_or(0, |metadata| metadata.len()),
             }
         }
     }

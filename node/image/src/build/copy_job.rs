@@ -107,7 +107,7 @@ impl CopyJob {
         let mut scratch: Vec<Scratch> = self
             .inputs
             .iter_mut()
-            .filter_map(|it| it.scratch.take())
+            .filter_map(|input| input.scratch.take())
             .collect();
         let mut sources = Vec::new();
         for input in &self.inputs {
@@ -130,8 +130,10 @@ impl CopyJob {
         let mut copier = Copier::new(&self.base_rootfs, Owner::ROOT);
         copier.mode = self.mode;
         copier.exclude = self.exclude;
-        let has_file =
-            !self.texts.is_empty() || sources.iter().any(|(_, it, _)| !it.found.metadata.is_dir());
+        let has_file = !self.texts.is_empty()
+            || sources
+                .iter()
+                .any(|(_, matched, _)| !matched.found.metadata.is_dir());
         let needs_directory = has_file && !self.parents && sources.len() + self.texts.len() > 1;
         let target = copier.target(&self.target, &self.working_dir, needs_directory)?;
         for (input, matched, tree) in &sources {

@@ -134,7 +134,7 @@ impl<'a> Copier<'a> {
         target: &Target,
     ) -> Result<(), CopyError> {
         let relative: PathBuf = matched.name.iter().skip(dropped).collect();
-        let (Some(parent), Some(name)) = (relative.parent(), relative.file_name()) else {
+        let Some((parent, name)) = relative.parent().zip(relative.file_name()) else {
             return self.copy(matched, from, target);
         };
         if is_excluded(&relative, &matched.found, &self.exclude) {

@@ -64,7 +64,7 @@ impl Draft {
         let history_layers = draft
             .history()
             .iter()
-            .filter(|it| it["empty_layer"] != true)
+            .filter(|entry| entry["empty_layer"] != true)
             .count();
         if history_layers != draft.layers.len() {
             let missing = vec![json!({}); draft.layers.len()];
@@ -93,13 +93,15 @@ impl Draft {
 
     fn value(&self, name: &str) -> &Value {
         let config = self.image_config.get("config");
-        config.and_then(|it| it.get(name)).unwrap_or(&Value::Null)
+        config
+            .and_then(|config| config.get(name))
+            .unwrap_or(&Value::Null)
     }
 
     fn list(&self, name: &str) -> Vec<String> {
         let words = self.value(name).as_array().into_iter().flatten();
         words
-            .filter_map(|it| Some(it.as_str()?.to_owned()))
+            .filter_map(|word| Some(word.as_str()?.to_owned()))
             .collect()
     }
 
@@ -170,7 +172,10 @@ impl Draft {
                     let mut list = self.list("Env");
                     let prefix = format!("{name}=");
                     let entry = format!("{prefix}{value}");
-                    match list.iter_mut().find(|it| it.starts_with(&prefix)) {
+                    match list
+                        .iter_mut()
+                        .find(|variable| variable.starts_with(&prefix))
+                    {
                         Some(old) => *old = entry,
                         None => list.push(entry),
                     }
@@ -193,11 +198,14 @@ impl Draft {
             }
             InstructionKind::StopSignal(text) => {
                 let signal = expand(text)?;
-                let is_name = |it: &str| {
-                    it.chars()
-                        .all(|it| it.is_ascii_alphanumeric() || "+-".contains(it))
+                let is_name = |name: &str| {
+                    name.chars().all(|character| {
+                        character.is_ascii_alphanumeric() || "+-".contains(character)
+                    })
                 };
-                let is_number = signal.parse::<u8>().is_ok_and(|it| (1..=64).contains(&it));
+                let is_number = signal
+                    .parse::<u8>()
+                    .is_ok_and(|number| (1..=64).contains(&number));
                 let name = signal.strip_prefix("SIG").filter(|name| name.len() > 1);
                 if !is_number && !name.is_some_and(is_name) {
                     return Err(ConfigError::InvalidSignal(signal));
@@ -278,14 +286,14 @@ impl Draft {
     pub fn finish(mut self) -> Vec<u8> {
         let newest = self.layers[self.base_layers..]
             .iter()
-            .map(|it| it.newest_s)
+            .map(|layer| layer.newest_s)
             .max();
-        let newest = newest.and_then(|it| i64::try_from(it).ok());
-        if let Some(time) = newest.and_then(|it| jiff::Timestamp::from_second(it).ok()) {
+        let newest = newest.and_then(|seconds| i64::try_from(seconds).ok());
+        if let Some(time) = newest.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok()) {
             self.image_config
                 .insert("created".into(), time.to_string().into());
         }
-        let diff_ids: Vec<&String> = self.layers.iter().map(|it| &it.diff_id).collect();
+        let diff_ids: Vec<&String> = self.layers.iter().map(|layer| &layer.diff_id).collect();
         let rootfs = json!({"type": "layers", "diff_ids": diff_ids});
         self.image_config.insert("rootfs".into(), rootfs);
         Value::Object(self.image_config).to_string().into_bytes()
@@ -322,7 +330,7 @@ fn ports(word: &str) -> Result<Vec<String>, ConfigError> {
     let range = range.rsplit(':').next().unwrap_or(range);
     let protocol = protocol.to_lowercase();
     let (first, last) = range.split_once('-').unwrap_or((range, range));
-    let number = |text: &str| text.parse::<u16>().ok().filter(|it| *it > 0);
+    let number = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0);
     match (number(first), number(last)) {
         (Some(first), Some(last))
             if first <= last && matches!(protocol.as_str(), "tcp" | "udp" | "sctp") =>

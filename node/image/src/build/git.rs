@@ -95,7 +95,7 @@ impl Repository {
     fn http_credentials(&self, options: &BuildOptions) -> Option<Vec<(&'static str, OsString)>> {
         let url = Url::parse(&self.url)
             .ok()
-            .filter(|it| it.scheme().starts_with("http"))?;
+            .filter(|url| url.scheme().starts_with("http"))?;
         let value = [format!(".{}", url.host_str()?), String::new()]
             .iter()
             .find_map(|suffix| {

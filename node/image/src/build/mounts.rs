@@ -110,8 +110,9 @@ impl Mounts {
     ) -> Result<Mounts, StepError> {
         let mut mounts = Mounts::default();
         // All builds lock caches in the same order, so that they cannot deadlock.
-        planned
-            .sort_by_cached_key(|it| (it.mount.kind == MountType::Cache).then(|| it.cache_key()));
+        planned.sort_by_cached_key(|planned| {
+            (planned.mount.kind == MountType::Cache).then(|| planned.cache_key())
+        });
         for mount in planned {
             mounts.add(builder, mount).await?;
         }

@@ -28,7 +28,7 @@ pub(super) struct NamedContexts {
 /// Gives all spellings of an image name, such as `alpine` and `alpine:latest`, the same key.
 fn key(name: &str) -> String {
     let parsed = Reference::parse(name).or_else(|_| Reference::parse(&name.to_lowercase()));
-    parsed.map_or_else(|_| name.to_owned(), |it| it.to_string())
+    parsed.map_or_else(|_| name.to_owned(), |reference| reference.to_string())
 }
 
 impl NamedContexts {

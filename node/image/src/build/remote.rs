@@ -25,7 +25,8 @@ pub(super) enum Remote<'a> {
 impl Remote<'_> {
     /// Returns `None` if `source` is a local path.
     pub fn parse(source: &str) -> Result<Option<Remote<'_>>, GitError> {
-        let starts_with = |prefixes: &[&str]| prefixes.iter().any(|it| source.starts_with(it));
+        let starts_with =
+            |prefixes: &[&str]| prefixes.iter().any(|prefix| source.starts_with(prefix));
         let url = source.split(['?', '#']).next().unwrap_or_default();
         let is_http = starts_with(&["http://", "https://"]);
         if starts_with(&["git@", "git://", "ssh://"]) || (is_http && url.ends_with(".git")) {
@@ -43,7 +44,7 @@ pub(super) async fn download(
     secrets: &BTreeMap<String, Vec<u8>>,
 ) -> Result<String, DownloadError> {
     let url = Url::parse(url).map_err(|error| DownloadError::InvalidUrl(error.into()))?;
-    if checksum.is_some_and(|it| !it.starts_with("sha256:")) {
+    if checksum.is_some_and(|digest| !digest.starts_with("sha256:")) {
         return Err(DownloadError::InvalidChecksum);
     }
 
@@ -69,7 +70,8 @@ pub(super) async fn download(
     }
 
     let modified = response.headers().get(LAST_MODIFIED);
-    let modified = modified.and_then(|it| jiff::fmt::rfc2822::parse(it.to_str().ok()?).ok());
+    let modified =
+        modified.and_then(|header| jiff::fmt::rfc2822::parse(header.to_str().ok()?).ok());
     let default_time = SystemTime::UNIX_EPOCH + Duration::from_secs(DEFAULT_MTIME);
     file.set_modified(modified.map_or(default_time, SystemTime::from))
         .and_then(|()| file.set_permissions(Permissions::from_mode(0o600)))

@@ -42,7 +42,7 @@ impl SourceTree {
     /// Returns the file or directory with the literal path `source`.
     pub fn find(&self, source: &str) -> Result<MatchedSource, SourceError> {
         match self.resolve(clean(Path::new(source)))? {
-            Some(it) if is_excluded(&it.path, &it.found, &self.ignore_rules) => {
+            Some(matched) if is_excluded(&matched.path, &matched.found, &self.ignore_rules) => {
                 Err(SourceError::Excluded(source.to_owned()))
             }
             Some(matched) => Ok(matched),
@@ -102,8 +102,9 @@ impl SourceTree {
         let mut matched = Vec::new();
         for name in candidates {
             matched.extend(
-                self.resolve(name)?
-                    .filter(|it| !is_excluded(&it.path, &it.found, &self.ignore_rules)),
+                self.resolve(name)?.filter(|matched| {
+                    !is_excluded(&matched.path, &matched.found, &self.ignore_rules)
+                }),
             );
         }
         Ok(matched)

@@ -131,7 +131,7 @@ impl StageBuilder {
         self.draft
             .layers
             .iter()
-            .map(|it| it.diff_id.clone())
+            .map(|layer| layer.diff_id.clone())
             .collect()
     }
 
@@ -293,7 +293,11 @@ impl StageBuilder {
             None => None,
         };
         let mode = copying.mode.as_deref().map(expand).transpose()?;
-        let exclude: Result<Vec<_>, _> = copying.exclude.iter().map(|it| expand(it)).collect();
+        let exclude: Result<Vec<_>, _> = copying
+            .exclude
+            .iter()
+            .map(|pattern| expand(pattern))
+            .collect();
         let checksum = copying.checksum.as_deref().map(expand).transpose()?;
         if checksum.as_deref() == Some("") {
             return Err(StepError::EmptyChecksum);
@@ -304,7 +308,7 @@ impl StageBuilder {
             base_rootfs: builder.root_of(&self.draft),
             owner,
             mode: mode
-                .filter(|it| !it.is_empty())
+                .filter(|text| !text.is_empty())
                 .as_deref()
                 .map(Mode::parse)
                 .transpose()?,

@@ -31,7 +31,10 @@ pub(super) fn run(
     };
     let mut checker = Checker::default();
     let mut is_fatal = false;
-    for setting in settings.split(';').filter(|it| !it.trim().is_empty()) {
+    for setting in settings
+        .split(';')
+        .filter(|setting| !setting.trim().is_empty())
+    {
         match setting
             .split_once('=')
             .map(|(name, value)| (name.trim(), value.trim()))
@@ -50,8 +53,8 @@ pub(super) fn run(
         }
     }
 
-    let prefers_lowercase =
-        lines.iter().filter(|it| is_lowercase(&it.spelling)).count() * 2 > lines.len();
+    let lowercase_lines = lines.iter().filter(|line| is_lowercase(&line.spelling));
+    let prefers_lowercase = lowercase_lines.count() * 2 > lines.len();
     for (line, instruction) in lines.iter().zip(instructions) {
         checker.line = line.number;
         let is_consistent = if prefers_lowercase {
@@ -112,7 +115,7 @@ impl<'a> Checker<'a> {
                 "only the last such instruction of a stage has an effect",
             ),
             "ENV" | "LABEL" => self.require(
-                words.first().is_none_or(|it| it.contains('=')),
+                words.first().is_none_or(|word| word.contains('=')),
                 "LegacyKeyValueFormat",
                 "write KEY=VALUE",
             ),
@@ -137,10 +140,10 @@ impl<'a> Checker<'a> {
                 "WorkdirRelativePath",
                 "start with an absolute path",
             ),
-            InstructionKind::Env(list) => list.iter().for_each(|it| self.variable(&it.0)),
-            InstructionKind::Arg(list) => list.iter().for_each(|it| self.variable(&it.0)),
+            InstructionKind::Env(list) => list.iter().for_each(|(name, _)| self.variable(name)),
+            InstructionKind::Arg(list) => list.iter().for_each(|(name, _)| self.variable(name)),
             InstructionKind::Expose(ports) => {
-                for port in ports.iter().filter(|it| !it.contains('$')) {
+                for port in ports.iter().filter(|port| !port.contains('$')) {
                     self.require(
                         is_lowercase(port),
                         "ExposeProtoCasing",
@@ -165,7 +168,9 @@ impl<'a> Checker<'a> {
         words: &[String],
     ) {
         self.keywords.clear();
-        if let (Some(name), [.., keyword, spelling]) = (name, words) {
+        if let Some(name) = name
+            && let [.., keyword, spelling] = words
+        {
             let is_new = self.stage_names.insert(name);
             self.require(is_new, "DuplicateStageName", "give each stage its own name");
             self.require(
@@ -203,7 +208,7 @@ impl<'a> Checker<'a> {
 
     fn variable(&mut self, name: &str) {
         let lowercase = name.to_lowercase();
-        let has_any = |words: &[&str]| lowercase.split('_').any(|it| words.contains(&it));
+        let has_any = |words: &[&str]| lowercase.split('_').any(|part| words.contains(&part));
         self.require(
             !has_any(&SECRET_WORDS) || has_any(&["public", "file", "version"]),
             "SecretsUsedInArgOrEnv",

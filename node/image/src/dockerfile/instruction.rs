@@ -298,12 +298,13 @@ pub(crate) fn parse_trigger(
 }
 
 fn variable(name: &str) -> Result<String, ArgumentError> {
-    let valid_start = name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_');
+    let valid_start =
+        name.starts_with(|character: char| character.is_ascii_alphabetic() || character == '_');
     // Docker allows dots and dashes in variable names, and some applications use such names for their settings.
     match valid_start
         && name
             .chars()
-            .all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it))
+            .all(|character| character.is_ascii_alphanumeric() || "_.-".contains(character))
     {
         true => Ok(name.to_owned()),
         false => Err(ArgumentError::InvalidVariableName(name.to_owned())),
@@ -321,10 +322,10 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, ArgumentError> {
         _ => return Err(ArgumentError::InvalidFrom(rest.to_owned())),
     };
     let is_name = |name: &String| {
-        name.starts_with(|it: char| it.is_ascii_lowercase())
+        name.starts_with(|character: char| character.is_ascii_lowercase())
             && name
                 .chars()
-                .all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it))
+                .all(|character| character.is_ascii_alphanumeric() || "_.-".contains(character))
     };
     if let Some(name) = name.as_ref().filter(|name| !is_name(name)) {
         return Err(ArgumentError::InvalidStageName(name.clone()));
@@ -425,7 +426,7 @@ fn run(line: &Line, escape: char) -> Result<RunArgs, ArgumentError> {
         mounts: mounts.collect::<Result<_, _>>()?,
         devices: flags
             .all("device")
-            .map(|it| RunDevice::parse(&it))
+            .map(|text| RunDevice::parse(&text))
             .collect::<Result<_, _>>()?,
         network: match flags.get("network").as_deref() {
             None | Some("default") => RunNetwork::Default,
@@ -500,11 +501,11 @@ fn duration_ns(text: &str) -> Option<i64> {
     let mut rest = if text == "0" { "0s" } else { text };
     let mut total = 0.0;
     while !rest.is_empty() {
-        let end = rest.find(|it: char| !it.is_ascii_digit() && it != '.')?;
+        let end = rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
         let number: f64 = rest[..end].parse().ok()?;
         rest = &rest[end..];
         let end = rest
-            .find(|it: char| it.is_ascii_digit() || it == '.')
+            .find(|character: char| character.is_ascii_digit() || character == '.')
             .unwrap_or(rest.len());
         total += number
             * match &rest[..end] {

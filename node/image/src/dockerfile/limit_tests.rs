@@ -36,7 +36,7 @@ fn expand(word: &str, value: &str) -> Result<String, ExpansionError> {
 fn variables_expand_up_to_the_limit() {
     let half = "a".repeat(MAX_EXPANDED_BYTES / 2);
     assert_eq!(
-        expand("$a${a}", &half).map(|it| it.len()),
+        expand("$a${a}", &half).map(|text| text.len()),
         Ok(MAX_EXPANDED_BYTES)
     );
     for word in ["$a$a", "${a//a/$a}", "${a:+$a}"] {

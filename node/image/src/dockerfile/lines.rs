@@ -21,7 +21,8 @@ pub(super) struct Line {
 impl Line {
     /// Returns `text` followed by the line's heredocs and their terminators.
     pub fn with_heredocs(&self, text: &str) -> String {
-        let append = |text: String, it: &Heredoc| text + "\n" + &it.content + &it.name;
+        let append =
+            |text: String, heredoc: &Heredoc| text + "\n" + &heredoc.content + &heredoc.name;
         self.heredocs.iter().fold(text.to_owned(), append)
     }
 }
@@ -170,7 +171,11 @@ pub(super) fn directive<'a>(text: &'a str, wanted: &str) -> Option<(usize, &'a s
     for (index, line) in text.lines().enumerate() {
         let (name, value) = line.trim().strip_prefix('#')?.split_once('=')?;
         let name = name.trim();
-        if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric()) {
+        if name.is_empty()
+            || !name
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric())
+        {
             break;
         }
         if name.eq_ignore_ascii_case(wanted) {
@@ -189,7 +194,7 @@ fn continued(line: &str, escape: char) -> Option<&str> {
 
 /// Parses a heredoc marker: `<<EOF`, `<<-EOF` or `<<"EOF"`, optionally preceded by a file descriptor number.
 fn parse_heredoc_marker(word: &str) -> Option<Heredoc> {
-    let rest = word.trim_start_matches(|it: char| it.is_ascii_digit());
+    let rest = word.trim_start_matches(|character: char| character.is_ascii_digit());
     let rest = rest.strip_prefix("<<")?;
     let (rest, indented) = match rest.strip_prefix('-') {
         Some(rest) => (rest, true),
@@ -203,10 +208,10 @@ fn parse_heredoc_marker(word: &str) -> Option<Heredoc> {
     let is_name = name
         .chars()
         .next()
-        .is_some_and(|it| it.is_alphabetic() || it == '_')
+        .is_some_and(|character| character.is_alphabetic() || character == '_')
         && name
             .chars()
-            .all(|it| it.is_alphanumeric() || matches!(it, '_' | '.' | '-'));
+            .all(|character| character.is_alphanumeric() || matches!(character, '_' | '.' | '-'));
     is_name.then(|| Heredoc {
         name: name.to_owned(),
         quoted: bare.is_some(),

@@ -180,8 +180,8 @@ fn size_bytes(text: &str) -> Option<u64> {
         .unwrap_or(&unit);
     let power = ["", "k", "m", "g", "t"]
         .iter()
-        .position(|it| *it == prefix)?;
-    let number = number.parse::<f64>().ok().filter(|it| *it >= 0.0)?;
+        .position(|known| *known == prefix)?;
+    let number = number.parse::<f64>().ok().filter(|number| *number >= 0.0)?;
     Some((number * (1_u64 << (10 * power)) as f64) as u64)
 }
 

@@ -104,12 +104,13 @@ pub(super) fn strip(
         (false, true) => format!("({part})$"),
         (false, false) => format!("^.*({part})$"),
     };
-    let found = compile(&search, pattern)?.captures(value);
-    Ok(match (found.and_then(|it| it.get(1)), is_prefix) {
-        (Some(found), true) => value[found.end()..].to_owned(),
-        (Some(found), false) => value[..found.start()].to_owned(),
-        (None, _) => value.to_owned(),
-    })
+    let captures = compile(&search, pattern)?.captures(value);
+    let rest = match captures.and_then(|captures| captures.get(1)) {
+        Some(prefix) if is_prefix => &value[prefix.end()..],
+        Some(suffix) => &value[..suffix.start()],
+        None => value,
+    };
+    Ok(rest.to_owned())
 }
 
 /// Implements `${value/pattern/other}` and, if `all` is true, `${value//pattern/other}`. Before each replacement is

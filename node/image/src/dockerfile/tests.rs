@@ -7,7 +7,10 @@ use super::*;
 fn parse_kinds(text: &str) -> Vec<InstructionKind> {
     let file =
         parse(text.as_bytes()).unwrap_or_else(|error| panic!("{}: {}", error.line, error.cause));
-    file.instructions.into_iter().map(|it| it.kind).collect()
+    file.instructions
+        .into_iter()
+        .map(|instruction| instruction.kind)
+        .collect()
 }
 
 fn parse_error(text: &str) -> (usize, String) {

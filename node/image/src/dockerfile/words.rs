@@ -62,7 +62,7 @@ pub(crate) fn expand_text(
     while let Some(character) = reader.next() {
         match (character, reader.peek()) {
             ('$', _) => out.push_str(&reader.variable()?),
-            (it, Some(escaped)) if it == escape && (escaped == '$' || escaped == escape) => {
+            (first, Some(escaped)) if first == escape && (escaped == '$' || escaped == escape) => {
                 out.push(escaped);
                 reader.position += 1;
             }
@@ -163,8 +163,10 @@ impl<'a> Reader<'a> {
 
     fn name(&mut self) -> String {
         let begin = self.position;
-        while self.peek().is_some_and(|it| {
-            it == '_' || it.is_ascii_alphabetic() || (it.is_ascii_digit() && self.position > begin)
+        while self.peek().is_some_and(|character| {
+            character == '_'
+                || character.is_ascii_alphabetic()
+                || (character.is_ascii_digit() && self.position > begin)
         }) {
             self.position += 1;
         }
@@ -252,8 +254,8 @@ impl<'a> Reader<'a> {
     /// Parses the `old/new}` part of `${name/old/new}`. If there is no slash, `new` is empty.
     fn replacement(&mut self) -> Result<(String, String), ExpansionError> {
         let rest = &self.characters[self.position..];
-        let slash = rest.iter().position(|it| *it == '/');
-        let end = rest.iter().position(|it| *it == '}');
+        let slash = rest.iter().position(|character| *character == '/');
+        let end = rest.iter().position(|character| *character == '}');
         match (slash, end) {
             (Some(slash), Some(end)) if slash < end => {
                 let old = self.read_until(Some('/'))?;

@@ -81,8 +81,9 @@ impl Session {
         let mut known_bytes = offset;
         if response.status() == StatusCode::PARTIAL_CONTENT {
             let range = response.headers().get(CONTENT_RANGE);
-            if !range.is_some_and(|it| {
-                it.as_bytes()
+            if !range.is_some_and(|range| {
+                range
+                    .as_bytes()
                     .starts_with(format!("bytes {offset}-").as_bytes())
             }) {
                 return Err(invalid(format!(

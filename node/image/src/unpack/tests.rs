@@ -54,7 +54,7 @@ impl Layer {
 
     fn unpack(&mut self, root: &Path) -> Result<u64, ImageError> {
         self.0.finish().expect("finish");
-        unpack(self.0.get_ref().as_slice(), root, "test").map(|it| it.bytes)
+        unpack(self.0.get_ref().as_slice(), root, "test").map(|unpacked| unpacked.bytes)
     }
 }
 
