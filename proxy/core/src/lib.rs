@@ -48,9 +48,7 @@ pub mod flags;
 pub mod format;
 pub mod grpc_web;
 mod hash;
-pub mod head;
 mod header_change;
-pub mod headers;
 pub mod jwt;
 pub mod metadata;
 mod name_index;
@@ -68,3 +66,4 @@ pub mod upstream;
 
 pub use time::Nanos;
 pub use timeouts::Timeouts;
+pub use trireme_http_types::{head, headers};

@@ -16,12 +16,11 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
+use trireme_http_codec::h1::server::{self, Reply, Request};
+use trireme_http_codec::h1::{Transport, head};
+use trireme_http_codec::{Body, Drain, Response};
 
 use crate::app_metrics::AppMetrics;
-use crate::body::{Body, Response};
-use crate::graceful_shutdown::Drain;
-use crate::h1::server::{self, Reply, Request};
-use crate::h1::{Transport, head};
 use crate::identity::{self, Identity};
 use crate::net::{ListenOptions, Listener, Net};
 use crate::shared::Shared;
@@ -85,7 +84,6 @@ async fn accept(listener: Box<dyn Listener>, scope: Scope, control: Control) {
                 let control = control.clone();
                 let options = server::Options {
                     idle_timeout: Some(IDLE_TIMEOUT),
-                    tunnel_idle_timeout: None,
                     max_requests: None,
                     drain: Drain::new(),
                     server_name: HeaderValue::from_static("envoy"),

@@ -12,12 +12,12 @@ use http::header::ACCEPT;
 use http::{HeaderValue, StatusCode};
 use http_body::Body as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use trireme_http_codec::Body;
+use trireme_http_codec::h1::client;
 use trireme_metrics::{Encoder, Labels, MetricType};
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 
-use crate::body::Body;
-use crate::h1::client;
 use crate::net::{ConnectOptions, Net, System};
 
 const TIMEOUT_HEADER: &str = "x-prometheus-scrape-timeout-seconds";

@@ -9,15 +9,15 @@ use std::task::{Context, Poll};
 
 use bytes::BytesMut;
 use http::{HeaderName, HeaderValue, StatusCode};
+use trireme_http_codec::Body;
+use trireme_http_codec::h1::client::{self, SendError};
+use trireme_http_codec::h2::{self, Lost};
 use trireme_proxy_core::config::Scheme;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::retry_backoff::ResetReason;
 use trireme_proxy_core::upstream::{ClusterState, Lease as Permit};
 
-use crate::body::Body;
-use crate::h1::client::{self, SendError};
-use crate::h2::{self, Lost};
 use crate::net::{Local, Stream};
 use crate::pool::{HostPool, Lease, PoolError, StreamSlot};
 

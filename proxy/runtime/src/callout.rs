@@ -10,6 +10,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use prost::Message;
+use trireme_http_codec::Body;
 use trireme_proxy_core::balance::LbContext;
 use trireme_proxy_core::config::{ExternalService, HttpProtocol, Priority, Scheme};
 use trireme_proxy_core::exchange::ResponseHead;
@@ -18,7 +19,6 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_xds::pb::envoy::config::core::v3::HeaderValue as Header;
 
 use crate::attempt::{Attempt, Failure, Progress};
-use crate::body::Body;
 use crate::worker::Worker;
 use crate::xds::grpc::{PREFIX_BYTES, framed};
 

@@ -18,6 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trireme_atomic_file::ServersFile;
+use trireme_http_codec::Drain;
 use trireme_proxy_core::config::Snapshot;
 use trireme_proxy_xds::node::NodeMetadata;
 use trireme_proxy_xds::pb::envoy::config::core::v3::node::UserAgentVersionType;
@@ -26,7 +27,6 @@ use trireme_proxy_xds::pb::envoy::service::discovery::v3::DiscoveryResponse;
 use trireme_proxy_xds::{NodeId, NodeType, parse};
 
 use crate::app_metrics::AppMetrics;
-use crate::graceful_shutdown::Drain;
 use crate::identity::{workload_api, write_files};
 use crate::net::{Net, Resolver, System};
 use crate::shared::Shared;

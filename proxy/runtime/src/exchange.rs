@@ -11,10 +11,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, DATE, EXPECT, HOST, UPGRADE};
 use http::{HeaderName, HeaderValue, Method};
 use http_body::{Body as _, Frame};
+use tracked_body::TrackedBody;
+use trireme_http_codec::h1::BodyError;
+use trireme_http_codec::h1::head::expects_continue;
+use trireme_http_codec::h1::server::{Reply, Request};
+use trireme_http_codec::replay::{BodyProgress, MAX_RECORDED_BYTES, Recorder};
+use trireme_http_codec::{Body, Deadline, Response};
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Authorizer, HttpProtocol};
 use trireme_proxy_core::exchange::{
@@ -27,19 +33,11 @@ use trireme_proxy_core::retry_backoff::ResetReason;
 use trireme_proxy_core::upstream::LiveConfig;
 
 use crate::attempt::{Attempt, Failure, Progress, UpstreamResponse};
-use crate::body::{Body, Response};
-use crate::deadline::Deadline;
 use crate::ext_authz::{self, BodyPrefix};
-use crate::h1::BodyError;
-use crate::h1::head::expects_continue;
-use crate::h1::server::{Reply, Request};
-use crate::http::HttpConnection;
-use crate::net::{self, Stream};
-use crate::replay::{BodyProgress, MAX_RECORDED_BYTES, Recorder};
+use crate::http::{HttpConnection, nonzero};
 use crate::telemetry::istio::Peer;
 use crate::worker::CreatePoolError;
-use crate::{mirror, rate_limit};
-use tracked_body::TrackedBody;
+use crate::{mirror, net, rate_limit, tunnel};
 
 /// The header that carries the client workload's metadata to the proxy of the server workload. The header is valid for
 /// one hop only.
@@ -502,7 +500,7 @@ impl Drop for InFlight {
 /// Adds a `Date` header if there is none.
 fn ensure_date(headers: &mut Headers) {
     if !headers.contains_key(DATE) {
-        headers.insert(DATE, crate::date::now());
+        headers.insert(DATE, trireme_http_codec::date::now());
     }
 }
 
@@ -547,6 +545,11 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
         in_flight.response_head.headers = headers.clone();
     }
 
+    let upgrade = upgrade.map(|(upstream, early)| {
+        let idle_timeout = nonzero(in_flight.http.connection.hcm.stream_idle_timeout);
+        tunnel::upgrade(upstream, early, idle_timeout)
+    });
+
     let body = if body.is_end_stream() && upgrade.is_none() {
         // The response has no body, so request processing ends now, even if the client is still sending the request
         // body.
@@ -575,7 +578,7 @@ fn forward_response(mut in_flight: Box<InFlight>) -> Reply {
             headers,
             body,
         },
-        upgrade: upgrade.map(|(io, early): (Stream, BytesMut)| (io, early)),
+        upgrade,
         close: false,
     }
 }

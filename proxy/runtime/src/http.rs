@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use http::{HeaderValue, StatusCode};
 use tokio::time::Instant;
+use trireme_http_codec::h1::server::{self, Ended};
+use trireme_http_codec::h1::{Transport, head};
+use trireme_http_codec::{Deadline, PollOnWake, h2};
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Codec, HttpConnectionManager, TrafficDirection};
 use trireme_proxy_core::exchange::{Authorization, Connection, Exchange, Protocol as HttpVersion};
@@ -17,20 +20,12 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::rbac::Verdict;
 
-use crate::deadline::Deadline;
 use crate::exchange::{PEER_METADATA, handle, split_request};
-use crate::h1::server::{self, Ended};
-use crate::h1::{Transport, head};
-use crate::h2;
-use crate::inspect;
 use crate::listener::Downstream;
-use crate::network_rbac;
-use crate::poll_coalescing;
-use crate::poll_on_wake::PollOnWake;
 use crate::telemetry::istio::{self, Labels, Peer, Protocol, Reporter, Service};
 use crate::telemetry::stats::{HttpStat, HttpStats};
-use crate::tls;
 use crate::worker::{self, Worker};
+use crate::{inspect, network_rbac, poll_coalescing, tls};
 
 /// Maximum number of timers that a connection keeps for reuse. Each request uses one timer, and a connection rarely has
 /// more than this many concurrent requests.
@@ -292,7 +287,7 @@ impl Drop for Gauge {
     }
 }
 
-fn nonzero(time: Duration) -> Option<Duration> {
+pub(crate) fn nonzero(time: Duration) -> Option<Duration> {
     Some(time).filter(|time| !time.is_zero())
 }
 
@@ -411,11 +406,10 @@ async fn serve_http1(
     http: Rc<HttpConnection>,
     manager: &Arc<HttpConnectionManager>,
     transport: Transport,
-    drain: crate::graceful_shutdown::Drain,
+    drain: trireme_http_codec::Drain,
 ) {
     let options = server::Options {
         idle_timeout: nonzero(manager.idle_timeout),
-        tunnel_idle_timeout: nonzero(manager.stream_idle_timeout),
         max_requests: manager
             .max_requests_per_connection
             .filter(|max| *max > 0)
@@ -476,7 +470,7 @@ async fn serve_http2(
     http: Rc<HttpConnection>,
     manager: &Arc<HttpConnectionManager>,
     transport: Transport,
-    drain: crate::graceful_shutdown::Drain,
+    drain: trireme_http_codec::Drain,
 ) {
     let http2 = manager.http2;
     let window = |size: Option<u32>, default| size.unwrap_or(default).min(i32::MAX.unsigned_abs());

@@ -6,11 +6,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use trireme_http_codec::h1::Transport;
 use trireme_proxy_core::config::Listener;
 
 use crate::client_hello::{self, ClientHello, PeekResult};
 use crate::detect::{self, Detected};
-use crate::h1::Transport;
 
 /// Envoy's default listener filter timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -11,21 +11,18 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio_util::sync::CancellationToken;
+use trireme_http_codec::Drain;
+use trireme_http_codec::h1::Transport;
 use trireme_proxy_core::config::{
     ClientCertDetails, Filter, FilterChain, Listener, MetricOverride, Snapshot, TrafficDirection,
 };
 use trireme_proxy_core::exchange::PeerCertificate;
 use trireme_proxy_core::planted::{self, Bug};
 
-use crate::filter_chain;
-use crate::graceful_shutdown::Drain;
-use crate::h1::Transport;
-use crate::inspect;
 use crate::net::{Accepted, ListenOptions, Prefixed, Stream};
-use crate::peer_cert;
 use crate::proxy_protocol::ConnectionAddresses;
 use crate::worker::Worker;
-use crate::{http, network_rbac, tcp, tls};
+use crate::{filter_chain, http, inspect, network_rbac, peer_cert, tcp, tls};
 
 /// How long connections of a changed or removed listener may keep running. Istio configures Envoy with the same 45 s.
 pub const DRAIN_TIME: Duration = Duration::from_secs(45);

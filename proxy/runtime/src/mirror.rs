@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::Body as _;
+use trireme_http_codec::Body;
 use trireme_proxy_core::config::{HttpProtocol, Priority};
 use trireme_proxy_core::exchange::{MirrorRequest, Protocol};
 use trireme_proxy_core::outlier_detection::Outcome;
 
 use crate::attempt::{Attempt, Failure, Progress};
-use crate::body::Body;
 use crate::http::HttpConnection;
 
 /// The timeout of a mirrored request if no timeout is configured. The value is Envoy's default route timeout.

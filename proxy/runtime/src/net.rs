@@ -3,14 +3,12 @@
 //! kernel sockets. The one exception is `tunnel::relay`, which copies bytes between sockets directly. That module
 //! handles a stream only after checking that it is a kernel socket.
 
-use std::any::Any;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use trireme_proxy_core::config::TcpKeepalive;
 
 mod marked;
@@ -23,14 +21,8 @@ pub use marked::Marked;
 pub use prefixed::Prefixed;
 pub use resolve::Resolver;
 pub use system::System;
+pub use trireme_http_codec::{Io, Stream};
 
-/// A byte stream over any transport.
-pub trait Io: AsyncRead + AsyncWrite + Unpin + Any {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Any> Io for T {}
-
-/// A type-erased connection. The cost of dynamic dispatch is negligible compared with the system call that each read or
-/// write makes.
-pub type Stream = Box<dyn Io>;
 /// A boxed future that stays on the current worker (not `Send`).
 pub type Local<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 

@@ -23,17 +23,16 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use trireme_http_codec::{Deadline, h1, h2};
 use trireme_proxy_core::config::{Http2Options, Priority};
 use trireme_proxy_core::upstream::{
     self, Admission, ClusterState, ConnectionPermit, Host, Lease as Permit,
     PendingPermit as WaitingLimit, PoolView,
 };
 
-pub use self::dialer::Dialer;
-use crate::deadline::Deadline;
-use crate::h1;
-use crate::h2;
 use crate::telemetry::stats::{ClusterStat, ClusterStats};
+
+pub use self::dialer::Dialer;
 
 /// Envoy's default idle timeout for upstream connections.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trireme_http_codec::PollOnWake;
+use trireme_http_codec::h1::Transport;
 use trireme_proxy_core::balance::LbContext;
 use trireme_proxy_core::circuit_breaker::{Permit, Resource};
 use trireme_proxy_core::config::{HashSource, Priority, TcpProxy, TrafficDirection};
@@ -13,10 +15,8 @@ use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::outlier_detection;
 use trireme_proxy_core::upstream::{self, ClusterState, Host, OpenConnection};
 
-use crate::h1::Transport;
 use crate::listener::Downstream;
 use crate::net::Stream;
-use crate::poll_on_wake::PollOnWake;
 use crate::pool::PoolError;
 use crate::telemetry::istio::{self, Labels, Metrics, Protocol, Reporter};
 use crate::telemetry::stats::{ClusterStat, ClusterStats, TcpStat, TcpStats};

@@ -9,10 +9,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::BytesMut;
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::time::Instant;
+use trireme_http_codec::Deadline;
+use trireme_http_codec::h1::server::{Upgrade, Upgraded};
 
-use crate::deadline::Deadline;
 use crate::net::Stream;
 use crate::poll_coalescing;
 
@@ -148,6 +151,29 @@ fn poll_copy_once(
         unsent.extend_from_slice(&read[sent..]);
         Poll::Ready(Ok(read.len()))
     })
+}
+
+/// Returns the HTTP/1.1 upgrade that joins the client's connection with `upstream`. `early` is the data that was read
+/// from `upstream` after its response head.
+pub fn upgrade(upstream: Stream, early: BytesMut, idle_timeout: Option<Duration>) -> Upgrade {
+    let tunnel = move |client: Upgraded| {
+        let downstream = Side {
+            io: client.io,
+            unsent: client.unsent,
+        };
+        let upstream = Side {
+            io: upstream,
+            unsent: client.unread.to_vec(),
+        };
+        async move {
+            join(downstream, upstream, idle_timeout, &mut NoopCounter).await;
+        }
+        .boxed_local()
+    };
+    Upgrade {
+        early,
+        tunnel: Box::new(tunnel),
+    }
 }
 
 /// Relays between two connections until both close, one fails, or no data moves for `idle_timeout`.

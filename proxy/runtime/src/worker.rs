@@ -14,6 +14,7 @@ use std::time::Duration;
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
+use trireme_http_codec::{Drain, FastHashBuilder};
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::circuit_breaker::{Permit, Resource};
 use trireme_proxy_core::config::{Cluster, DownstreamTls, Priority, UpstreamBind, UpstreamTls};
@@ -22,8 +23,6 @@ use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::upstream::{self, ClusterState, Host, LiveConfig};
 use trireme_proxy_xds::metadata::IDENTITY;
 
-use crate::fast_hash::FastHashBuilder;
-use crate::graceful_shutdown::Drain;
 use crate::inspect::Inspection;
 use crate::listener::{self, ActiveListener, Listeners};
 use crate::net::Net;

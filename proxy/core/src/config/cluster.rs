@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trireme_http_types::Http2Options;
+
 use super::endpoint::Endpoints;
-use super::http::Http2Options;
 use super::origin::Origin;
 use super::tls::UpstreamTls;
 

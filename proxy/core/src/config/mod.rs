@@ -37,7 +37,7 @@ pub use ext_authz::{Authorizer, BodyBuffering, ExternalService, HttpAuthorizer};
 pub use filter::{CorsPolicy, FaultAbort, FaultDelay, FaultPolicy, FilterOverrides};
 pub use header_change::{AppendAction, HeaderAddition, HeaderChanges};
 pub use http::{
-    ClientCertDetails, Codec, EscapedSlashes, ForwardClientCert, Http1Options, Http2Options,
+    ClientCertDetails, Codec, EscapedSlashes, ForwardClientCert, Http1Options,
     HttpConnectionManager, HttpFilter, LocalReplyMapper, RouteSource, RouterFilter, Scheme,
     ServerHeader, StripPort, Upgrade,
 };
@@ -71,6 +71,7 @@ pub use route::{
 pub use snapshot::{Snapshot, Update};
 pub use telemetry::{Collector, MetricChange, MetricOverride, SpanTag, TagSource, Tracing};
 pub use tls::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
+pub use trireme_http_types::Http2Options;
 
 /// The reason why a configuration is rejected. The message becomes the error detail of the xDS NACK.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -8,12 +8,11 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http_body::Frame;
+use trireme_http_codec::h1::BodyError;
+use trireme_http_codec::{Body, Timed};
 use trireme_proxy_core::config::HttpFilter;
 use trireme_proxy_core::grpc_web::{Encoding, TextDecoder, trailer_frame};
 use trireme_proxy_core::head::RequestHead;
-
-use crate::body::{Body, Timed};
-use crate::h1::BodyError;
 
 type NextFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
 

@@ -6,13 +6,13 @@ use std::task::{Context as Task, Poll};
 
 use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
+use trireme_http_codec::h1::BodyError;
+use trireme_http_codec::{Body, Timed};
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::exchange::{Event, Exchange};
 use trireme_proxy_core::retry_backoff::ResetReason;
 
 use super::{DownstreamAction, InFlight};
-use crate::body::{Body, Timed};
-use crate::h1::BodyError;
 
 /// A response body that reports data, trailers and errors to the request state machine while the body is streamed to
 /// the client.

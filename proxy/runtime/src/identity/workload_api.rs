@@ -13,15 +13,14 @@ use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
+use trireme_http_codec::h1::{Transport, head};
+use trireme_http_codec::{Body, Drain, Response, h2};
 use trireme_proxy_xds::pb::spiffe::workload::{X509BundlesResponse, X509Svid, X509SvidResponse};
 
 use super::Identity;
-use crate::body::{Body, Response};
-use crate::graceful_shutdown::Drain;
-use crate::h1::{Transport, head};
 use crate::shared::Shared;
+use crate::tls;
 use crate::xds::grpc::{Outgoing, framed};
-use crate::{h2, tls};
 
 /// Path of the socket in Istio pods.
 pub const SOCKET: &str = "/var/run/secrets/workload-spiffe-uds/socket";

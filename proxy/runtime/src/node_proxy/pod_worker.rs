@@ -22,17 +22,16 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
+use trireme_http_codec::Drain;
 use trireme_proxy_xds::NodeType;
 
 use super::States;
 use crate::admin::{self, Scope};
 use crate::app_metrics::AppMetrics;
-use crate::cli;
-use crate::graceful_shutdown::Drain;
 use crate::net::{Marked, Net, Resolver};
 use crate::shared::Shared;
 use crate::worker::Worker;
-use crate::xds;
+use crate::{cli, xds};
 
 pub(super) const ENROLLMENT_FILE: &str = "order.json";
 /// The admin and status ports that the worker serves. They are the same as in a sidecar, so that scrapers and debugging

@@ -259,7 +259,7 @@ pub struct Metrics(Mutex<HashMap<Labels, Box<Series>, Hashing>>);
 
 /// A deterministic hasher. A hash that resists HashDoS is not needed: even if clients control the labels, the number of
 /// series is bounded, which also bounds the cost of collisions.
-type Hashing = crate::fast_hash::FastHashBuilder;
+type Hashing = trireme_http_codec::FastHashBuilder;
 
 impl Metrics {
     fn with(&self, labels: Labels, change: impl FnOnce(&mut Series)) {

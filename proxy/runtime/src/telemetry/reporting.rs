@@ -5,11 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use trireme_http_codec::h2;
 use trireme_proxy_core::config::PathMatch;
 use trireme_proxy_core::exchange::{Exchange, Outcome};
 use trireme_proxy_core::span::SpanIds;
@@ -20,7 +22,6 @@ use trireme_proxy_xds::report::{
 };
 
 use super::istio::{Labels, Peer, Protocol, Reporter};
-use crate::h2;
 use crate::shared::Shared;
 use crate::xds::grpc::{self, Requests, Responses, StreamError};
 

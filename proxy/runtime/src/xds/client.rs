@@ -15,19 +15,19 @@ use prost::Message as _;
 use thiserror::Error;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trireme_http_codec::h2;
 use trireme_proxy_core::config::{SecretSource, UpstreamTls, ValidationContext};
 use trireme_proxy_core::planted::{self, Bug};
-use trireme_proxy_xds::parse::{Parsed, SecretContent};
+use trireme_proxy_xds::parse::{self, Parsed, SecretContent};
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
     DeltaDiscoveryRequest, DeltaDiscoveryResponse,
 };
-use trireme_proxy_xds::{Kind, node, parse, pb};
+use trireme_proxy_xds::{Kind, node, pb};
 
 use super::assemble::ResourceStore;
 use super::grpc::{self, Requests, Responses, StreamError};
 use super::servers::{PROBE_TIMEOUT, Servers, Target};
-use crate::h2;
 use crate::identity::{self, PendingKey};
 use crate::net::Net;
 use crate::pool::Dialer;

@@ -12,12 +12,10 @@ use http_body::{Body as _, Frame};
 use prost::Message;
 use thiserror::Error;
 use tokio::sync::mpsc;
+use trireme_http_codec::h1::BodyError;
+use trireme_http_codec::{Body, h2};
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
-
-use crate::body::Body;
-use crate::h1::BodyError;
-use crate::h2;
 
 /// Maximum size of a received message. A response with all clusters of a large mesh is a few MiB.
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use trireme_atomic_file::{KnownServers, ServersFile};
+use trireme_http_codec::h2;
 
 use super::client::{Options, dial};
 use super::grpc::{self, Responses, StreamError};
-use crate::h2;
 use crate::net::Net;
 
 const MEMBERS_PATH: &str = "/trireme.v1.Members/Watch";

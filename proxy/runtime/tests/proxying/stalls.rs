@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
-use trireme_proxy::h2::STREAM_WINDOW_BYTES;
+use trireme_http_codec::h2::STREAM_WINDOW_BYTES;
 use trireme_proxy_core::config::{Cluster, HttpProtocol, RouteAction};
 
 use super::support::{
