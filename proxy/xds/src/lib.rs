@@ -24,7 +24,6 @@ pub mod metadata;
 pub mod node;
 mod packing;
 pub mod parse;
-pub mod report;
 
 pub use kind::Kind;
 pub use node::{NodeId, NodeType};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
-use trireme_proxy_xds::report::{Party, Totals};
+use trireme_proto_telemetry::report::{Party, Totals};
 
 const MINUTES: u64 = 60;
 /// Workloads with traffic in the last hour. Each takes up to about 7 KiB. Further workloads have no history.

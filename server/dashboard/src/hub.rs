@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use trireme_proxy_xds::report::{
+use trireme_proto_telemetry::report::{
     Call, FlowKey, MAX_CALLS, MAX_FLOWS, MAX_TEXT_BYTES, Party, Report, ReportSubscription,
     truncated,
 };

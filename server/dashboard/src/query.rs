@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use trireme_api::{Api, Identity, Permission};
 use trireme_model::kinds::POD;
 use trireme_model::status::Status;
-use trireme_proxy_xds::report::{Call, Filter, MAX_TEXT_BYTES};
+use trireme_proto_telemetry::report::{Call, Filter, MAX_TEXT_BYTES};
 
 use crate::history::{self, Timeline, current_minute};
 use crate::hub::Hub;

@@ -13,9 +13,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Extensions, Request, Response, Status, Streaming};
-use trireme_proxy_xds::NodeId;
-use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
-use trireme_proxy_xds::report::{PATH, Party, Report, ReportSubscription, SERVICE, truncated};
+use trireme_envoy::envoy::config::core::v3::Node;
+use trireme_proto_telemetry::node::{NodeId, workload_name};
+use trireme_proto_telemetry::report::{
+    PATH, Party, Report, ReportSubscription, SERVICE, truncated,
+};
 
 use crate::hub::{Hub, ProxyIdentity};
 
@@ -35,7 +37,7 @@ const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// A callback that checks whether the caller of a gRPC request may use the proxy identity (xDS `Node`) that it claims.
 pub type Admit = Arc<dyn Fn(&Extensions, &Node) -> Result<(), Status> + Send + Sync>;
 
-/// The gRPC service defined in [`trireme_proxy_xds::report`].
+/// The gRPC service defined in [`trireme_proto_telemetry::report`].
 #[derive(Clone)]
 pub struct Reports {
     hub: Arc<Hub>,
@@ -73,8 +75,7 @@ impl Reports {
                 "too many proxies are reporting to this server (limit {MAX_STREAMS})"
             ))
         })?;
-        let name = trireme_proxy_xds::node::metadata(&node).workload_name;
-        let name = truncated(if name.is_empty() { &id.pod } else { &name }).to_owned();
+        let name = truncated(workload_name(&node).unwrap_or(&id.pod)).to_owned();
         let member = ProxyIdentity {
             workload: Party {
                 namespace: id.namespace,

@@ -6,7 +6,7 @@ use std::sync::Weak;
 
 use serde::{Deserialize, Serialize};
 use trireme_model::status::Status;
-use trireme_proxy_xds::report::{Call, Filter};
+use trireme_proto_telemetry::report::{Call, Filter};
 
 use crate::hub::{ProxyIdentity, QUERY_TTL_SECONDS};
 

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message as _;
-use trireme_proxy_xds::report::{Call, Filter};
+use trireme_proto_telemetry::report::{Call, Filter};
 
 /// Capacity of the in-memory span store in bytes, enough for about 25,000 spans. When the store is full, it evicts the
 /// oldest span of the namespace that uses the most space.

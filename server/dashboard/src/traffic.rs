@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use trireme_model::status::Status;
-use trireme_proxy_xds::report::{Counts, Ejected, Flow, FlowKey, Party};
+use trireme_proto_telemetry::report::{Counts, Ejected, Flow, FlowKey, Party};
 
 use crate::hub::QUERY_TTL_SECONDS;
 

@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use trireme_http_codec::h2;
+use trireme_proto_telemetry::report::{
+    Call, Counts, Ejected, Flow, FlowKey, MAX_CALLS, MAX_FLOWS, PATH, Party, REPORT_INTERVAL,
+    Report, ReportSubscription, Totals, truncated,
+};
 use trireme_proxy_core::config::PathMatch;
 use trireme_proxy_core::exchange::{Exchange, Outcome};
 use trireme_proxy_core::span::SpanIds;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
-use trireme_proxy_xds::report::{
-    Call, Counts, Ejected, Flow, FlowKey, MAX_CALLS, MAX_FLOWS, PATH, Party, REPORT_INTERVAL,
-    Report, ReportSubscription, Totals, truncated,
-};
 
 use super::istio::{Labels, Peer, Protocol, Reporter};
 use crate::shared::Shared;

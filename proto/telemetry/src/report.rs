@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
-
-use crate::pb::envoy::config::core::v3::Node;
+use trireme_envoy::envoy::config::core::v3::Node;
 
 /// The gRPC service name. It has the `envoy.service` prefix because a proxy's token is valid only for gRPC services
 /// with that prefix.
