@@ -45,7 +45,7 @@ fn prefix_rank(ranges: &[Cidr], address: std::net::IpAddr) -> Option<i32> {
     ranges
         .iter()
         .filter(|range| range.contains(address))
-        .map(|range| i32::from(range.bits))
+        .map(|range| i32::from(range.prefix()))
         .max()
 }
 

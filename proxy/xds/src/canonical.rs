@@ -5,6 +5,8 @@
 //! bytes must not depend on the order. This module sorts the entries directly in the encoded bytes. The `TABLE`
 //! constant lists the map fields of the messages that Trireme generates.
 
+use prost::encoding::{decode_varint, encode_varint};
+
 /// The type of a protobuf field that is a map or can contain one.
 enum Field {
     /// A message of the named type, possibly repeated.
@@ -237,8 +239,8 @@ fn key(entry: &[u8]) -> &[u8] {
 }
 
 fn write(out: &mut Vec<u8>, field: u32, payload: &[u8]) {
-    varint_to(out, u64::from(field) << 3 | 2);
-    varint_to(out, payload.len() as u64);
+    encode_varint(u64::from(field) << 3 | 2, out);
+    encode_varint(payload.len() as u64, out);
     out.extend_from_slice(payload);
 }
 
@@ -260,23 +262,10 @@ fn field(bytes: &[u8]) -> Option<(u32, Option<&[u8]>, &[u8])> {
     }
 }
 
-fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let mut value = 0;
-    for (index, byte) in bytes.iter().take(10).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * index);
-        if byte & 0x80 == 0 {
-            return Some((value, &bytes[index + 1..]));
-        }
-    }
-    None
-}
-
-fn varint_to(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
+/// Parses a varint. Returns its value and the remaining bytes.
+fn varint(mut bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let value = decode_varint(&mut bytes).ok()?;
+    Some((value, bytes))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use trireme_cidr::Cidr;
 use trireme_http_types::Http2Options;
 
 use super::access_log::AccessLog;
@@ -10,7 +11,6 @@ use super::ext_authz::Authorizer;
 use super::filter::{CorsPolicy, FaultPolicy};
 use super::header_change::HeaderAddition;
 use super::jwt::JwtAuthentication;
-use super::listener::Cidr;
 use super::rate_limit::{LocalRateLimit, RateLimitFilter};
 use super::rbac::{AccessRules, ShadowRules};
 use super::route::RouteConfiguration;

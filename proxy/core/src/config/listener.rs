@@ -1,8 +1,10 @@
 //! Listeners and their filter chains.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use trireme_cidr::Cidr;
 
 use super::access_log::AccessLog;
 use super::http::HttpConnectionManager;
@@ -119,33 +121,6 @@ impl PortRanges {
         self.ranges[..usize::from(self.count)]
             .iter()
             .any(|(start, end)| (*start..*end).contains(&port))
-    }
-}
-
-/// An IP address range in CIDR notation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Cidr {
-    /// The network address.
-    pub address: IpAddr,
-    /// The prefix length.
-    pub bits: u8,
-}
-
-impl Cidr {
-    /// Returns true if the range contains `address`.
-    #[must_use]
-    pub fn contains(&self, address: IpAddr) -> bool {
-        match (self.address, address) {
-            (IpAddr::V4(network), IpAddr::V4(address)) => {
-                let shift = 32 - u32::from(self.bits.min(32));
-                shift == 32 || (network.to_bits() ^ address.to_bits()) >> shift == 0
-            }
-            (IpAddr::V6(network), IpAddr::V6(address)) => {
-                let shift = 128 - u32::from(self.bits.min(128));
-                shift == 128 || (network.to_bits() ^ address.to_bits()) >> shift == 0
-            }
-            _ => false,
-        }
     }
 }
 

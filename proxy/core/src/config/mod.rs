@@ -43,7 +43,7 @@ pub use http::{
 };
 pub use jwt::{Issuer, JwtAuthentication, Requirement, TokenLocation};
 pub use listener::{
-    Cidr, Filter, FilterChain, FilterChainMatch, Listener, ListenerFilters, PortRanges, SourceType,
+    Filter, FilterChain, FilterChainMatch, Listener, ListenerFilters, PortRanges, SourceType,
     TcpProxy, TrafficDirection,
 };
 pub use matcher::{
@@ -71,6 +71,7 @@ pub use route::{
 pub use snapshot::{Snapshot, Update};
 pub use telemetry::{Collector, MetricChange, MetricOverride, SpanTag, TagSource, Tracing};
 pub use tls::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
+pub use trireme_cidr::Cidr;
 pub use trireme_http_types::Http2Options;
 
 /// The reason why a configuration is rejected. The message becomes the error detail of the xDS NACK.

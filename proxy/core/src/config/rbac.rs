@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use trireme_cidr::Cidr;
+
 use super::ext_authz::Authorizer;
-use super::listener::Cidr;
 use super::matcher::{HeaderMatcher, Regex, StringMatcher};
 use crate::metadata::MetadataMatcher;
 use crate::rbac::Index;

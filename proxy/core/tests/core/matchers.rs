@@ -4,13 +4,7 @@ use trireme_proxy_core::config::{Cidr, PortRanges, Regex};
 
 #[test]
 fn cidr_contains_addresses_in_range() {
-    let cidr = |text: &str| {
-        let (address, bits) = text.split_once('/').expect("CIDR should contain a slash");
-        Cidr {
-            address: address.parse().expect("test input should be valid"),
-            bits: bits.parse().expect("test input should be valid"),
-        }
-    };
+    let cidr = |text: &str| text.parse::<Cidr>().expect("test input should be valid");
     for (prefix, address, expected) in [
         ("10.0.0.0/8", "10.255.0.1", true),
         ("10.0.0.0/8", "11.0.0.1", false),

@@ -160,10 +160,7 @@ fn hundred_policies_evaluate_quickly() {
                 )
             };
             let unique_condition = match kind {
-                "address" => AccessMatch::PeerAddress(Cidr {
-                    address: [10, 0, 0, number].into(),
-                    bits: 32,
-                }),
+                "address" => AccessMatch::PeerAddress(Cidr::single([10, 0, 0, number].into())),
                 "all of these" => of(KINDS[usize::from(number) % KINDS.len()]),
                 kind => of(kind),
             };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use trireme_metrics::Buckets;
 use trireme_proxy_core::config::MetricOverride;
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::format::StreamInfo;
@@ -190,34 +191,7 @@ impl std::hash::Hash for Labels {
 }
 
 /// A histogram with the bounds in [`BUCKETS`].
-#[derive(Clone, Debug, Default)]
-pub struct Histogram {
-    /// Non-cumulative count per bucket. The last entry counts values above the highest bound.
-    pub buckets: [u64; BUCKETS.len() + 1],
-    /// Sum of all observed values.
-    pub sum: f64,
-}
-
-impl Histogram {
-    fn observe(&mut self, value: f64) {
-        let at = BUCKETS.partition_point(|bound| *bound < value);
-        self.buckets[at] += 1;
-        self.sum += value;
-    }
-
-    fn merge(&mut self, other: &Histogram) {
-        for (local, other_count) in self.buckets.iter_mut().zip(other.buckets) {
-            *local += other_count;
-        }
-        self.sum += other.sum;
-    }
-
-    /// Returns the number of observed values.
-    #[must_use]
-    pub fn count(&self) -> u64 {
-        self.buckets.iter().sum()
-    }
-}
+pub type Histogram = Buckets<{ BUCKETS.len() }>;
 
 /// The values of one series.
 #[derive(Clone, Debug, Default)]
@@ -299,9 +273,13 @@ impl Metrics {
         #[allow(clippy::cast_precision_loss)]
         self.with(labels, |series| {
             series.requests += 1;
-            series.duration_ms.observe(duration.as_secs_f64() * 1e3);
-            series.request_bytes.observe(request_bytes as f64);
-            series.response_bytes.observe(response_bytes as f64);
+            series
+                .duration_ms
+                .observe(&BUCKETS, duration.as_secs_f64() * 1e3);
+            series.request_bytes.observe(&BUCKETS, request_bytes as f64);
+            series
+                .response_bytes
+                .observe(&BUCKETS, response_bytes as f64);
         });
     }
 

@@ -151,8 +151,8 @@ pub fn istio(all: &BTreeMap<Labels, Series>, local: Option<&str>, out: &mut Stri
         let mut family = encoder.family(name, MetricType::Histogram, "");
         for (labels, series) in series(name) {
             let histogram = value(&series);
-            let buckets = BUCKETS.into_iter().zip(histogram.buckets);
-            family.histogram(&labels, buckets, histogram.sum, histogram.count());
+            let buckets = histogram.by_bound(&BUCKETS);
+            family.histogram(&labels, buckets, histogram.sum(), histogram.count());
         }
     };
     histograms("istio_request_duration_milliseconds", |it| &it.duration_ms);

@@ -368,7 +368,7 @@ fn totals(shared: &Shared) -> [Totals; 2] {
         totals[usize::from(labels.reporter == Reporter::Source)].add(Totals {
             requests: series.requests,
             failed: series.requests * u64::from(is_failure(&labels)),
-            duration_us: (series.duration_ms.sum * 1000.0) as u64,
+            duration_us: (series.duration_ms.sum() * 1000.0) as u64,
         });
     }
     totals

@@ -222,13 +222,10 @@ pub(super) fn cidr(range: &core::CidrRange) -> ParseResult<Cidr> {
     let address = ip(&range.address_prefix).at("address_prefix")?;
     let max = if address.is_ipv4() { 32 } else { 128 };
     let bits = number(range.prefix_len.as_ref()).unwrap_or(0);
-    match u8::try_from(bits) {
-        Ok(bits) if bits <= max => Ok(Cidr { address, bits }),
-        _ => Err(invalid_field(
-            "prefix_len",
-            format!("{bits} must be at most {max}"),
-        )),
-    }
+    u8::try_from(bits)
+        .ok()
+        .and_then(|prefix| Cidr::new(address, prefix))
+        .ok_or_else(|| invalid_field("prefix_len", format!("{bits} must be at most {max}")))
 }
 
 pub(super) fn data_source(source: &core::DataSource) -> ParseResult<SecretSource> {
