@@ -9,10 +9,9 @@ use http::header::{
 };
 use http::{HeaderName, HeaderValue, Method};
 
-use crate::config::{CorsPolicy, StringMatch};
+use crate::config::{CorsPolicy, StringMatch, matches_string};
 use crate::head::RequestHead;
 use crate::headers::Headers;
-use crate::route::matches_string;
 
 const REQUEST_PRIVATE_NETWORK: &str = "access-control-request-private-network";
 const ALLOW_PRIVATE_NETWORK: HeaderName =

@@ -38,27 +38,27 @@ use std::time::Duration;
 
 use http::HeaderValue;
 
-pub use connection::{Connection, Context, PeerCertificate, Protocol};
-pub use effect::{
-    Attempt, Authorization, AuthzMutations, Effect, Event, HeaderEdit, MirrorRequest,
-    RateLimitQuery, RateLimitVerdict, Reply, ResponseHead,
-};
-pub use outcome::Outcome;
-
-use crate::config::{Origin, Priority};
+use crate::config::{BucketStatus, Origin, Priority};
 use crate::cors::AllowedOrigin;
 use crate::fault::ActiveFault;
 use crate::flags::Flags;
 use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::metadata::Metadata;
-use crate::ratelimit::BucketStatus;
 use crate::retry_backoff::RetryState;
 use crate::route::MatchedRoute;
 use crate::span::SpanIds;
 use crate::time::Nanos;
 use crate::timeouts::Timeouts;
 use crate::upstream::{ClusterState, Host, Lease};
+
+pub use crate::peer_certificate::PeerCertificate;
+pub use connection::{Connection, Context, Protocol};
+pub use effect::{
+    Attempt, Authorization, AuthzMutations, Effect, Event, HeaderEdit, MirrorRequest,
+    RateLimitQuery, RateLimitVerdict, Reply, ResponseHead,
+};
+pub use outcome::Outcome;
 
 /// The processing stage of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

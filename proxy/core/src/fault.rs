@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use rand_core::RngCore;
 
-use crate::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction};
+use crate::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction, matches_header};
 use crate::decimal::parse_number;
 use crate::head::RequestHead;
-use crate::route::matches_header;
 
 const DELAY: &str = "x-envoy-fault-delay-request";
 const DELAY_PERCENTAGE: &str = "x-envoy-fault-delay-request-percentage";

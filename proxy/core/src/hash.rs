@@ -37,7 +37,7 @@ pub(crate) fn request_hash(
             HashSource::QueryParameter(name) => head
                 .path
                 .query()
-                .and_then(|query| crate::route::first_parameter(query, name))
+                .and_then(|query| crate::config::first_parameter(query, name))
                 .map(|value| XxHash64::oneshot(0, value.as_bytes())),
             HashSource::FilterState(_) => None,
         };

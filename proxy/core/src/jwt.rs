@@ -4,7 +4,6 @@
 //! request, so that clients cannot spoof them. Verification keys come only from the configuration. The `jwk`, `jku` and
 //! `x5c` headers of a token are ignored.
 
-mod jwks;
 mod parse;
 
 use std::sync::Arc;
@@ -17,14 +16,13 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use trireme_jwt::Token;
 
-pub use jwks::Jwks;
-pub use parse::JwtError;
-
-use crate::config::{Issuer, JwtAuthentication, Requirement, TokenLocation};
+use crate::config::{Issuer, JwtAuthentication, Requirement, TokenLocation, first_parameter};
 use crate::head::{self, RequestHead};
 use crate::metadata::Metadata;
-use crate::rewrite;
-use crate::route::{first_parameter, matches_route};
+use crate::route::matches_route;
+use crate::{jwks, rewrite};
+
+pub use parse::JwtError;
 
 /// The dynamic metadata namespace in which claims are stored.
 pub const FILTER: &str = "envoy.filters.http.jwt_authn";

@@ -1,17 +1,18 @@
 //! RBAC policy evaluation, compatible with Envoy's `rbac` filters, including their response code details.
 
-mod index;
-
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-pub(crate) use index::Index;
+use serde_json::Value;
 
-use crate::config::{AccessAction, AccessMatch, AccessPolicy, AccessRules, ShadowRules};
-use crate::exchange::PeerCertificate;
+use crate::config::rbac_index::{Attribute, NAMESPACE};
+use crate::config::{
+    AccessAction, AccessMatch, AccessPolicy, AccessRules, ShadowRules, matches_any, matches_header,
+    matches_string,
+};
 use crate::head::RequestHead;
 use crate::metadata::Metadata;
-use crate::route::{matches_any, matches_header, matches_string};
+use crate::peer_certificate::PeerCertificate;
 
 /// Dynamic metadata namespace to which the HTTP RBAC filter writes the results of shadow rules, which are evaluated but
 /// not enforced.
@@ -52,6 +53,43 @@ impl RbacContext<'_> {
                 .chain([&certificate.subject])
         });
         all.map(|name| &**name)
+    }
+
+    /// Calls `each` with every value of an attribute by which policies are indexed.
+    fn for_each_value(&self, attribute: &Attribute, each: &mut dyn FnMut(&str)) {
+        match (attribute, self.head) {
+            (Attribute::Path | Attribute::Header(_), None) => {}
+            (Attribute::Path, Some(head)) => each(head.path.path()),
+            (Attribute::Header(name), Some(head)) => match head.pseudo(name) {
+                Some(value) => each(value),
+                None => {
+                    for value in head.headers.get_all(&**name) {
+                        each(&String::from_utf8_lossy(value.as_bytes()));
+                    }
+                }
+            },
+            (Attribute::Principal, _) => self.principal_names().for_each(each),
+            (Attribute::Namespace, _) => {
+                for name in self.principal_names() {
+                    for (at, _) in name.match_indices(NAMESPACE) {
+                        each(&name[at + NAMESPACE.len()..]);
+                    }
+                }
+            }
+            (Attribute::Metadata(filter, path), _) => {
+                if let Some(value) = self.metadata.get(filter, path) {
+                    for_each_string(value, each);
+                }
+            }
+        }
+    }
+}
+
+fn for_each_string(value: &Value, each: &mut dyn FnMut(&str)) {
+    match value {
+        Value::String(text) => each(text),
+        Value::Array(list) => list.iter().for_each(|value| for_each_string(value, each)),
+        _ => {}
     }
 }
 
@@ -105,9 +143,10 @@ impl ShadowResult {
 
 /// Returns whether the request is denied, and the name of the first matching policy.
 fn decide<'a>(rules: &'a AccessRules, context: &RbacContext<'_>) -> (bool, Option<&'a Arc<str>>) {
-    let found = rules
-        .index
-        .first_match(context, |at| policy_matches(&rules.policies[at], context));
+    let found = rules.index.first_match(
+        |attribute, each| context.for_each_value(attribute, each),
+        |at| policy_matches(&rules.policies[at], context),
+    );
     let denied = match rules.action {
         AccessAction::Allow => found.is_none(),
         AccessAction::Deny => found.is_some(),

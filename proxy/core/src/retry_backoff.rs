@@ -11,11 +11,12 @@ use http::HeaderName;
 use rand_core::RngCore;
 
 use crate::circuit_breaker::{CircuitBreaker, Permit, Resource};
-use crate::config::{Priority, ResetHeaderFormat, RetryOn, RetryPolicy};
+use crate::config::{
+    Priority, ResetHeaderFormat, RetryOn, RetryPolicy, matches_any, matches_header, matches_values,
+};
 use crate::decimal::parse_number;
 use crate::head::RequestHead;
 use crate::headers::Headers;
-use crate::route::{matches_any, matches_header, matches_values};
 use crate::upstream::{ClusterStats, Host};
 
 pub(crate) use condition::grpc_status;

@@ -5,14 +5,11 @@
 //! cluster, and request mirroring. Envoy uses its stream ID for the same decisions.
 
 mod describe;
-mod domains;
 mod matching;
 mod route_match;
 mod trace;
 
-pub use domains::Domains;
-pub(crate) use matching::{first_parameter, matches_any, matches_values};
-pub use matching::{matches_header, matches_query, matches_route, matches_string};
+pub use matching::matches_route;
 pub(crate) use route_match::without_port;
 pub use route_match::{Lookup, MatchedRoute, choose_weighted, find, find_with};
 pub use trace::{Trace, TraceStep, explain, explain_with};

@@ -13,12 +13,13 @@ use http::header::{
     WWW_AUTHENTICATE,
 };
 use http::{HeaderName, HeaderValue, StatusCode};
-use trireme_proxy_core::config::{AppendAction, Authorizer, HttpAuthorizer, StringMatcher};
+use trireme_proxy_core::config::{
+    AppendAction, Authorizer, HttpAuthorizer, StringMatcher, matches_string,
+};
 use trireme_proxy_core::exchange::{Authorization, AuthzMutations, HeaderEdit, ResponseHead};
 use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
-use trireme_proxy_core::route::matches_string;
 use trireme_proxy_xds::pb::envoy::config::core::v3 as core;
 use trireme_proxy_xds::pb::envoy::service::auth::v3::attribute_context::{
     HttpRequest, Peer, Request,

@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::matcher::HeaderMatcher;
+use super::matching::{matches_any, matches_header};
 use crate::format::{Format, StreamInfo};
-use crate::route::{matches_any, matches_header};
 
 /// The configuration of one access log.
 #[derive(Clone, Debug, PartialEq)]

@@ -6,8 +6,9 @@ use std::time::Duration;
 use http::HeaderName;
 
 use super::matcher::StringMatcher;
+use super::metadata_matcher::MetadataMatcher;
 use crate::format::Format;
-use crate::metadata::{Metadata, MetadataMatcher};
+use crate::metadata::Metadata;
 
 /// An external service, such as an authorization server or a trace collector, that the proxy calls on its own behalf.
 #[derive(Clone, Debug, Default, PartialEq)]

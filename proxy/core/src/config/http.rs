@@ -13,7 +13,7 @@ use super::header_change::HeaderAddition;
 use super::jwt::JwtAuthentication;
 use super::rate_limit::{LocalRateLimit, RateLimitFilter};
 use super::rbac::{AccessRules, ShadowRules};
-use super::route::RouteConfiguration;
+use super::route::{RouteConfiguration, Upgrade};
 use super::telemetry::Tracing;
 use crate::format::Format;
 
@@ -116,15 +116,6 @@ pub struct Http1Options {
     pub reject_absolute_url: bool,
     /// Whether trailers are forwarded.
     pub enable_trailers: bool,
-}
-
-/// Enables or disables one type of protocol upgrade.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Upgrade {
-    /// The upgrade type, such as `websocket` or `CONNECT`. Compared case-insensitively.
-    pub kind: Arc<str>,
-    /// Whether the upgrade is allowed.
-    pub enabled: bool,
 }
 
 /// Options of the router filter.

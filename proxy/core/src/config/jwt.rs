@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::HeaderName;
 
 use super::route::RouteMatch;
-use crate::jwt::Jwks;
+use crate::jwks::Jwks;
 
 /// Configuration of the JWT authentication filter.
 #[derive(Clone, Debug, PartialEq)]

@@ -6,6 +6,7 @@
 
 mod access_log;
 mod cluster;
+mod domains;
 mod endpoint;
 mod ext_authz;
 mod filter;
@@ -14,14 +15,18 @@ mod http;
 mod jwt;
 mod listener;
 mod matcher;
+mod matching;
+mod metadata_matcher;
 mod origin;
 mod policy;
 mod rate_limit;
 mod rbac;
+pub(crate) mod rbac_index;
 mod route;
 mod snapshot;
 mod telemetry;
 mod tls;
+mod token_bucket;
 
 pub use access_log::{AccessLog, AccessLogFormat, AccessLogSink, LogFilter};
 pub use cluster::{
@@ -30,6 +35,7 @@ pub use cluster::{
     PanicThreshold, RetryBudget, RingHash, SlowStart, SubsetFallback, SubsetLb, SubsetSelector,
     TcpKeepalive, Threshold, Thresholds, TransportMatch, UpstreamBind, UpstreamConnection,
 };
+pub use domains::Domains;
 pub use endpoint::{
     Address, Endpoint, EndpointHealth, Endpoints, Labels, Locality, LocalityEndpoints,
 };
@@ -39,7 +45,7 @@ pub use header_change::{AppendAction, HeaderAddition, HeaderChanges};
 pub use http::{
     ClientCertDetails, Codec, EscapedSlashes, ForwardClientCert, Http1Options,
     HttpConnectionManager, HttpFilter, LocalReplyMapper, RouteSource, RouterFilter, Scheme,
-    ServerHeader, StripPort, Upgrade,
+    ServerHeader, StripPort,
 };
 pub use jwt::{Issuer, JwtAuthentication, Requirement, TokenLocation};
 pub use listener::{
@@ -50,6 +56,9 @@ pub use matcher::{
     Fraction, HeaderMatch, HeaderMatcher, PathMatch, QueryMatch, QueryMatcher, Regex, StringMatch,
     StringMatcher,
 };
+pub(crate) use matching::{first_parameter, matches_any, matches_path, matches_values};
+pub use matching::{matches_header, matches_query, matches_string};
+pub use metadata_matcher::{MetadataMatcher, ValueMatch};
 pub use origin::Origin;
 pub use policy::{
     DirectResponse, HashPolicy, HashSource, HostRewrite, MaxStreamDuration, Mirror, PathRewrite,
@@ -57,8 +66,8 @@ pub use policy::{
     RetryPolicy,
 };
 pub use rate_limit::{
-    Descriptor, DescriptorAction, DescriptorEntry, HeaderValueMatch, LocalRateLimit, RateLimit,
-    RateLimitFilter, TokenBucket,
+    Descriptor, DescriptorAction, DescriptorEntry, Entries, HeaderValueMatch, LocalRateLimit,
+    RateLimit, RateLimitFilter, TokenBucket,
 };
 pub use rbac::{
     AccessAction, AccessMatch, AccessPolicy, AccessRules, NetworkAuthzFilter, ShadowRules,
@@ -66,11 +75,12 @@ pub use rbac::{
 pub(crate) use route::DEFAULT_TIMEOUT;
 pub use route::{
     ClusterSpecifier, Route, RouteAction, RouteConfiguration, RouteForward, RouteMatch, RouteParts,
-    TlsRequirement, VirtualHost, WeightedCluster, WeightedClusters,
+    TlsRequirement, Upgrade, VirtualHost, WeightedCluster, WeightedClusters,
 };
 pub use snapshot::{Snapshot, Update};
 pub use telemetry::{Collector, MetricChange, MetricOverride, SpanTag, TagSource, Tracing};
 pub use tls::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
+pub use token_bucket::{BucketStatus, LimitDecision, LimitState};
 pub use trireme_cidr::Cidr;
 pub use trireme_http_types::Http2Options;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::header_change::HeaderAddition;
 use super::matcher::{Fraction, HeaderMatcher, QueryMatcher};
-use crate::ratelimit::LimitState;
+use super::token_bucket::LimitState;
 
 /// A token bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,3 +175,6 @@ pub struct HeaderValueMatch {
     /// The header matchers.
     pub headers: Vec<HeaderMatcher>,
 }
+
+/// The key-value entries that make up one rate limit descriptor.
+pub type Entries = Vec<DescriptorEntry>;

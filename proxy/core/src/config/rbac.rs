@@ -6,8 +6,8 @@ use trireme_cidr::Cidr;
 
 use super::ext_authz::Authorizer;
 use super::matcher::{HeaderMatcher, Regex, StringMatcher};
-use crate::metadata::MetadataMatcher;
-use crate::rbac::Index;
+use super::metadata_matcher::MetadataMatcher;
+use super::rbac_index::Index;
 
 /// The action for requests that match a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

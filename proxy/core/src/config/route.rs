@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use http::HeaderName;
 
+use super::domains::Domains;
 use super::filter::FilterOverrides;
 use super::header_change::HeaderChanges;
-use super::http::Upgrade;
 use super::matcher::{Fraction, HeaderMatcher, PathMatch, QueryMatcher};
+use super::metadata_matcher::MetadataMatcher;
 use super::origin::Origin;
 use super::policy::{
     DirectResponse, HashPolicy, HostRewrite, MaxStreamDuration, Mirror, PathRewrite, Priority,
@@ -16,8 +17,6 @@ use super::policy::{
 };
 use super::rate_limit::RateLimit;
 use super::{ConfigError, CorsPolicy};
-use crate::metadata::MetadataMatcher;
-use crate::route::Domains;
 
 /// The fields of a route configuration, which [`RouteConfiguration::new`] validates and indexes.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -300,4 +299,13 @@ pub struct WeightedCluster {
     pub filters: FilterOverrides,
     /// Replacement for `:authority`.
     pub host_rewrite_literal: Option<Arc<str>>,
+}
+
+/// Enables or disables one type of protocol upgrade.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Upgrade {
+    /// The upgrade type, such as `websocket` or `CONNECT`. Compared case-insensitively.
+    pub kind: Arc<str>,
+    /// Whether the upgrade is allowed.
+    pub enabled: bool,
 }

@@ -4,12 +4,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
-use http::HeaderValue;
 use rand_core::RngCore;
 
-use crate::config::HttpConnectionManager;
+use crate::config::{HttpConnectionManager, LimitState};
 use crate::fault::ActiveFaults;
-use crate::ratelimit::LimitState;
+use crate::peer_certificate::PeerCertificate;
 use crate::time::Nanos;
 use crate::upstream::LiveConfig;
 
@@ -33,27 +32,6 @@ impl Protocol {
             Protocol::Http11 => "HTTP/1.1",
             Protocol::Http2 => "HTTP/2",
         }
-    }
-}
-
-/// The identity in a client certificate.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerCertificate {
-    /// The certificate details, formatted as an element of the `x-forwarded-client-cert` header that is sent upstream.
-    pub forwarded: HeaderValue,
-    /// The URI SANs, which include the SPIFFE ID of a mesh workload.
-    pub uris: Vec<Box<str>>,
-    /// The DNS SANs.
-    pub dns_names: Vec<Box<str>>,
-    /// The subject name in RFC 2253 format.
-    pub subject: Box<str>,
-}
-
-impl PeerCertificate {
-    /// Returns the peer's mesh identity: the first URI SAN.
-    #[must_use]
-    pub fn identity(&self) -> Option<&str> {
-        self.uris.first().map(|uri| &**uri)
     }
 }
 

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, StatusCode};
 
-use crate::config::{AppendAction, Authorizer, Origin, Priority, RateLimitFilter};
+use crate::config::{AppendAction, Authorizer, Entries, Origin, Priority, RateLimitFilter};
 use crate::flags::Flags;
 use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::outlier_detection::EjectionEvent;
-use crate::ratelimit::Entries;
 use crate::rbac::Verdict;
 use crate::retry_backoff::ResetReason;
 use crate::upstream::{ClusterState, Host, Lease};

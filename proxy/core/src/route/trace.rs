@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use super::describe;
-use super::matching::{matches_header, matches_path, matches_query};
 use super::route_match::{Lookup, find_with};
-use crate::config::{Origin, Route, RouteAction, RouteConfiguration, RouteMatch};
+use crate::config::{
+    Origin, Route, RouteAction, RouteConfiguration, RouteMatch, matches_header, matches_path,
+    matches_query,
+};
 use crate::head::RequestHead;
 use crate::metadata::Metadata;
 

@@ -10,7 +10,8 @@ use trireme_proxy_core::config::{
     Issuer, JwtAuthentication, PathMatch, Requirement, RouteMatch, TokenLocation,
 };
 use trireme_proxy_core::head::RequestHead;
-use trireme_proxy_core::jwt::{Jwks, JwtError, authenticate};
+use trireme_proxy_core::jwks::Jwks;
+use trireme_proxy_core::jwt::{JwtError, authenticate};
 use trireme_proxy_core::metadata::Metadata;
 
 /// A JWKS with two keys: a key of an unsupported type, and an HMAC key whose secret is `abc`.

@@ -7,10 +7,11 @@ use std::time::Duration;
 use proptest::prelude::*;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{
-    Descriptor, DescriptorAction, DescriptorEntry, Fraction, LocalRateLimit, RateLimit, TokenBucket,
+    BucketStatus, Descriptor, DescriptorAction, DescriptorEntry, Fraction, LimitState,
+    LocalRateLimit, RateLimit, TokenBucket,
 };
 use trireme_proxy_core::head::RequestHead;
-use trireme_proxy_core::ratelimit::{BucketStatus, LimitState, descriptors};
+use trireme_proxy_core::ratelimit::descriptors;
 
 fn bucket(max_tokens: u32, tokens_per_fill: u32, secs: u64) -> TokenBucket {
     TokenBucket {

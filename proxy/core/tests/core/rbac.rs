@@ -8,13 +8,13 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::json;
 use trireme_proxy_core::config::{
-    AccessAction, AccessMatch, AccessPolicy, AccessRules, Cidr, HeaderMatch, HeaderMatcher, Regex,
-    StringMatch, StringMatcher,
+    AccessAction, AccessMatch, AccessPolicy, AccessRules, Cidr, HeaderMatch, HeaderMatcher,
+    MetadataMatcher, Regex, StringMatch, StringMatcher, ValueMatch,
 };
 use trireme_proxy_core::exchange::PeerCertificate;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::jwt::FILTER;
-use trireme_proxy_core::metadata::{Metadata, MetadataMatcher, ValueMatch};
+use trireme_proxy_core::metadata::Metadata;
 use trireme_proxy_core::rbac::{RbacContext, denial_details};
 
 use crate::speed::measure;

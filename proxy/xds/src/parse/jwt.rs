@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ::http::header::AUTHORIZATION;
 use trireme_proxy_core::config::{Issuer, JwtAuthentication, Requirement, TokenLocation};
-use trireme_proxy_core::jwt::Jwks;
+use trireme_proxy_core::jwks::Jwks;
 
 use super::error::{
     ErrorContext, ParseResult, each, invalid_field, reason, reject_any_set, unsupported,

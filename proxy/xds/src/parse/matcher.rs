@@ -1,10 +1,9 @@
 //! Parses string, header, query parameter and metadata matchers.
 
 use trireme_proxy_core::config::{
-    HeaderMatch, HeaderMatcher, QueryMatch, QueryMatcher, Regex, RegexRewrite, StringMatch,
-    StringMatcher,
+    HeaderMatch, HeaderMatcher, MetadataMatcher, QueryMatch, QueryMatcher, Regex, RegexRewrite,
+    StringMatch, StringMatcher, ValueMatch,
 };
-use trireme_proxy_core::metadata::{MetadataMatcher, ValueMatch};
 
 use super::error::{ErrorContext, ParseResult, each, invalid_field, reason};
 use crate::pb::envoy::config::route::v3 as route;

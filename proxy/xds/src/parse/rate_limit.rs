@@ -1,10 +1,9 @@
 //! Parses the local and global rate limit filters and the descriptor actions of routes.
 
 use trireme_proxy_core::config::{
-    Descriptor, DescriptorAction, DescriptorEntry, Fraction, HeaderValueMatch, LocalRateLimit,
-    RateLimit, RateLimitFilter, TokenBucket,
+    Descriptor, DescriptorAction, DescriptorEntry, Fraction, HeaderValueMatch, LimitState,
+    LocalRateLimit, RateLimit, RateLimitFilter, TokenBucket,
 };
-use trireme_proxy_core::ratelimit::LimitState;
 
 use super::error::{ErrorContext, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{duration_or, flag, number, optional_runtime_fraction, positive};

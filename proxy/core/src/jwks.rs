@@ -5,9 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde_json::Value;
-use trireme_jwt::{Dialect, Key, Token, parse_jwks};
-
-use super::parse::JwtError;
+use trireme_jwt::{Dialect, Key, Token, VerifyError, parse_jwks};
 
 /// Limits of the cache of verified JWTs: the number of tokens, and the length of one token in bytes. Both limits are
 /// the defaults of Envoy's JWT cache.
@@ -16,9 +14,9 @@ const MAX_CACHED_TOKEN_BYTES: usize = 4096;
 
 /// The SHA-256 digest that identifies a cached token. Lookups compare digests instead of tokens, so the duration of a
 /// lookup reveals nothing about the tokens of other clients.
-pub(super) type Digest = [u8; 32];
+pub(crate) type Digest = [u8; 32];
 
-pub(super) fn digest(text: &str) -> Digest {
+pub(crate) fn digest(text: &str) -> Digest {
     let mut digest = Digest::default();
     digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref());
     digest
@@ -67,19 +65,19 @@ impl Jwks {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn cached(&self, digest: &Digest) -> Option<Arc<Token>> {
+    pub(crate) fn cached(&self, digest: &Digest) -> Option<Arc<Token>> {
         self.verified()
             .iter()
             .find(|(of, _)| of == digest)
             .map(|(_, token)| token.clone())
     }
 
-    pub(super) fn verify(
+    pub(crate) fn verify(
         &self,
         text: &str,
         digest: Digest,
         token: &Arc<Token>,
-    ) -> Result<(), JwtError> {
+    ) -> Result<(), VerifyError> {
         if self.cached(&digest).is_some() {
             return Ok(());
         }

@@ -9,20 +9,18 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::Value;
-
-use super::RbacContext;
-use crate::config::{AccessMatch, AccessPolicy, HeaderMatch, StringMatch, StringMatcher};
-use crate::metadata::ValueMatch;
+use super::matcher::{HeaderMatch, StringMatch, StringMatcher};
+use super::metadata_matcher::ValueMatch;
+use super::rbac::{AccessMatch, AccessPolicy};
 
 /// With at most this many policies, evaluating every policy is faster than an index lookup.
 const MAX_UNINDEXED_POLICIES: usize = 4;
 /// The segment that precedes the namespace in a SPIFFE ID.
-const NAMESPACE: &str = "ns/";
+pub(crate) const NAMESPACE: &str = "ns/";
 
 /// A string attribute of a request by which policies are indexed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Attribute {
+pub(crate) enum Attribute {
     Path,
     Header(Arc<str>),
     Principal,
@@ -92,10 +90,11 @@ impl Index {
     }
 
     /// Returns the position of the first RBAC policy for which `is_match` returns true. Policies that the index rules
-    /// out for this request are skipped.
-    pub(super) fn first_match(
+    /// out for this request are skipped. `for_each_value` passes each of the request's values of an attribute to its
+    /// callback.
+    pub(crate) fn first_match(
         &self,
-        context: &RbacContext<'_>,
+        for_each_value: impl Fn(&Attribute, &mut dyn FnMut(&str)),
         is_match: impl Fn(usize) -> bool,
     ) -> Option<usize> {
         let mut first = None;
@@ -105,7 +104,7 @@ impl Index {
             first = earlier.find(|it| is_match(*it)).or(first);
         };
         for (attribute, entries) in &self.entries {
-            attribute.for_each_value(context, &mut |text| {
+            for_each_value(attribute, &mut |text| {
                 let mut text = Cow::Borrowed(text);
                 if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
                     text.to_mut().make_ascii_lowercase();
@@ -128,44 +127,6 @@ fn matching_prefixes(entries: &[Entry], text: &str) -> impl Iterator<Item = usiz
     let before = entries.partition_point(|entry| entry.prefix.as_str() <= text);
     std::iter::successors(before.checked_sub(1), move |at| entries[*at].parent)
         .filter(move |at| text.starts_with(&entries[*at].prefix))
-}
-
-impl Attribute {
-    fn for_each_value(&self, context: &RbacContext<'_>, each: &mut dyn FnMut(&str)) {
-        match (self, context.head) {
-            (Attribute::Path | Attribute::Header(_), None) => {}
-            (Attribute::Path, Some(head)) => each(head.path.path()),
-            (Attribute::Header(name), Some(head)) => match head.pseudo(name) {
-                Some(value) => each(value),
-                None => {
-                    for value in head.headers.get_all(&**name) {
-                        each(&String::from_utf8_lossy(value.as_bytes()));
-                    }
-                }
-            },
-            (Attribute::Principal, _) => context.principal_names().for_each(each),
-            (Attribute::Namespace, _) => {
-                for name in context.principal_names() {
-                    for (at, _) in name.match_indices(NAMESPACE) {
-                        each(&name[at + NAMESPACE.len()..]);
-                    }
-                }
-            }
-            (Attribute::Metadata(filter, path), _) => {
-                if let Some(value) = context.metadata.get(filter, path) {
-                    for_each_string(value, each);
-                }
-            }
-        }
-    }
-}
-
-fn for_each_string(value: &Value, each: &mut dyn FnMut(&str)) {
-    match value {
-        Value::String(text) => each(text),
-        Value::Array(list) => list.iter().for_each(|value| for_each_string(value, each)),
-        _ => {}
-    }
 }
 
 /// Counts how often the RBAC policies use each index key, which is a request attribute with a value prefix. The counts

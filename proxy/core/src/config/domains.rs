@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::config::{ConfigError, RouteParts};
+use super::ConfigError;
+use super::route::RouteParts;
 use crate::name_index::NameIndex;
 
 /// A case-insensitive index of a route configuration's domains. As in Envoy, the most specific domain wins: an exact

@@ -1,9 +1,10 @@
 //! Token buckets of one local rate limit.
+//!
+//! A bucket refills continuously instead of at timer ticks, like Envoy's `AtomicTokenBucketImpl`.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::Entries;
-use crate::config::{DescriptorEntry, LocalRateLimit, TokenBucket};
+use super::rate_limit::{DescriptorEntry, Entries, LocalRateLimit, TokenBucket};
 use crate::time::Nanos;
 
 /// The number of tokens in a bucket at a point in time.
