@@ -19,8 +19,8 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_xds::pb::envoy::config::core::v3::HeaderValue as Header;
 
 use crate::attempt::{Attempt, Failure, Progress};
+use crate::grpc::{PREFIX_BYTES, framed};
 use crate::worker::Worker;
-use crate::xds::grpc::{PREFIX_BYTES, framed};
 
 /// Maximum size of a response body from an external service, such as an authorization service. The limit is large
 /// enough for an error page that the proxy forwards to the client.

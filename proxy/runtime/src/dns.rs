@@ -24,13 +24,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of one lookup. Envoy's resolver also uses 5 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) fn is_dns_cluster(cluster: &Cluster) -> bool {
-    matches!(
-        cluster.kind,
-        ClusterKind::StrictDns | ClusterKind::LogicalDns
-    )
-}
-
 fn filter_by_ip_family(addresses: Vec<IpAddr>, family: DnsFamily) -> Vec<IpAddr> {
     let is_v4 = |address: &IpAddr| address.is_ipv4();
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = addresses.into_iter().partition(is_v4);
@@ -167,10 +160,7 @@ pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>) {
             }
             same
         });
-        for (name, cluster) in clusters
-            .iter()
-            .filter(|(_, cluster)| is_dns_cluster(cluster))
-        {
+        for (name, cluster) in clusters.iter().filter(|(_, cluster)| cluster.uses_dns()) {
             tasks.entry(name.clone()).or_insert_with(|| {
                 let task = tokio::task::spawn_local(refresh_loop(
                     shared.clone(),

@@ -31,7 +31,7 @@ use trireme_proxy_xds::pb::envoy::service::auth::v3::{
 use trireme_proxy_xds::pb::google::protobuf::Timestamp;
 
 use crate::callout::{self, CallError, CallResponse};
-use crate::listener::Downstream;
+use crate::downstream::Downstream;
 use crate::net::Local;
 use crate::worker::Worker;
 

@@ -20,12 +20,12 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::rbac::Verdict;
 
+use crate::downstream::Downstream;
 use crate::exchange::{PEER_METADATA, handle, split_request};
-use crate::listener::Downstream;
 use crate::telemetry::istio::{self, Labels, Peer, Protocol, Reporter, Service};
 use crate::telemetry::stats::{HttpStat, HttpStats};
 use crate::worker::{self, Worker};
-use crate::{inspect, network_rbac, poll_coalescing, tls};
+use crate::{inspect, network_rbac, poll_coalescing, span_export, tls};
 
 /// Maximum number of timers that a connection keeps for reuse. Each request uses one timer, and a connection rarely has
 /// more than this many concurrent requests.
@@ -269,7 +269,7 @@ impl HttpConnection {
             worker.access_log.log(&hcm.access_logs, &info);
             labels.overrides = istio::overrides(&self.downstream.metrics, &info);
             if let Some(tracing) = collector_tracing {
-                worker.spans.add(worker, tracing, exchange, &info, &labels);
+                span_export::enqueue(worker, tracing, exchange, &info, &labels);
             }
         }
 

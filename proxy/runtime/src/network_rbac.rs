@@ -10,8 +10,8 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::metadata::Metadata;
 use trireme_proxy_core::rbac::{self, RbacContext, Verdict};
 
+use crate::downstream::Downstream;
 use crate::ext_authz;
-use crate::listener::Downstream;
 use crate::worker::Worker;
 
 /// The stat prefix of the RBAC shadow rules that Istio uses to select which traffic is sent to external authorization.

@@ -244,7 +244,7 @@ impl Shared {
         resolutions.0.retain(|name, _| {
             raw.clusters
                 .get(name)
-                .is_some_and(|one| crate::dns::is_dns_cluster(one))
+                .is_some_and(|cluster| cluster.uses_dns())
         });
         let mut update = Update::default();
         // Add each DNS cluster's resolved addresses to the configuration as endpoints under the cluster's name, where

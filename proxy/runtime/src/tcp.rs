@@ -15,7 +15,7 @@ use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::outlier_detection;
 use trireme_proxy_core::upstream::{self, ClusterState, Host, OpenConnection};
 
-use crate::listener::Downstream;
+use crate::downstream::Downstream;
 use crate::net::Stream;
 use crate::pool::PoolError;
 use crate::telemetry::istio::{self, Labels, Metrics, Protocol, Reporter};

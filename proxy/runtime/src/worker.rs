@@ -24,19 +24,17 @@ use trireme_proxy_core::upstream::{self, ClusterState, Host, LiveConfig};
 use trireme_proxy_xds::metadata::IDENTITY;
 
 use crate::inspect::Inspection;
-use crate::listener::{self, ActiveListener, Listeners};
+use crate::listener_table::{ActiveListener, Listeners};
 use crate::net::Net;
 use crate::pool::{Dialer, HostPool};
 use crate::proxy_protocol::{self, ConnectionAddresses};
 use crate::shared::Shared;
 use crate::telemetry::access_log::Writer;
 use crate::telemetry::istio::{Metrics, Peer, Service};
-use crate::telemetry::spans::Exporter;
+use crate::telemetry::spans::SpanQueue;
 use crate::telemetry::stats::ClusterStats;
 use crate::tls::{self, TlsError};
 
-/// Interval at which empty connection pools are removed.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of cached TLS configurations, for listeners and for clusters. An evicted configuration is rebuilt on
 /// demand.
 const MAX_TLS_CONFIGS: usize = 1024;
@@ -142,8 +140,8 @@ pub struct Worker {
     pub metrics: Arc<Metrics>,
     /// Access logs.
     pub access_log: Rc<Writer>,
-    /// Exporter for trace spans.
-    pub spans: Exporter,
+    /// Trace spans that wait for export.
+    pub spans: SpanQueue,
     logged: RefCell<Map<&'static str, Instant>>,
     live: RefCell<Arc<LiveConfig>>,
     rng: RefCell<ChaCha8Rng>,
@@ -180,7 +178,7 @@ impl Worker {
             listeners: Listeners::default(),
             drain,
             access_log: Rc::new(Writer::default()),
-            spans: Exporter::default(),
+            spans: SpanQueue::default(),
             logged: RefCell::default(),
             pools: RefCell::default(),
             cluster_telemetry: RefCell::default(),
@@ -194,36 +192,15 @@ impl Worker {
         })
     }
 
-    /// Serves traffic and applies each new configuration until `stop` completes.
-    pub async fn run(self: &Rc<Self>, stop: impl Future<Output = ()>) {
-        let mut configurations = self.shared.subscribe();
-        configurations.mark_changed();
-        let mut stop = std::pin::pin!(stop);
-        let mut prune = tokio::time::interval(PRUNE_INTERVAL);
-        loop {
-            tokio::select! {
-                biased;
-                changed = configurations.changed() => {
-                    if changed.is_err() {
-                        break;
-                    }
-                    let live = configurations.borrow_and_update().clone();
-                    self.apply(live).await;
-                }
-                _ = prune.tick() => self.prune(),
-                () = &mut stop => break,
-            }
-        }
-        self.listeners.close();
-        self.access_log.flush();
-        self.spans.finish(self).await;
+    /// Makes `live` the active configuration, and drains the pools that it replaces.
+    pub(crate) fn activate(&self, live: &Arc<LiveConfig>) {
+        *self.live.borrow_mut() = live.clone();
+        self.retire_pools(live);
     }
 
-    async fn apply(self: &Rc<Self>, live: Arc<LiveConfig>) {
-        *self.live.borrow_mut() = live.clone();
-        self.retire_pools(&live);
-        listener::apply(self, live.snapshot()).await;
-        if !live.snapshot().listeners.is_empty() && !self.listening.replace(true) {
+    /// Reports, once, that the worker has applied a configuration with listeners.
+    pub(crate) fn report_listening(&self) {
+        if !self.listening.replace(true) {
             self.shared.worker_listening();
         }
     }
@@ -258,7 +235,8 @@ impl Worker {
             .retain(|key, _| known.contains(key));
     }
 
-    fn prune(&self) {
+    /// Removes the empty connection pools.
+    pub(crate) fn prune(&self) {
         self.pools.borrow_mut().retain(|_, entry| {
             let keep = !entry.pool.is_empty();
             if !keep {

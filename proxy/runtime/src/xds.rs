@@ -3,7 +3,6 @@
 
 mod assemble;
 mod client;
-pub(crate) mod grpc;
 mod servers;
 
 pub use assemble::ResourceStore;

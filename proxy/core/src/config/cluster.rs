@@ -560,6 +560,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Returns true if the cluster's endpoints are resolved through DNS.
+    #[must_use]
+    pub fn uses_dns(&self) -> bool {
+        matches!(self.kind, ClusterKind::StrictDns | ClusterKind::LogicalDns)
+    }
+
     /// Creates a cluster with Envoy's defaults: round robin, default thresholds and no outlier detection.
     #[must_use]
     pub fn new(name: &str, kind: ClusterKind) -> Cluster {

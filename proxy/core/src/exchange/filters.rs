@@ -8,14 +8,14 @@ use super::connection::Context;
 use super::effect::{Effect, RateLimitQuery, RateLimitVerdict};
 use super::reply::LocalReply;
 use super::{Exchange, Stage, Wait};
-use crate::config::{FaultPolicy, HttpFilter, LocalRateLimit, RateLimitFilter};
-use crate::fault::Abort;
+use crate::config::{FaultPolicy, HttpFilter, LimitState, LocalRateLimit, RateLimitFilter};
+use crate::fault::{self, Abort};
 use crate::flags::Flags;
 use crate::header_change::change_request;
 use crate::headers::Headers;
 use crate::time::Nanos;
 use crate::upstream::ClusterStats;
-use crate::{cors, fault, ratelimit};
+use crate::{cors, ratelimit};
 
 const RATE_LIMITED: HeaderName = HeaderName::from_static("x-envoy-ratelimited");
 
@@ -290,7 +290,7 @@ impl Exchange {
     }
 
     /// Returns this connection's own token buckets for a per-connection limit.
-    fn connection_limit(&self, limit: &Arc<LocalRateLimit>) -> ratelimit::LimitState {
+    fn connection_limit(&self, limit: &Arc<LocalRateLimit>) -> LimitState {
         let key = Arc::as_ptr(limit) as usize;
         let mut limits = self
             .connection
@@ -303,7 +303,7 @@ impl Exchange {
         if limits.len() >= MAX_LIMITS_PER_CONNECTION {
             limits.remove(0);
         }
-        let state = ratelimit::LimitState::default();
+        let state = LimitState::default();
         limits.push((key, state.clone()));
         state
     }

@@ -18,9 +18,9 @@ use trireme_http_codec::{Body, Drain, Response, h2};
 use trireme_proxy_xds::pb::spiffe::workload::{X509BundlesResponse, X509Svid, X509SvidResponse};
 
 use super::Identity;
+use crate::grpc::{Outgoing, framed};
 use crate::shared::Shared;
 use crate::tls;
-use crate::xds::grpc::{Outgoing, framed};
 
 /// Path of the socket in Istio pods.
 pub const SOCKET: &str = "/var/run/secrets/workload-spiffe-uds/socket";

@@ -22,8 +22,8 @@ use trireme_proxy_core::span::SpanIds;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 
 use super::istio::{Labels, Peer, Protocol, Reporter};
+use crate::grpc::{self, Requests, Responses, StreamError};
 use crate::shared::Shared;
-use crate::xds::grpc::{self, Requests, Responses, StreamError};
 
 /// gRPC statuses that count as server failures: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and
 /// DATA_LOSS.

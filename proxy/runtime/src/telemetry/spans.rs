@@ -1,73 +1,44 @@
-//! Trace export to collectors over OTLP (gRPC or HTTP), with the same span attributes as Istio. Requests never wait for
-//! a collector: spans that the collector does not accept are dropped.
+//! OTLP trace spans with the same attributes as Istio's, and the queue in which they wait for export.
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use http::HeaderValue;
-use http::header::CONTENT_TYPE;
 use prost::Message as _;
 use trireme_proxy_core::config::{Collector, TagSource, Tracing};
 use trireme_proxy_core::exchange::Exchange;
 use trireme_proxy_core::format::{Operator, StreamInfo};
-use trireme_proxy_xds::pb::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
-use trireme_proxy_xds::pb::opentelemetry::proto::common::v1::{
-    AnyValue, InstrumentationScope, KeyValue, any_value,
-};
-use trireme_proxy_xds::pb::opentelemetry::proto::resource::v1::Resource;
+use trireme_proxy_xds::pb::opentelemetry::proto::common::v1::{AnyValue, KeyValue, any_value};
 use trireme_proxy_xds::pb::opentelemetry::proto::trace::v1::span::SpanKind;
 use trireme_proxy_xds::pb::opentelemetry::proto::trace::v1::status::StatusCode;
-use trireme_proxy_xds::pb::opentelemetry::proto::trace::v1::{
-    ResourceSpans, ScopeSpans, Span, Status,
-};
+use trireme_proxy_xds::pb::opentelemetry::proto::trace::v1::{Span, Status};
 
 use super::istio::{Labels, Peer, Reporter};
-use crate::callout::{self, CallError};
-use crate::worker::Worker;
 
-const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
-/// Interval at which a batch of spans is exported. Each batch holds at most `MAX_PENDING_BYTES`, so a worker exports at
-/// most about 8,000 spans per second.
-const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum encoded size of pending spans. It is well below the 4 MiB message limit of collectors.
 const MAX_PENDING_BYTES: usize = 1024 * 1024;
-/// How long a terminating proxy waits for the last export.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The span exporter of one worker.
+/// The spans of one worker that have not been exported yet.
 #[derive(Default)]
-pub struct Exporter {
+pub struct SpanQueue {
     pending: RefCell<Vec<(Arc<Collector>, Vec<Span>)>>,
     pending_bytes: Cell<usize>,
     /// True while an export task is running.
-    sending: Cell<bool>,
+    pub(crate) exporting: Cell<bool>,
 }
 
-impl Exporter {
-    /// Queues the span of a finished request.
-    pub(crate) fn add(
-        &self,
-        worker: &Rc<Worker>,
-        tracing: &Tracing,
-        exchange: &Exchange,
-        info: &StreamInfo<'_>,
-        labels: &Labels,
-    ) {
-        if self.pending_bytes.get() >= MAX_PENDING_BYTES {
-            if worker.may_log("spans") {
-                tracing::warn!(
-                    "dropping spans because they are produced faster than they are exported; lower the sampling rate"
-                );
-            }
-            return;
-        }
+impl SpanQueue {
+    /// Returns true if no span is waiting.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pending_bytes.get() == 0
+    }
 
-        let span = span(&worker.shared.peer, tracing, exchange, info, labels);
-        let Some((collector, span)) = tracing.collector.as_ref().zip(span) else {
-            return;
-        };
+    /// Returns true if further spans must be dropped.
+    pub(crate) fn is_full(&self) -> bool {
+        self.pending_bytes.get() >= MAX_PENDING_BYTES
+    }
+
+    /// Queues a span for a collector.
+    pub(crate) fn push(&self, collector: &Arc<Collector>, span: Span) {
         self.pending_bytes
             .set(self.pending_bytes.get() + span.encoded_len());
 
@@ -76,79 +47,17 @@ impl Exporter {
             Some((_, spans)) => spans.push(span),
             None => pending.push((collector.clone(), vec![span])),
         }
-
-        if !self.sending.replace(true) {
-            let worker = worker.clone();
-            tokio::task::spawn_local(async move {
-                while worker.spans.pending_bytes.get() > 0 {
-                    tokio::time::sleep(BATCH_INTERVAL).await;
-                    worker.spans.send(&worker).await;
-                }
-                worker.spans.sending.set(false);
-            });
-        }
     }
 
-    /// Exports the remaining spans at shutdown.
-    pub(crate) async fn finish(&self, worker: &Worker) {
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.send(worker)).await;
-    }
-
-    async fn send(&self, worker: &Worker) {
+    /// Removes and returns all spans, grouped by collector.
+    pub(crate) fn take(&self) -> Vec<(Arc<Collector>, Vec<Span>)> {
         self.pending_bytes.set(0);
-        for (collector, spans) in self.pending.take() {
-            if let Err(error) = export(worker, &collector, spans).await
-                && worker.may_log("collector")
-            {
-                tracing::warn!(cluster = %collector.service.cluster, %error, "failed to export spans to the collector");
-            }
-        }
+        self.pending.take()
     }
 }
 
-async fn export(worker: &Worker, collector: &Collector, spans: Vec<Span>) -> Result<(), CallError> {
-    let service = collector
-        .service_name
-        .as_deref()
-        .unwrap_or(&worker.shared.service_cluster);
-    let scope = InstrumentationScope {
-        name: "trireme-proxy".to_owned(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-    };
-    let message = ExportTraceServiceRequest {
-        resource_spans: vec![ResourceSpans {
-            resource: Some(Resource {
-                attributes: vec![attribute("service.name", service)],
-            }),
-            scope_spans: vec![ScopeSpans {
-                scope: Some(scope),
-                spans,
-            }],
-        }],
-    };
-
-    let callee = &collector.service;
-    let path = collector.http_path.as_deref();
-    let mut head = callout::head(callee, path.unwrap_or(PATH), &StreamInfo::default())?;
-    if path.is_none() {
-        return callout::grpc(worker, callee, head, &message).await;
-    }
-
-    head.headers.insert(
-        CONTENT_TYPE,
-        HeaderValue::from_static("application/x-protobuf"),
-    );
-    let status = callout::http(worker, callee, head, message.encode_to_vec().into())
-        .await?
-        .head
-        .status;
-    status
-        .is_success()
-        .then_some(())
-        .ok_or(CallError::Status(status))
-}
-
-fn attribute(key: &str, value: &str) -> KeyValue {
+/// Creates an OTLP attribute with a string value.
+pub(crate) fn attribute(key: &str, value: &str) -> KeyValue {
     let value = Some(any_value::Value::StringValue(value.to_owned()));
     KeyValue {
         key: key.to_owned(),
@@ -156,7 +65,8 @@ fn attribute(key: &str, value: &str) -> KeyValue {
     }
 }
 
-fn span(
+/// Builds the span of a finished request. Returns `None` if the request is not traced.
+pub(crate) fn span(
     local_peer: &Peer,
     tracing: &Tracing,
     exchange: &Exchange,

@@ -26,8 +26,8 @@ use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
 use trireme_proxy_xds::{Kind, node, pb};
 
 use super::assemble::ResourceStore;
-use super::grpc::{self, Requests, Responses, StreamError};
 use super::servers::{PROBE_TIMEOUT, Servers, Target};
+use crate::grpc::{self, Requests, Responses, StreamError};
 use crate::identity::{self, PendingKey};
 use crate::net::Net;
 use crate::pool::Dialer;

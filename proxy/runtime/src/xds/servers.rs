@@ -14,7 +14,7 @@ use trireme_atomic_file::{KnownServers, ServersFile};
 use trireme_http_codec::h2;
 
 use super::client::{Options, dial};
-use super::grpc::{self, Responses, StreamError};
+use crate::grpc::{self, Responses, StreamError};
 use crate::net::Net;
 
 const MEMBERS_PATH: &str = "/trireme.v1.Members/Watch";

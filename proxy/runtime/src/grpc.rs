@@ -1,5 +1,5 @@
-//! A minimal streaming gRPC client. It is built on this crate's HTTP/2 implementation, so that it works over any
-//! [`Net`](crate::net::Net).
+//! A minimal streaming gRPC client. It is built on the HTTP/2 client of `trireme-http-codec`, so that it works over
+//! any [`Net`](crate::net::Net).
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
