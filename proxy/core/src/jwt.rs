@@ -68,7 +68,11 @@ pub fn authenticate(
 }
 
 fn is_preflight(head: &RequestHead) -> bool {
-    let has = |name| head.headers.get(name).is_some_and(|it| !it.is_empty());
+    let has = |name| {
+        head.headers
+            .get(name)
+            .is_some_and(|value| !value.is_empty())
+    };
     head.method == Method::OPTIONS && has(ORIGIN) && has(ACCESS_CONTROL_REQUEST_METHOD)
 }
 
@@ -84,7 +88,9 @@ impl Verifier<'_> {
     fn verify_requirement(&mut self, requirement: &Requirement) -> Result<(), JwtError> {
         match requirement {
             Requirement::Issuer(issuer) => self.verify_tokens(std::slice::from_ref(issuer), false),
-            Requirement::All(all) => all.iter().try_for_each(|it| self.verify_requirement(it)),
+            Requirement::All(all) => all
+                .iter()
+                .try_for_each(|requirement| self.verify_requirement(requirement)),
             Requirement::Any(requirements) => self.verify_any(requirements),
             Requirement::AllowMissing | Requirement::AllowMissingOrFailed => {
                 match self.verify_tokens(
@@ -103,9 +109,9 @@ impl Verifier<'_> {
     /// requirements are tolerated. These two entries are evaluated as requirements only if the list contains nothing
     /// else.
     fn verify_any(&mut self, requirements: &[Requirement]) -> Result<(), JwtError> {
-        let strict = requirements.iter().filter(|it| {
+        let strict = requirements.iter().filter(|requirement| {
             !matches!(
-                it,
+                requirement,
                 Requirement::AllowMissing | Requirement::AllowMissingOrFailed
             )
         });
@@ -150,8 +156,10 @@ impl Verifier<'_> {
             return Err(JwtError::Missing);
         }
         for (location, text) in found.iter().rev() {
-            let candidates = issuers.iter().filter(|it| it.locations.contains(location));
-            match verify_token(candidates.map(|it| &**it), text, self.unix_s) {
+            let candidates = issuers
+                .iter()
+                .filter(|issuer| issuer.locations.contains(location));
+            match verify_token(candidates.map(|issuer| &**issuer), text, self.unix_s) {
                 Ok((issuer, token)) => self.accept(issuer, location, text, &token),
                 Err(_) if lenient => {}
                 Err(error) => return Err(error),
@@ -189,7 +197,7 @@ impl Verifier<'_> {
             for name in &issuer.space_delimited_claims {
                 if let Some(text) = token.claims()[&**name].as_str() {
                     Arc::make_mut(&mut claims)[&**name] =
-                        text.split(' ').filter(|it| !it.is_empty()).collect();
+                        text.split(' ').filter(|part| !part.is_empty()).collect();
                 }
             }
             self.metadata.set(FILTER, key.clone(), claims);
@@ -206,11 +214,18 @@ fn verify_token<'a>(
     unix_s: u64,
 ) -> Result<(&'a Issuer, Arc<Token>), JwtError> {
     let digest = jwks::digest(text);
-    let token = match issuers.clone().find_map(|it| it.keys.cached(&digest)) {
+    let token = match issuers
+        .clone()
+        .find_map(|issuer| issuer.keys.cached(&digest))
+    {
         Some(token) => token,
         None => Arc::new(parse::parse_token(text)?),
     };
-    let by_name = |name: Option<&str>| issuers.clone().find(|it| it.name.as_deref() == name);
+    let by_name = |name: Option<&str>| {
+        issuers
+            .clone()
+            .find(|issuer| issuer.name.as_deref() == name)
+    };
     let issuer = by_name(token.issuer())
         .or_else(|| by_name(None))
         .ok_or(JwtError::Issuer)?;
@@ -228,14 +243,15 @@ fn extract_token(location: &TokenLocation, head: &RequestHead) -> Option<String>
                 return Some(value.into_owned());
             }
             let (_, rest) = value.split_once(&**prefix)?;
-            let is_not_token_char = |it: char| !it.is_ascii_alphanumeric() && !"-_.".contains(it);
+            let is_not_token_char =
+                |character: char| !character.is_ascii_alphanumeric() && !"-_.".contains(character);
             Some(rest.trim_start_matches(is_not_token_char).to_owned())
         }
         TokenLocation::Parameter(name) => {
             // Compare the query parameter names after percent-decoding, because the application also decodes the names.
             let query = head.path.query()?;
             let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
-            let raw_name = names.find(|it| percent_decode_str(it).eq(name.bytes()))?;
+            let raw_name = names.find(|raw_name| percent_decode_str(raw_name).eq(name.bytes()))?;
             Some(
                 percent_decode_str(first_parameter(query, raw_name)?)
                     .decode_utf8_lossy()
@@ -246,7 +262,7 @@ fn extract_token(location: &TokenLocation, head: &RequestHead) -> Option<String>
             let line = String::from_utf8_lossy(line.as_bytes());
             let mut cookies = line
                 .split(';')
-                .filter_map(|it| it.trim_start().split_once('='));
+                .filter_map(|cookie| cookie.trim_start().split_once('='));
             let (_, value) = cookies.find(|(by_name, _)| *by_name == &**name)?;
             Some(value.trim_matches('"').to_owned())
         }),
@@ -261,5 +277,7 @@ fn header_value(claim: &Value) -> Option<HeaderValue> {
         Value::Bool(_) | Value::Number(_) => claim.to_string(),
         Value::Array(_) | Value::Object(_) => STANDARD.encode(claim.to_string()),
     };
-    HeaderValue::try_from(text).ok().filter(|it| !it.is_empty())
+    HeaderValue::try_from(text)
+        .ok()
+        .filter(|value| !value.is_empty())
 }

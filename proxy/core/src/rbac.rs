@@ -197,20 +197,20 @@ fn policy_matches(policy: &AccessPolicy, context: &RbacContext<'_>) -> bool {
     policy
         .principals
         .iter()
-        .any(|it| condition_matches(it, context))
+        .any(|principal| condition_matches(principal, context))
         && policy
             .permissions
             .iter()
-            .any(|it| condition_matches(it, context))
+            .any(|permission| condition_matches(permission, context))
 }
 
 fn condition_matches(condition: &AccessMatch, context: &RbacContext<'_>) -> bool {
     match condition {
         AccessMatch::Any => true,
-        AccessMatch::All(all) => all.iter().all(|it| condition_matches(it, context)),
-        AccessMatch::OneOf(conditions) => {
-            conditions.iter().any(|it| condition_matches(it, context))
-        }
+        AccessMatch::All(all) => all.iter().all(|inner| condition_matches(inner, context)),
+        AccessMatch::OneOf(conditions) => conditions
+            .iter()
+            .any(|inner| condition_matches(inner, context)),
         AccessMatch::Not(other) => !condition_matches(other, context),
         AccessMatch::Header(matcher) => match context.head {
             Some(head) => matches_header(matcher, head),

@@ -126,7 +126,7 @@ fn b3(headers: &Headers) -> IncomingContext {
             (parts.next(), parts.next(), parts.next())
         }
         None => {
-            let debug = text(&B3_FLAGS).filter(|it| *it == "1");
+            let debug = text(&B3_FLAGS).filter(|flags| *flags == "1");
             (text(&B3_TRACE), text(&B3_SPAN), debug.or(text(&B3_SAMPLED)))
         }
     };

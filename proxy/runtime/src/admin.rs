@@ -212,7 +212,7 @@ fn metrics(shared: &Shared) -> String {
     let identity = Identity::current(shared);
     prometheus::istio(
         &shared.istio(),
-        identity.as_ref().map(|it| &*it.name),
+        identity.as_ref().map(|identity| &*identity.name),
         &mut out,
     );
     prometheus::dry_runs(shared, &mut out);

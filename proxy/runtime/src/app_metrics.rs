@@ -56,7 +56,7 @@ impl AppMetrics {
     pub fn parse(text: &str) -> Option<Self> {
         let parse = || {
             let fields: serde_json::Value = serde_json::from_str(text).ok()?;
-            let field = |name: &str| fields[name].as_str().filter(|it| !it.is_empty());
+            let field = |name: &str| fields[name].as_str().filter(|value| !value.is_empty());
             let port = field("port").unwrap_or("80").parse().ok()?;
             let path = field("path").unwrap_or("metrics").trim_start_matches('/');
             let mut request = RequestHead::get(&format!("localhost:{port}"), &format!("/{path}"))?;
@@ -85,9 +85,9 @@ impl AppMetrics {
     pub async fn merge(&self, page: &[u8], headers: &Headers) -> Bytes {
         let seconds = headers
             .get(TIMEOUT_HEADER)
-            .and_then(|it| it.to_str().ok()?.parse().ok());
+            .and_then(|value| value.to_str().ok()?.parse().ok());
         let timeout = seconds
-            .and_then(|it| Duration::try_from_secs_f64(it).ok())
+            .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
             .unwrap_or(DEFAULT_TIMEOUT);
         let scraped = tokio::time::timeout(
             timeout.min(MAX_TIMEOUT).mul_f64(TIMEOUT_SHARE),

@@ -130,7 +130,7 @@ pub async fn grpc<M: Message + Default>(
     let status = trailers
         .get("grpc-status")
         .or(head.headers.get("grpc-status"));
-    if status.is_none_or(|it| it != "0") {
+    if status.is_none_or(|code| code != "0") {
         return Err(status
             .cloned()
             .map_or(CallError::NoGrpcStatus, CallError::Grpc));

@@ -409,7 +409,7 @@ pub fn main(args: impl IntoIterator<Item = String>) -> ExitCode {
     let argument_refs: Vec<&str> = arguments.iter().map(String::as_str).collect();
     if let ["node", directory] | ["proxy", "node", directory] = argument_refs[..] {
         return exit_code(
-            runtime().and_then(|it| it.block_on(node_proxy::run(Path::new(directory)))),
+            runtime().and_then(|runtime| runtime.block_on(node_proxy::run(Path::new(directory)))),
         );
     }
     exit_code(options(arguments).and_then(run))
@@ -491,7 +491,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
 
     crate::spawn_background(&shared, &net);
     if options.role == Role::Member(NodeType::Sidecar)
-        && variable("ISTIO_META_DNS_CAPTURE").is_some_and(|it| it == "true")
+        && variable("ISTIO_META_DNS_CAPTURE").is_some_and(|value| value == "true")
         && let Some(upstream) = Resolver::system().first_server()
     {
         let server = crate::dns_capture::listen(shared.clone(), upstream).await;

@@ -50,7 +50,7 @@ pub async fn listen(
                 .snapshot()
                 .listeners
                 .get(DNS_LISTENER)
-                .and_then(|it| answer(&it.dns_names, query));
+                .and_then(|listener| answer(&listener.dns_names, query));
             if let Some(response) = response {
                 let _ = socket.send_to(&response, client).await;
             } else if forwarded.len() < MAX_FORWARDED {
@@ -98,7 +98,8 @@ fn answer(names: &BTreeMap<String, Vec<IpAddr>>, datagram: &[u8]) -> Option<Vec<
             .find_map(|(at, _)| names.get(&format!("*{}", &name[at..])))
     };
     let addresses = names.get(name).or_else(wildcard)?.iter();
-    let addresses = addresses.filter(|it| it.is_ipv4() == (query.query_type() == RecordType::A));
+    let addresses =
+        addresses.filter(|address| address.is_ipv4() == (query.query_type() == RecordType::A));
     let mut response = Message::response(request.metadata.id, OpCode::Query);
     response.metadata = Metadata::response_from_request(&request.metadata);
     (
@@ -106,11 +107,9 @@ fn answer(names: &BTreeMap<String, Vec<IpAddr>>, datagram: &[u8]) -> Option<Vec<
         response.metadata.recursion_available,
     ) = (true, true);
     response.add_query(query.clone());
-    response.add_answers(
-        addresses
-            .take(MAX_RECORDS)
-            .map(|it| Record::from_rdata(query.name().clone(), TTL_SECONDS, RData::from(*it))),
-    );
+    response.add_answers(addresses.take(MAX_RECORDS).map(|address| {
+        Record::from_rdata(query.name().clone(), TTL_SECONDS, RData::from(*address))
+    }));
     response.to_vec().ok()
 }
 
@@ -137,7 +136,7 @@ mod tests {
             query.add_query(Query::query(Name::from_ascii(name).unwrap(), record_type));
             let response = answer(&names, &query.to_vec().unwrap());
             assert_eq!(
-                response.map(|it| Message::from_vec(&it).unwrap().answers.len()),
+                response.map(|bytes| Message::from_vec(&bytes).unwrap().answers.len()),
                 records,
                 "{name}"
             );

@@ -84,7 +84,7 @@ pub fn check(
         let outcome = async {
             match &authorizer.http {
                 Some(http) => {
-                    let body = body.map(|it| it.bytes).unwrap_or_default();
+                    let body = body.map(|prefix| prefix.bytes).unwrap_or_default();
                     from_http_response(http, callout::http(&worker, service, head?, body).await?)
                 }
                 None => from_grpc_response(callout::grpc(&worker, service, head?, &message).await?),
@@ -100,7 +100,7 @@ pub fn check(
 }
 
 fn matches_any(names: &[StringMatcher], name: &str) -> bool {
-    names.iter().any(|it| matches_string(it, name))
+    names.iter().any(|matcher| matches_string(matcher, name))
 }
 
 /// Returns the headers that the predicate selects, excluding framing headers.
@@ -182,7 +182,7 @@ fn from_http_response(
     };
     let lists = headers
         .get_all(HEADERS_TO_REMOVE)
-        .filter_map(|it| it.to_str().ok());
+        .filter_map(|value| value.to_str().ok());
     Ok(Authorization::Allowed(AuthzMutations {
         request: edits(&http.to_upstream, AppendAction::OverwriteIfExistsOrAdd),
         removed: removable(lists.flat_map(|list| list.split(','))),
@@ -219,12 +219,12 @@ fn grpc_check_request(
     info: &StreamInfo<'_>,
     body: Option<&BodyPrefix>,
 ) -> CheckRequest {
-    let client = downstream.certificate.as_ref().map(|it| {
-        &**it
+    let client = downstream.certificate.as_ref().map(|certificate| {
+        &**certificate
             .uris
             .first()
-            .or(it.dns_names.first())
-            .unwrap_or(&it.subject)
+            .or(certificate.dns_names.first())
+            .unwrap_or(&certificate.subject)
     });
     let start = Duration::from_nanos(info.start_unix_nanos);
     let request = info.request.map(|head| Request {
@@ -275,7 +275,7 @@ fn http_attributes(
             && authorizer
                 .allowed_headers
                 .as_ref()
-                .is_none_or(|it| matches_any(it, name))
+                .is_none_or(|allowed| matches_any(allowed, name))
         {
             request.headers.insert(
                 name.to_owned(),
@@ -300,7 +300,7 @@ fn http_attributes(
 fn from_grpc_response(response: CheckResponse) -> Result<Authorization, CallError> {
     // A missing status counts as OK, because OK is the protobuf default value and some authorization services omit the
     // status.
-    let allowed = response.status.is_none_or(|it| it.code == 0);
+    let allowed = response.status.is_none_or(|status| status.code == 0);
     match (allowed, response.http_response) {
         (_, Some(HttpResponse::ErrorResponse(_))) => Err(CallError::Failed(
             "the service returned an error response".into(),
@@ -315,16 +315,16 @@ fn from_grpc_response(response: CheckResponse) -> Result<Authorization, CallErro
 fn from_denied_response(denied: DeniedHttpResponse) -> Authorization {
     let code = denied
         .status
-        .and_then(|it| u16::try_from(it.code).ok())
-        .filter(|it| (200..600).contains(it));
+        .and_then(|status| u16::try_from(status.code).ok())
+        .filter(|code| (200..600).contains(code));
     // The request is denied even if some headers of the denial response are invalid. The invalid headers are skipped.
     let headers = denied
         .headers
         .iter()
-        .filter_map(|it| callout::header(it.header.as_ref()?));
+        .filter_map(|option| callout::header(option.header.as_ref()?));
     let head = ResponseHead {
         status: code
-            .and_then(|it| StatusCode::from_u16(it).ok())
+            .and_then(|code| StatusCode::from_u16(code).ok())
             .unwrap_or(StatusCode::FORBIDDEN),
         headers: select_headers(&headers.collect(), |_| true),
     };
@@ -335,7 +335,7 @@ fn from_ok_response(ok: OkHttpResponse) -> Result<Authorization, CallError> {
     let set = ok
         .query_parameters_to_set
         .into_iter()
-        .map(|it| (it.key, Some(it.value)));
+        .map(|parameter| (parameter.key, Some(parameter.value)));
     let unset = ok
         .query_parameters_to_remove
         .into_iter()
@@ -366,7 +366,7 @@ fn edits(
             .ok_or(CallError::Malformed("a response header"))?;
         #[allow(deprecated)]
         let action = match (
-            option.append.as_ref().map(|it| it.value),
+            option.append.as_ref().map(|append| append.value),
             option.append_action(),
         ) {
             (Some(true), _) => AppendAction::AppendIfExistsOrAdd,

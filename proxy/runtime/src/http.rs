@@ -252,7 +252,7 @@ impl HttpConnection {
         let collector_tracing = hcm
             .tracing
             .as_deref()
-            .filter(|it| it.collector.is_some() && exchange.span().is_some());
+            .filter(|tracing| tracing.collector.is_some() && exchange.span().is_some());
         let stored_span = exchange.span().filter(|_| collector_tracing.is_none());
         worker.shared.reports.record(
             &labels,
@@ -366,7 +366,7 @@ pub async fn serve(
         client: downstream
             .certificate
             .as_ref()
-            .and_then(|it| it.identity())
+            .and_then(|certificate| certificate.identity())
             .map(Arc::from),
         buffer_limit: usize::try_from(downstream.active.listener.buffer_limit_bytes)
             .unwrap_or(usize::MAX),

@@ -57,7 +57,7 @@ impl PendingKey {
 fn validity(certificate: &CertificateDer<'_>) -> Option<[Duration; 2]> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     let times = [parsed.validity().not_before, parsed.validity().not_after];
-    Some(times.map(|it| Duration::from_secs(u64::try_from(it.timestamp()).unwrap_or(0))))
+    Some(times.map(|time| Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))))
 }
 
 /// Returns the remaining lifetime of a certificate.
@@ -130,7 +130,7 @@ pub(crate) fn certs_json(shared: &Shared) -> Value {
             let chain = tls::chain(pem).unwrap_or_default();
             chain
                 .iter()
-                .filter_map(|it| certificate_json(shared, name, it))
+                .filter_map(|certificate| certificate_json(shared, name, certificate))
                 .collect()
         };
         json!({"ca_cert": each(&secret.trusted_ca), "cert_chain": each(&secret.certificate_chain)})

@@ -102,7 +102,12 @@ pub fn report_verdict(
         }
         _ => return,
     };
-    let identity = downstream.certificate.as_ref().and_then(|it| it.identity());
-    let (method, path) = head.map(|it| (it.method.as_str(), it.path.path())).unzip();
+    let identity = downstream
+        .certificate
+        .as_ref()
+        .and_then(|certificate| certificate.identity());
+    let (method, path) = head
+        .map(|head| (head.method.as_str(), head.path.path()))
+        .unzip();
     tracing::info!(policy, peer = %downstream.peer, identity, to = %downstream.destination, method, path, "{message}");
 }

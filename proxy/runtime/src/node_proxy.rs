@@ -246,7 +246,11 @@ mod tests {
         workers.reconcile(pods.path()).unwrap();
         assert_eq!(Vec::from_iter(workers.serving.keys()), ["broken"]);
         let mut states = workers.states.subscribe();
-        let reported = states.wait_for(|it| !it.is_empty()).await.unwrap().clone();
+        let reported = states
+            .wait_for(|states| !states.is_empty())
+            .await
+            .unwrap()
+            .clone();
         let reason = reported["broken"].as_str().unwrap();
         assert!(reason.contains("/nowhere/netns"), "{reason}");
 

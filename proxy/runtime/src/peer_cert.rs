@@ -70,14 +70,19 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> Result<SubjectAltName
     let extension = certificate
         .subject_alternative_name()
         .map_err(|_| bad_encoding())?;
-    for name in extension.iter().flat_map(|it| &it.value.general_names) {
+    for name in extension
+        .iter()
+        .flat_map(|extension| &extension.value.general_names)
+    {
         match name {
             GeneralName::URI(name) => names.uris.push((*name).to_owned()),
             GeneralName::DNSName(name) => names.dns.push((*name).to_owned()),
             GeneralName::RFC822Name(name) => names.others.push((*name).to_owned()),
             GeneralName::IPAddress(bytes) => {
-                let v4 = <[u8; 4]>::try_from(*bytes).map(|it| Ipv4Addr::from(it).to_string());
-                let v6 = <[u8; 16]>::try_from(*bytes).map(|it| Ipv6Addr::from(it).to_string());
+                let v4 =
+                    <[u8; 4]>::try_from(*bytes).map(|octets| Ipv4Addr::from(octets).to_string());
+                let v6 =
+                    <[u8; 16]>::try_from(*bytes).map(|octets| Ipv6Addr::from(octets).to_string());
                 names.others.extend(v4.or(v6));
             }
             _ => {}

@@ -124,7 +124,9 @@ mod tests {
             (0..*count).for_each(|_| coalescer.record_response(MICRO * *micros));
         }
         coalescer.last_poll = Some(begin + WINDOW - MICRO * worked_micros);
-        coalescer.pause(begin + WINDOW).map(|it| it.as_micros())
+        coalescer
+            .pause(begin + WINDOW)
+            .map(|pause| pause.as_micros())
     }
 
     #[test]

@@ -273,7 +273,9 @@ impl HostPool {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let multiplexed = self.multiplexed.borrow();
-        let unused = multiplexed.iter().filter(|it| it.usage.streams.get() == 0);
+        let unused = multiplexed
+            .iter()
+            .filter(|connection| connection.usage.streams.get() == 0);
         let unused = unused.count() + self.idle.borrow().len();
         unused == self.open.get() as usize && self.pending.borrow().is_empty()
     }
@@ -380,7 +382,9 @@ impl HostPool {
         });
         let at = shared.iter().position(|one| {
             let limit = one.sender.max_streams();
-            let limit = limit.map_or(self.expected_streams.get(), |it| it.min(self.max_streams));
+            let limit = limit.map_or(self.expected_streams.get(), |limit| {
+                limit.min(self.max_streams)
+            });
             let has_capacity = one.usage.streams.get() < limit
                 && (stalled == Stalled::Accept || !one.sender.is_stalled());
             if !has_capacity {

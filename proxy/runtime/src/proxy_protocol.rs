@@ -21,7 +21,7 @@ pub struct ConnectionAddresses {
 /// Builds a version 1 or 2 header. If `client` is `None`, the header states that the proxy itself originated the
 /// connection.
 pub fn header(version: u8, client: Option<ConnectionAddresses>) -> Vec<u8> {
-    let both = client.map(|it| (it.peer, it.destination));
+    let both = client.map(|client| (client.peer, client.destination));
     let both = both.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());
     if version == 1 {
         let Some((from, to)) = both else {

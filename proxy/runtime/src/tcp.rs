@@ -356,7 +356,10 @@ fn base_stream_info<'a>(
         requested_server_name: downstream.server_name.as_deref(),
         filter_chain_name: Some(&downstream.chain),
         connection_id: Some(downstream.id),
-        peer_identity: downstream.certificate.as_ref().and_then(|it| it.identity()),
+        peer_identity: downstream
+            .certificate
+            .as_ref()
+            .and_then(|certificate| certificate.identity()),
         response_code: Some(0),
         ..StreamInfo::default()
     }

@@ -290,14 +290,19 @@ impl Worker {
     pub(crate) fn listening(&self, address: SocketAddr, bound: bool) {
         tracing::debug!(%address, bound, "listener bind finished");
         let mut failed = self.failed_binds.borrow_mut();
-        failed.retain(|it| *it != address && self.listeners.binds(*it));
+        failed.retain(|failed_address| {
+            *failed_address != address && self.listeners.binds(*failed_address)
+        });
         failed.extend((!bound).then_some(address));
     }
 
     /// Returns a configured listener address that the worker failed to bind, if any.
     pub(crate) fn failed_binds(&self) -> Option<SocketAddr> {
         let failed = self.failed_binds.borrow();
-        failed.iter().copied().find(|it| self.listeners.binds(*it))
+        failed
+            .iter()
+            .copied()
+            .find(|address| self.listeners.binds(*address))
     }
 
     /// Returns the cached telemetry data of a cluster.

@@ -36,7 +36,10 @@ pub fn sum<'a>(timelines: impl IntoIterator<Item = &'a Timeline>, now: u64) -> T
         .clone()
         .map(|minute| (minute, Step::default()))
         .collect();
-    for (minute, step) in timelines.into_iter().flat_map(|it| it.range(hour.clone())) {
+    for (minute, step) in timelines
+        .into_iter()
+        .flat_map(|timeline| timeline.range(hour.clone()))
+    {
         add(&mut sum, *minute, *step);
     }
     sum
@@ -67,8 +70,8 @@ impl History {
 
     /// An empty namespace or name selects all.
     pub fn query(&self, namespace: &str, name: &str, now: u64) -> Timeline {
-        let selected = self.workloads.iter().filter(|(it, _)| {
-            ["", &it.namespace].contains(&namespace) && ["", &it.name].contains(&name)
+        let selected = self.workloads.iter().filter(|(workload, _)| {
+            ["", &workload.namespace].contains(&namespace) && ["", &workload.name].contains(&name)
         });
         sum(selected.map(|(_, timeline)| timeline), now)
     }
@@ -100,7 +103,7 @@ mod tests {
             history
                 .query("", "", 161)
                 .values()
-                .map(|it| it.sent.requests)
+                .map(|step| step.sent.requests)
                 .sum::<u64>(),
             1
         );

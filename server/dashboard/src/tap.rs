@@ -95,7 +95,7 @@ impl Taps {
             buffer.skipped += u64::from(skipped);
             for call in calls
                 .iter()
-                .filter(|it| tap.filter.matches(&it.method, &it.path, it.failed))
+                .filter(|call| tap.filter.matches(&call.method, &call.path, call.failed))
             {
                 match buffer.calls.len() < MAX_BUFFERED_CALLS {
                     true => buffer.calls.push(call.clone()),
@@ -111,7 +111,11 @@ impl Taps {
 
     /// Returns and clears a tap's buffered requests. The first call opens the tap.
     pub fn drain(&mut self, tap: Tap, now_s: u64) -> Result<Tapped, Status> {
-        let user_taps = self.open.keys().filter(|it| it.user == tap.user).count();
+        let user_taps = self
+            .open
+            .keys()
+            .filter(|open_tap| open_tap.user == tap.user)
+            .count();
         if (user_taps >= MAX_TAPS_PER_USER || self.count() >= MAX_TAPS)
             && !self.open.contains_key(&tap)
         {
@@ -176,9 +180,9 @@ mod tests {
     #[test]
     fn taps_are_limited_per_user_and_in_total() {
         let mut taps = Taps::default();
-        let opened = (0..100).filter(|it| taps.drain(tap("ann", &it.to_string()), 0).is_ok());
+        let opened = (0..100).filter(|index| taps.drain(tap("ann", &index.to_string()), 0).is_ok());
         assert_eq!(opened.count(), MAX_TAPS_PER_USER);
-        let opened = (0..100).filter(|it| taps.drain(tap(&it.to_string(), "/"), 0).is_ok());
+        let opened = (0..100).filter(|index| taps.drain(tap(&index.to_string(), "/"), 0).is_ok());
         assert_eq!(opened.count(), MAX_TAPS - MAX_TAPS_PER_USER);
         assert!(taps.drain(tap("ann", "0"), 1).is_ok());
     }

@@ -46,7 +46,7 @@ fn bytes_of(span: &Call) -> usize {
 }
 
 pub fn is_id(text: &str) -> bool {
-    text.len() == 32 && text.bytes().all(|it| it.is_ascii_hexdigit())
+    text.len() == 32 && text.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 /// Sorts search hits (pairs of start time and trace ID) from newest to oldest. Returns at most `MAX_TRACES` hits, with
@@ -72,7 +72,10 @@ impl Store {
         buffer.bytes += bytes;
         self.bytes += bytes;
         while self.bytes > MAX_BYTES
-            && let Some(buffer) = self.namespaces.values_mut().max_by_key(|it| it.bytes)
+            && let Some(buffer) = self
+                .namespaces
+                .values_mut()
+                .max_by_key(|buffer| buffer.bytes)
             && let Some(oldest) = buffer.spans.pop_front()
         {
             let bytes = bytes_of(&oldest);

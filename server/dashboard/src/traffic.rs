@@ -133,7 +133,7 @@ impl Window {
             ejected: self
                 .ejected
                 .keys()
-                .filter(|it| is_selected(&it.way))
+                .filter(|ejected| is_selected(&ejected.way))
                 .cloned()
                 .collect(),
             full: self.flows.len() >= MAX_TRACKED_FLOWS,
@@ -317,8 +317,8 @@ mod tests {
         assert!(window.ejected.is_empty());
         window.expire(4 + QUERY_TTL_SECONDS);
         assert!(window.flows.is_empty());
-        let subscriptions =
-            (0..2 * MAX_SUBSCRIPTIONS).filter(|it| window.observe(&it.to_string(), 20).is_ok());
+        let subscriptions = (0..2 * MAX_SUBSCRIPTIONS)
+            .filter(|index| window.observe(&index.to_string(), 20).is_ok());
         assert_eq!(subscriptions.count(), MAX_SUBSCRIPTIONS);
     }
 }

@@ -512,7 +512,10 @@ impl Connection {
     /// Wakes the blocked streams in round-robin order.
     fn unblock(&mut self) {
         let mut blocked = std::mem::take(&mut self.blocked);
-        if let Some(at) = blocked.iter().position(|it| *it == self.last_sender) {
+        if let Some(at) = blocked
+            .iter()
+            .position(|stream_id| *stream_id == self.last_sender)
+        {
             blocked.rotate_left(at + 1);
         }
         for stream_id in blocked {

@@ -257,7 +257,7 @@ impl Handle {
         let lost = connection
             .streams
             .get(&self.stream_id)
-            .and_then(|it| it.lost);
+            .and_then(|stream| stream.lost);
         matches!(lost, Some(Lost::Reset(_) | Lost::Refused))
     }
 
@@ -538,9 +538,9 @@ impl Handle {
 
 impl Connection {
     fn take_continue(&mut self, stream_id: u32) -> bool {
-        self.streams
-            .get_mut(&stream_id)
-            .is_some_and(|it| std::mem::take(&mut it.pending_continue) && it.lost.is_none())
+        self.streams.get_mut(&stream_id).is_some_and(|stream| {
+            std::mem::take(&mut stream.pending_continue) && stream.lost.is_none()
+        })
     }
 }
 

@@ -409,7 +409,7 @@ fn decode(decoder: Decoder, parts: &[&[u8]]) -> Result<(Vec<u8>, bool), String> 
 fn parser_accepts_exactly_valid_header_value_bytes() {
     // Test every byte in both a short and a long header value, because the parser uses different code paths for the
     // two.
-    for (octet, length) in (0..=u8::MAX).flat_map(|it| [(it, 1), (it, 70)]) {
+    for (octet, length) in (0..=u8::MAX).flat_map(|octet| [(octet, 1), (octet, 70)]) {
         let value = [&b"a"[..], &[octet], &b"z".repeat(length)].concat();
         let end = [&b"\r\nhost: a\r\nx: "[..], &value, b"\r\n\r\n"].concat();
         let parsed = request(&[b"GET / HTTP/1.1", &end[..]].concat());

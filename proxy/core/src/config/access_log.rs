@@ -43,8 +43,8 @@ impl LogFilter {
     pub fn matches(&self, info: &StreamInfo<'_>) -> bool {
         match self {
             LogFilter::Status(range) => range.contains(&u64::from(info.response_code.unwrap_or(0))),
-            LogFilter::Duration(range) => info.duration.is_some_and(|it| {
-                range.contains(&u64::try_from(it.as_millis()).unwrap_or(u64::MAX))
+            LogFilter::Duration(range) => info.duration.is_some_and(|duration| {
+                range.contains(&u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
             }),
             LogFilter::Flags(_) if info.flags.is_empty() => false,
             LogFilter::Flags(expected_flags) => {
@@ -52,15 +52,15 @@ impl LogFilter {
                 expected_flags.is_empty()
                     || flags
                         .split(',')
-                        .any(|flag| expected_flags.iter().any(|it| &**it == flag))
+                        .any(|flag| expected_flags.iter().any(|expected| &**expected == flag))
             }
             LogFilter::Header(matcher) => match info.request {
                 Some(head) => matches_header(matcher, head),
                 None => matches_any(matcher, std::iter::empty()),
             },
             LogFilter::Not(other) => !other.matches(info),
-            LogFilter::All(all) => all.iter().all(|it| it.matches(info)),
-            LogFilter::OneOf(filters) => filters.iter().any(|it| it.matches(info)),
+            LogFilter::All(all) => all.iter().all(|filter| filter.matches(info)),
+            LogFilter::OneOf(filters) => filters.iter().any(|filter| filter.matches(info)),
         }
     }
 }

@@ -51,7 +51,9 @@ impl Authorizer {
     /// Returns true if a request with this dynamic metadata must be checked.
     #[must_use]
     pub fn applies_to(&self, metadata: &Metadata) -> bool {
-        self.only_if.as_ref().is_none_or(|it| it.matches(metadata))
+        self.only_if
+            .as_ref()
+            .is_none_or(|matcher| matcher.matches(metadata))
     }
 }
 

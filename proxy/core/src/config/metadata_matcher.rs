@@ -60,14 +60,16 @@ impl ValueMatch {
             ValueMatch::Number(expected) => value.as_f64() == Some(*expected),
             ValueMatch::Range(start, end) => value
                 .as_f64()
-                .is_some_and(|it| (*start..*end).contains(&it)),
+                .is_some_and(|number| (*start..*end).contains(&number)),
             ValueMatch::String(expected) => value
                 .as_str()
-                .is_some_and(|it| matches_string(expected, it)),
+                .is_some_and(|text| matches_string(expected, text)),
             ValueMatch::Element(expected) => value
                 .as_array()
-                .is_some_and(|list| list.iter().any(|it| expected.matches(it))),
-            ValueMatch::OneOf(conditions) => conditions.iter().any(|it| it.matches(value)),
+                .is_some_and(|list| list.iter().any(|element| expected.matches(element))),
+            ValueMatch::OneOf(conditions) => {
+                conditions.iter().any(|condition| condition.matches(value))
+            }
         }
     }
 }

@@ -100,8 +100,11 @@ impl Index {
         let mut first = None;
         let mut evaluate = |policies: &[usize]| {
             let end = first.unwrap_or(usize::MAX);
-            let mut earlier = policies.iter().copied().take_while(|it| *it < end);
-            first = earlier.find(|it| is_match(*it)).or(first);
+            let mut earlier = policies
+                .iter()
+                .copied()
+                .take_while(|position| *position < end);
+            first = earlier.find(|position| is_match(*position)).or(first);
         };
         for (attribute, entries) in &self.entries {
             for_each_value(attribute, &mut |text| {
@@ -151,14 +154,19 @@ impl KeyCounts {
     /// cannot be indexed.
     fn keys_for(&self, condition: &AccessMatch) -> Option<Vec<IndexKey>> {
         match condition {
-            AccessMatch::All(all) => self.rarest(all.iter().filter_map(|it| self.keys_for(it))),
+            AccessMatch::All(all) => {
+                self.rarest(all.iter().filter_map(|inner| self.keys_for(inner)))
+            }
             AccessMatch::OneOf(conditions) => self.keys_for_any(conditions),
             single => index_keys(single),
         }
     }
 
     fn keys_for_any(&self, conditions: &[AccessMatch]) -> Option<Vec<IndexKey>> {
-        let each: Option<Vec<_>> = conditions.iter().map(|it| self.keys_for(it)).collect();
+        let each: Option<Vec<_>> = conditions
+            .iter()
+            .map(|condition| self.keys_for(condition))
+            .collect();
         Some(each?.concat())
     }
 
@@ -217,8 +225,9 @@ fn matcher_prefix(matcher: &StringMatcher) -> Option<&str> {
 
 /// Returns the literal prefix that all matches of a regular expression or path template share.
 fn literal_prefix(expression: &str) -> Option<&str> {
-    let rest =
-        expression.trim_start_matches(|it: char| it.is_ascii_alphanumeric() || "/-_".contains(it));
+    let rest = expression.trim_start_matches(|character: char| {
+        character.is_ascii_alphanumeric() || "/-_".contains(character)
+    });
     let is_certain = !rest.starts_with(['?', '*', '{', '+']) && !rest.contains('|');
     is_certain.then(|| &expression[..expression.len() - rest.len()])
 }

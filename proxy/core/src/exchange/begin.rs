@@ -40,7 +40,7 @@ impl Exchange {
         let span = hcm
             .tracing
             .as_ref()
-            .and_then(|it| span::begin(it, &mut head.headers, context.rng));
+            .and_then(|tracing| span::begin(tracing, &mut head.headers, context.rng));
         let mut exchange = Exchange {
             grpc: head.is_grpc(),
             grpc_web: None,
@@ -233,9 +233,9 @@ impl Exchange {
 
     /// Selects the route and sets the timeouts that depend on it.
     fn select_route(&mut self, configuration: Option<&Arc<RouteConfiguration>>) {
-        let lookup = configuration.map(|it| {
+        let lookup = configuration.map(|configuration| {
             find_with(
-                it,
+                configuration,
                 &self.head,
                 &self.metadata,
                 self.internal,

@@ -293,7 +293,10 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
 
 /// Removes the hop-by-hop headers that the `connection` header lists (RFC 9110 §7.6.1).
 fn remove_connection_headers(headers: &mut Headers) {
-    if headers.get_all(CONNECTION).all(|it| it == "keep-alive") {
+    if headers
+        .get_all(CONNECTION)
+        .all(|value| value == "keep-alive")
+    {
         return;
     }
     let Some(listed) = crate::head::joined(headers, &CONNECTION) else {

@@ -99,8 +99,8 @@ impl Exchange {
             peer_identity: connection
                 .peer_certificate
                 .as_ref()
-                .and_then(|it| it.identity()),
-            trace: self.span().map(|it| it.trace),
+                .and_then(|certificate| certificate.identity()),
+            trace: self.span().map(|span| span.trace),
             ..StreamInfo::default()
         }
     }

@@ -130,7 +130,7 @@ impl Exchange {
         self.grpc_web = self.grpc_web.filter(|_| {
             head.headers
                 .get(CONTENT_TYPE)
-                .is_some_and(|it| crate::head::is_grpc_type(it.as_bytes()))
+                .is_some_and(|content_type| crate::head::is_grpc_type(content_type.as_bytes()))
         });
         if let Some(encoding) = self.grpc_web {
             head.headers.insert(CONTENT_TYPE, encoding.content_type());

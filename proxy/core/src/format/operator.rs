@@ -318,7 +318,10 @@ impl Operator {
             Operator::GrpcStatus(as_number) => grpc_status(info, *as_number, out),
             Operator::LocalReplyBody => text(info.local_reply_body, out),
             Operator::Metadata(filter, path) => {
-                match info.metadata.and_then(|it| it.get(filter, path)) {
+                match info
+                    .metadata
+                    .and_then(|metadata| metadata.get(filter, path))
+                {
                     // A string with control characters is written as JSON, so that a JWT claim cannot inject a log
                     // line.
                     Some(serde_json::Value::String(value)) if !value.contains(char::is_control) => {
@@ -328,7 +331,9 @@ impl Operator {
                 }
             }
             Operator::PeerIdentity => text(info.peer_identity, out),
-            Operator::Trace => write_display(info.trace.map(|it| format!("{it:032x}")), out),
+            Operator::Trace => {
+                write_display(info.trace.map(|trace_id| format!("{trace_id:032x}")), out)
+            }
             Operator::Absent(_) => false,
         }
     }

@@ -75,7 +75,7 @@ impl From<VerifyError> for JwtError {
 fn normalize_audience(audience: &str) -> &str {
     let rest = ["http://", "https://"]
         .iter()
-        .find_map(|it| audience.strip_prefix(it));
+        .find_map(|scheme| audience.strip_prefix(scheme));
     let rest = rest.unwrap_or(audience);
     rest.strip_suffix('/').unwrap_or(rest)
 }
@@ -90,7 +90,7 @@ pub(super) fn check_validity_period(
     unix_s: u64,
     skew_s: u64,
 ) -> Result<(), JwtError> {
-    let time = |name: &str| token.claims()[name].as_f64().map(|it| it as u64);
+    let time = |name: &str| token.claims()[name].as_f64().map(|seconds| seconds as u64);
     if time("nbf").is_some_and(|first| unix_s.saturating_add(skew_s) < first) {
         return Err(JwtError::NotYetValid);
     }
@@ -106,7 +106,7 @@ pub(super) fn check_audience(token: &Token, allowed: &[Arc<str>]) -> Result<(), 
         || audiences.any(|name| {
             allowed
                 .iter()
-                .any(|it| normalize_audience(it) == normalize_audience(name))
+                .any(|audience| normalize_audience(audience) == normalize_audience(name))
         });
     is_allowed.then_some(()).ok_or(JwtError::Audience)
 }

@@ -88,7 +88,11 @@ pub fn find_with(
 
     let found = virtual_host.routes.iter().position(|route| {
         matches_route(&route.matches, head, random_value)
-            && route.matches.metadata.iter().all(|it| it.matches(metadata))
+            && route
+                .matches
+                .metadata
+                .iter()
+                .all(|matcher| matcher.matches(metadata))
     });
     let Some(route) = found else {
         return Lookup::NoRoute(host);

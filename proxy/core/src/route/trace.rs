@@ -176,7 +176,11 @@ fn mismatch(
         ));
     }
 
-    if let Some(matcher) = matches.metadata.iter().find(|it| !it.matches(metadata)) {
+    if let Some(matcher) = matches
+        .metadata
+        .iter()
+        .find(|matcher| !matcher.matches(metadata))
+    {
         let value = metadata.get(&matcher.filter, &matcher.path);
         let value = value.map_or_else(|| "absent".to_owned(), ToString::to_string);
         return Some(format!(

@@ -483,7 +483,12 @@ impl Driver {
             .matched_route()
             .and_then(|slot| slot.retry_policy())
             .is_some_and(|policy| policy.avoid_previous_hosts);
-        let tried = |other: &Arc<Host>| tracked.tried.iter().any(|it| it.address == other.address);
+        let tried = |other: &Arc<Host>| {
+            tracked
+                .tried
+                .iter()
+                .any(|host| host.address == other.address)
+        };
         if avoids && tried(host) {
             let untried = current
                 .members

@@ -40,7 +40,7 @@ fn rules(keys: &str) -> JwtAuthentication {
 
 fn token(claims: Value) -> String {
     let message = [json!({"alg": "HS256"}), claims]
-        .map(|it| BASE64.encode(it.to_string()))
+        .map(|part| BASE64.encode(part.to_string()))
         .join(".");
     let signed = hmac::sign(
         &hmac::Key::new(hmac::HMAC_SHA256, b"abc"),

@@ -122,7 +122,7 @@ fn conditions() -> impl Strategy<Value = AccessMatch> {
         prop_oneof![
             vec(inner.clone(), 1..3).prop_map(AccessMatch::All),
             vec(inner.clone(), 1..4).prop_map(AccessMatch::OneOf),
-            inner.prop_map(|it| AccessMatch::Not(Box::new(it))),
+            inner.prop_map(|condition| AccessMatch::Not(Box::new(condition))),
         ]
     })
 }

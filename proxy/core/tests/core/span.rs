@@ -33,8 +33,8 @@ fn sampling_decision_propagates_in_either_header_format() {
                 .collect();
             let second = begin(&sampling(50), &mut forwarded, &mut rng);
             assert_eq!(
-                first.map(|it| (it.trace, Some(it.span))),
-                second.map(|it| (it.trace, it.parent))
+                first.map(|ids| (ids.trace, Some(ids.span))),
+                second.map(|ids| (ids.trace, ids.parent))
             );
             sampled += u32::from(first.is_some());
         }
@@ -72,7 +72,7 @@ fn incoming_context_is_honored_and_invalid_context_starts_new_trace() {
         let mut headers = Headers::new();
         headers.insert(name, value.parse().expect("valid"));
         let span_ids = begin(&sampling(100), &mut headers, &mut rng(1));
-        assert_eq!(span_ids.map(|it| it.parent), expected, "{value}");
+        assert_eq!(span_ids.map(|ids| ids.parent), expected, "{value}");
         assert_eq!(headers[name] == value, span_ids.is_none(), "{headers:?}");
     }
 }

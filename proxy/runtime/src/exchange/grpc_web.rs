@@ -18,7 +18,9 @@ type NextFrame = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
 
 /// Decodes the body if the `grpc_web` filter applies to a text request. Other bodies are returned unchanged.
 pub(super) fn decode_request(filters: &[HttpFilter], head: &RequestHead, body: Body) -> Body {
-    let has_filter = filters.iter().any(|it| matches!(it, HttpFilter::GrpcWeb));
+    let has_filter = filters
+        .iter()
+        .any(|filter| matches!(filter, HttpFilter::GrpcWeb));
     if !has_filter || Encoding::of(head.headers.get(CONTENT_TYPE)) != Some(Encoding::Text) {
         return body;
     }

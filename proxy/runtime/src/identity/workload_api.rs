@@ -109,7 +109,7 @@ fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
     if request
         .headers
         .get("workload.spiffe.io")
-        .is_none_or(|it| it != "true")
+        .is_none_or(|value| value != "true")
     {
         return grpc_error(
             INVALID_ARGUMENT,
@@ -139,7 +139,7 @@ fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
         loop {
             if let Some(next) = Identity::current(&shared)
                 .and_then(message)
-                .filter(|it| *it != last)
+                .filter(|next| *next != last)
             {
                 last = next.clone();
                 // A send error means that the caller has disconnected. The `select!` below handles that case.
@@ -160,7 +160,7 @@ fn der(pem: &[u8]) -> Option<Vec<u8>> {
         tls::chain(pem)
             .ok()?
             .iter()
-            .flat_map(|it| it.iter().copied())
+            .flat_map(|certificate| certificate.iter().copied())
             .collect(),
     )
 }

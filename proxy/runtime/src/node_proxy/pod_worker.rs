@@ -110,7 +110,7 @@ impl PodWorker {
         let identity = cli::identity(NodeType::Sidecar, &variable, labels)?;
         let mark = enrollment["mark"]
             .as_u64()
-            .and_then(|it| it.try_into().ok());
+            .and_then(|mark| mark.try_into().ok());
         let text = |name: &str| enrollment[name].as_str().unwrap_or_default();
         let net: Rc<dyn Net> = Rc::new(Marked {
             mark: mark.context("the enrollment file has no `mark` field")?,

@@ -112,10 +112,11 @@ fn json(members: &[(Arc<str>, Format)], info: &StreamInfo<'_>, out: &mut String)
 impl Writer {
     /// Writes an entry to every log whose filter matches.
     pub fn log(self: &Rc<Self>, logs: &[AccessLog], info: &StreamInfo<'_>) {
-        for log in logs
-            .iter()
-            .filter(|log| log.filter.as_ref().is_none_or(|it| it.matches(info)))
-        {
+        for log in logs.iter().filter(|log| {
+            log.filter
+                .as_ref()
+                .is_none_or(|filter| filter.matches(info))
+        }) {
             let mut sinks = self.sinks.borrow_mut();
             let at = match sinks.iter().position(|sink| sink.writes_to(&log.sink)) {
                 Some(at) => at,

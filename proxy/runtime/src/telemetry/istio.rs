@@ -254,7 +254,7 @@ impl Metrics {
                 overrides: labels
                     .overrides
                     .iter()
-                    .map(|it| it.map(|_| Box::default()))
+                    .map(|metric_override| metric_override.map(|_| Box::default()))
                     .collect(),
                 ..labels
             }

@@ -93,11 +93,12 @@ fn pairs(labels: &Labels, local: Option<&str>) -> Pairs {
 /// Formats the labels of a series for one metric. Returns `None` if an override drops the metric.
 fn format_labels(metric: &str, labels: &Labels, local: Option<&str>) -> Option<EncodedLabels> {
     let mut pairs = pairs(labels, local);
-    for one in labels
-        .overrides
-        .iter()
-        .filter(|it| it.metric.as_deref().is_none_or(|name| name == metric))
-    {
+    for one in labels.overrides.iter().filter(|metric_override| {
+        metric_override
+            .metric
+            .as_deref()
+            .is_none_or(|name| name == metric)
+    }) {
         match &one.change {
             MetricChange::Drop => return None,
             MetricChange::Remove(label) => pairs.retain(|(name, _)| **name != **label),
@@ -141,11 +142,13 @@ pub fn istio(all: &BTreeMap<Labels, Series>, local: Option<&str>, out: &mut Stri
             family.sample(&labels, value(&series));
         }
     };
-    counter("istio_requests_total", |it| it.requests);
-    counter("istio_tcp_connections_opened_total", |it| it.opened);
-    counter("istio_tcp_connections_closed_total", |it| it.closed);
-    counter("istio_tcp_sent_bytes_total", |it| it.sent_bytes);
-    counter("istio_tcp_received_bytes_total", |it| it.received_bytes);
+    counter("istio_requests_total", |series| series.requests);
+    counter("istio_tcp_connections_opened_total", |series| series.opened);
+    counter("istio_tcp_connections_closed_total", |series| series.closed);
+    counter("istio_tcp_sent_bytes_total", |series| series.sent_bytes);
+    counter("istio_tcp_received_bytes_total", |series| {
+        series.received_bytes
+    });
 
     let mut histograms = |name: &str, value: fn(&Series) -> &Histogram| {
         let mut family = encoder.family(name, MetricType::Histogram, "");
@@ -155,9 +158,11 @@ pub fn istio(all: &BTreeMap<Labels, Series>, local: Option<&str>, out: &mut Stri
             family.histogram(&labels, buckets, histogram.sum(), histogram.count());
         }
     };
-    histograms("istio_request_duration_milliseconds", |it| &it.duration_ms);
-    histograms("istio_request_bytes", |it| &it.request_bytes);
-    histograms("istio_response_bytes", |it| &it.response_bytes);
+    histograms("istio_request_duration_milliseconds", |series| {
+        &series.duration_ms
+    });
+    histograms("istio_request_bytes", |series| &series.request_bytes);
+    histograms("istio_response_bytes", |series| &series.response_bytes);
 }
 
 /// Writes the RBAC dry-run counters under Istio's names.
@@ -166,7 +171,7 @@ pub fn dry_runs(shared: &Shared, out: &mut String) {
     for (stat, count) in shared.registry.dry_runs() {
         let stat_prefix = stat
             .stat_prefix
-            .replace(|it: char| !it.is_ascii_alphanumeric(), "_");
+            .replace(|character: char| !character.is_ascii_alphanumeric(), "_");
         let name = format!(
             "envoy_{}_{}_rbac",
             stat.kind,
@@ -206,10 +211,10 @@ pub fn envoy(shared: &Shared, out: &mut String) {
         let local = ClusterStat::ALL
             .iter()
             .map(|(which, name)| (*name, local.get(*which)));
-        let ejected = cluster.detector().map(|it| {
+        let ejected = cluster.detector().map(|detector| {
             (
                 "outlier_detection.ejections_active",
-                u64::from(it.ejected()),
+                u64::from(detector.ejected()),
             )
         });
         for (name, value) in cluster.stats.iter().chain(local).chain(ejected) {

@@ -87,7 +87,9 @@ impl Reports {
         bytes: u64,
         span: Option<SpanIds>,
     ) {
-        let cluster = exchange.cluster().map_or("", |it| &*it.config.name);
+        let cluster = exchange
+            .cluster()
+            .map_or("", |cluster| &*cluster.config.name);
         let key = FlowKey {
             route: truncated(&route(exchange)).to_owned(),
             subset: subset_and_host(cluster).0.to_owned(),
@@ -114,13 +116,15 @@ impl Reports {
             outcome: label.clone(),
             failed,
             details: truncated(exchange.details()).to_owned(),
-            address: address.map(|it| it.to_string()).unwrap_or_default(),
+            address: address
+                .map(|address| address.to_string())
+                .unwrap_or_default(),
             attempts: outcome.attempts,
             trace: span
-                .map(|it| format!("{:032x}", it.trace))
+                .map(|span| format!("{:032x}", span.trace))
                 .unwrap_or_default(),
-            span: hex(span.map(|it| it.span)),
-            parent: hex(span.and_then(|it| it.parent)),
+            span: hex(span.map(|span| span.span)),
+            parent: hex(span.and_then(|span| span.parent)),
         };
 
         let PendingReport {
@@ -166,7 +170,7 @@ fn flow_key(labels: &Labels) -> FlowKey {
         service: labels
             .service
             .as_ref()
-            .map_or("", |it| truncated(&it.host))
+            .map_or("", |service| truncated(&service.host))
             .to_owned(),
         tcp: labels.protocol == Protocol::Tcp,
         mutual: labels.mtls,
@@ -358,7 +362,7 @@ fn is_failure(labels: &Labels) -> bool {
     !(100..500).contains(&labels.code)
         || labels
             .grpc_status
-            .is_some_and(|it| GRPC_FAILURES.contains(&it))
+            .is_some_and(|status| GRPC_FAILURES.contains(&status))
 }
 
 /// Returns the totals of the received and of the sent requests since the proxy started.

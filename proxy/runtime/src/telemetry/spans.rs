@@ -81,14 +81,14 @@ pub(crate) fn span(
     };
     let operation = exchange
         .matched_route()
-        .and_then(|it| it.route().operation.as_deref());
+        .and_then(|matched| matched.route().operation.as_deref());
     let duration_nanos = u64::try_from(info.duration.unwrap_or_default().as_nanos()).ok()?;
     let failed = !(100..500).contains(&labels.code);
     let mut attributes = attributes(local_peer, tracing, exchange, info);
     attributes.extend(
         labels
             .grpc_status
-            .map(|it| attribute("grpc.status_code", &it.to_string())),
+            .map(|status| attribute("grpc.status_code", &status.to_string())),
     );
     attributes.extend(failed.then(|| attribute("error", "true")));
     Some(Span {
@@ -96,7 +96,7 @@ pub(crate) fn span(
         span_id: ids.span.to_be_bytes().to_vec(),
         parent_span_id: ids
             .parent
-            .map(|it| it.to_be_bytes().to_vec())
+            .map(|parent| parent.to_be_bytes().to_vec())
             .unwrap_or_default(),
         trace_state: head.first("tracestate").unwrap_or_default().to_owned(),
         name: operation.map_or(default_name, str::to_owned),
@@ -120,7 +120,7 @@ fn attributes(
     let mut all: Vec<KeyValue> = Vec::new();
     let mut set = |key: &str, value: &str| {
         if !value.is_empty() {
-            all.retain(|it| it.key != key);
+            all.retain(|existing| existing.key != key);
             all.push(attribute(key, value));
         }
     };

@@ -65,13 +65,14 @@ impl Rotation {
     /// an individual server.
     fn next(&mut self, failed: &str, healthy: bool) -> String {
         let all = self.candidates();
-        let (others, rest): (Vec<_>, Vec<_>) =
-            all.iter().partition(|it| self.known.others.contains(it));
+        let (others, rest): (Vec<_>, Vec<_>) = all
+            .iter()
+            .partition(|server| self.known.others.contains(server));
         if others.is_empty() || rest.is_empty() {
-            let position = all.iter().position(|it| it == failed);
+            let position = all.iter().position(|server| server == failed);
             return all[position.map_or(0, |index| (index + 1) % all.len())].clone();
         }
-        let (list, attempts) = match healthy || !others.iter().any(|it| *it == failed) {
+        let (list, attempts) = match healthy || !others.iter().any(|server| *server == failed) {
             true => (others, &mut self.attempts[0]),
             false => (rest, &mut self.attempts[1]),
         };
@@ -204,8 +205,13 @@ impl Servers {
         order.rotate_left(start);
         // Leave out `current`, whose server has lost quorum. Keep it if it may be a load balancer, because a new
         // connection to a load balancer may reach another server.
-        order.retain(|it| it != current || known.others.contains(it));
-        order.sort_by_key(|it| (!known.others.contains(it), !known.members.contains(it)));
+        order.retain(|server| server != current || known.others.contains(server));
+        order.sort_by_key(|server| {
+            (
+                !known.others.contains(server),
+                !known.members.contains(server),
+            )
+        });
         let mut backoff = MIN_SEARCH_BACKOFF;
         loop {
             for address in &order {
@@ -235,7 +241,7 @@ mod tests {
 
     fn rotation(configured: &str, members: &[&str]) -> Rotation {
         let configured = vec![configured.to_owned()];
-        let members: Vec<String> = members.iter().map(|it| (*it).to_owned()).collect();
+        let members: Vec<String> = members.iter().map(|member| (*member).to_owned()).collect();
         let mut known = KnownServers::configured(&configured);
         known.replace_members(&members, &configured[0]);
         Rotation {

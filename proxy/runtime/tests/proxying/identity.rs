@@ -208,7 +208,7 @@ fn workload_api_streams_identity_and_renewals() {
             first
                 .der()
                 .windows(key.public_key_raw().len())
-                .any(|it| it == key.public_key_raw())
+                .any(|window| window == key.public_key_raw())
         );
         let second = mesh.issue(&request, 7200).await.expect("accepted");
         assert_eq!(

@@ -188,7 +188,7 @@ fn body_overflowing_buffer_during_ext_authz_is_sent_once_in_full() {
                 .requests
                 .borrow()
                 .iter()
-                .map(|it| it.ends_with(&body))
+                .map(|received| received.ends_with(&body))
                 .collect::<Vec<_>>(),
             [true]
         );

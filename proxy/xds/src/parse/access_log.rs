@@ -60,7 +60,12 @@ fn comparison_filter(
 ) -> ParseResult<LogFilter> {
     use proto::comparison_filter::Op;
     let message = message.ok_or_else(|| invalid_field("comparison", "is required"))?;
-    let value = u64::from(message.value.as_ref().map_or(0, |it| it.default_value));
+    let value = u64::from(
+        message
+            .value
+            .as_ref()
+            .map_or(0, |value| value.default_value),
+    );
     match Op::try_from(message.op) {
         Ok(Op::Eq) => Ok(to_filter(value..=value)),
         Ok(Op::Ne) => Ok(LogFilter::Not(Box::new(to_filter(value..=value)))),

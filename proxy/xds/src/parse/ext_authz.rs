@@ -80,7 +80,7 @@ pub(super) fn http_service_config(
 }
 
 fn names(field: &str, list: Option<&ListStringMatcher>) -> ParseResult<Option<Vec<StringMatcher>>> {
-    list.map(|it| each("patterns", &it.patterns, matcher::string))
+    list.map(|list| each("patterns", &list.patterns, matcher::string))
         .transpose()
         .at(field)
 }

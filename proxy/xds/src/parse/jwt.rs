@@ -72,7 +72,7 @@ fn requirement(message: &proto::JwtRequirement, issuers: &Issuers<'_>) -> ParseR
     use proto::jwt_requirement::RequiresType;
     let parse_list = |field: &str, list: &[proto::JwtRequirement]| match list {
         [] => Err(invalid_field(field, "must not be empty")),
-        _ => each("requirements", list, |it| requirement(it, issuers)).at(field),
+        _ => each("requirements", list, |rule| requirement(rule, issuers)).at(field),
     };
     Ok(match &message.requires_type {
         None => Requirement::All(Vec::new()),
@@ -126,10 +126,10 @@ fn issuer(message: &proto::JwtProvider) -> ParseResult<Issuer> {
             "is required because this proxy does not fetch remote JWKS",
         ));
     };
-    let claim_headers = each("claim_to_headers", &message.claim_to_headers, |it| {
-        unsupported(!it.claim_path.is_empty(), "claim_path")?;
-        let path = it.claim_name.split('.').map(Arc::from).collect();
-        Ok((header_name(&it.header_name).at("header_name")?, path))
+    let claim_headers = each("claim_to_headers", &message.claim_to_headers, |claim| {
+        unsupported(!claim.claim_path.is_empty(), "claim_path")?;
+        let path = claim.claim_name.split('.').map(Arc::from).collect();
+        Ok((header_name(&claim.header_name).at("header_name")?, path))
     })?;
     let normalization = message.normalize_payload_in_metadata.as_ref();
     Ok(Issuer {
@@ -149,17 +149,17 @@ fn issuer(message: &proto::JwtProvider) -> ParseResult<Issuer> {
         claim_headers,
         metadata_key: text(&message.payload_in_metadata),
         space_delimited_claims: normalization
-            .map(|it| texts(&it.space_delimited_claims))
+            .map(|normalization| texts(&normalization.space_delimited_claims))
             .unwrap_or_default(),
         clear_route_cache: message.clear_route_cache,
     })
 }
 
 fn token_locations(message: &proto::JwtProvider) -> ParseResult<Vec<TokenLocation>> {
-    let mut locations = each("from_headers", &message.from_headers, |it| {
+    let mut locations = each("from_headers", &message.from_headers, |header| {
         Ok(TokenLocation::Header(
-            header_name(&it.name).at("name")?,
-            it.value_prefix.as_str().into(),
+            header_name(&header.name).at("name")?,
+            header.value_prefix.as_str().into(),
         ))
     })?;
     locations.extend(

@@ -124,7 +124,11 @@ fn permission(message: &proto::Permission) -> ParseResult<AccessMatch> {
             ));
         }
         Some(Rule::DestinationPortRange(range)) => {
-            let bound = |value: i32| u32::try_from(value).ok().filter(|it| *it <= PORT_LIMIT);
+            let bound = |value: i32| {
+                u32::try_from(value)
+                    .ok()
+                    .filter(|bound| *bound <= PORT_LIMIT)
+            };
             match (bound(range.start), bound(range.end)) {
                 (Some(start), Some(end)) if start < end => {
                     AccessMatch::DestinationPorts(start, end)

@@ -214,7 +214,7 @@ fn route(message: &proto::Route, limits: &Limits) -> ParseResult<Route> {
         operation: message
             .decorator
             .as_ref()
-            .and_then(|it| text(&it.operation)),
+            .and_then(|decorator| text(&decorator.operation)),
         action,
         headers: header::changes(
             &message.request_headers_to_add,

@@ -111,7 +111,7 @@ fn collector(provider: &trace::tracing::Http) -> ParseResult<Collector> {
             let headers = service
                 .request_headers_to_add
                 .iter()
-                .filter_map(|it| it.header.as_ref());
+                .filter_map(|option| option.header.as_ref());
             external_service.headers = headers
                 .map(header)
                 .collect::<ParseResult<Vec<_>>>()
@@ -159,7 +159,7 @@ fn tag(message: &CustomTag) -> ParseResult<SpanTag> {
 }
 
 pub(super) fn metrics(metadata: Option<&Metadata>) -> ParseResult<Arc<[MetricOverride]>> {
-    let Some(any) = metadata.and_then(|it| it.typed_filter_metadata.get(STATS)) else {
+    let Some(any) = metadata.and_then(|metadata| metadata.typed_filter_metadata.get(STATS)) else {
         return Ok(Arc::default());
     };
     let message: PluginConfig = unpack(any).at(STATS)?;
@@ -188,8 +188,12 @@ pub(super) fn metrics(metadata: Option<&Metadata>) -> ParseResult<Arc<[MetricOve
 
 /// Converts a name to a valid Prometheus label name.
 fn label(name: &str) -> Arc<str> {
-    let mut label = name.replace(|it: char| !it.is_ascii_alphanumeric(), "_");
-    if label.chars().next().is_none_or(|it| it.is_ascii_digit()) {
+    let mut label = name.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+    if label
+        .chars()
+        .next()
+        .is_none_or(|first| first.is_ascii_digit())
+    {
         label.insert(0, '_');
     }
     label.into()
@@ -202,7 +206,7 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
 fn quoted(text: &str) -> Option<&str> {
     ["'", "\""]
         .into_iter()
-        .find_map(|quote| between(text, quote, quote).filter(|it| !it.contains(quote)))
+        .find_map(|quote| between(text, quote, quote).filter(|inner| !inner.contains(quote)))
 }
 
 /// Converts the CEL expression for a custom metric label into a format string. Only three forms are supported: a string
