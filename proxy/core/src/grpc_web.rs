@@ -93,25 +93,3 @@ impl TextDecoder {
         self.pending.is_empty()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn padded_chunks_decode_wherever_they_are_split() {
-        let text = ["a", "bc", "defg"]
-            .map(|part| STANDARD.encode(part))
-            .concat();
-        for size in 1..=text.len() {
-            let mut decoder = TextDecoder::default();
-            let decoded: Vec<u8> = text
-                .as_bytes()
-                .chunks(size)
-                .flat_map(|chunk| decoder.decode(chunk).unwrap())
-                .collect();
-            assert_eq!(decoded, b"abcdefg");
-            assert!(decoder.is_complete());
-        }
-    }
-}

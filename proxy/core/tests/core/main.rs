@@ -8,6 +8,7 @@ mod envoy;
 mod exchange;
 mod fixtures;
 mod format;
+mod grpc_web;
 mod headers;
 mod jwt;
 mod matchers;
