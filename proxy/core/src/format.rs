@@ -28,8 +28,34 @@ enum Segment {
 
 /// The error for a format string that is not valid in Envoy's command operator syntax.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct FormatError(String);
+pub enum FormatError {
+    /// The string ends within an operator's name.
+    #[error("no closing % after {0:?}")]
+    UnterminatedName(String),
+    /// An opening `%` is followed by this text instead of an operator's name.
+    #[error("missing operator name before {0:?}")]
+    MissingName(String),
+    /// The named operator's argument has no closing parenthesis.
+    #[error("missing closing parenthesis after {0}(")]
+    UnterminatedArgument(String),
+    /// The named operator has no closing `%`.
+    #[error("no closing % after {0}")]
+    UnterminatedOperator(String),
+    /// An operator's maximum length is not a number.
+    #[error("length {length:?} of {operator} is not a number")]
+    InvalidLength {
+        /// The operator's name.
+        operator: String,
+        /// The text in place of the length.
+        length: String,
+    },
+    /// The named operator reads a header, but has no argument.
+    #[error("{0} requires a header name in parentheses")]
+    MissingHeaderName(String),
+    /// Envoy has no operator of this name.
+    #[error("unknown operator {0}")]
+    UnknownOperator(String),
+}
 
 impl Format {
     /// Parses Envoy's format string syntax, in which `%%` is a literal percent sign.
@@ -37,9 +63,7 @@ impl Format {
     /// # Errors
     /// Fails if an operator is unterminated, is unknown or has an invalid argument.
     pub fn parse(text: &str) -> Result<Format, FormatError> {
-        parse::parse_segments(text)
-            .map(|segments| Format { segments })
-            .map_err(FormatError)
+        parse::parse_segments(text).map(|segments| Format { segments })
     }
 
     /// Creates a format that consists of literal text.

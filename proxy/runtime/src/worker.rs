@@ -277,7 +277,8 @@ impl Worker {
 
     /// Rate-limits logging. Returns true if another message on `topic` may be logged.
     pub(crate) fn may_log(&self, topic: &'static str) -> bool {
-        let (mut logged, now) = (self.logged.borrow_mut(), Instant::now());
+        let mut logged = self.logged.borrow_mut();
+        let now = Instant::now();
         let due = logged
             .get(topic)
             .is_none_or(|last| now >= *last + MIN_LOG_INTERVAL);

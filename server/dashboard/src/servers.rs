@@ -16,6 +16,19 @@ use crate::query::QueryResponse;
 /// Timeout for another server's partial result.
 const PART_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// The reason why another server's partial result is missing.
+#[derive(Debug, thiserror::Error)]
+enum PartialError {
+    #[error(transparent)]
+    Request(#[from] Error),
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    #[error("the server runs an older release")]
+    OlderRelease,
+    #[error("timed out")]
+    Timeout,
+}
+
 pub struct Servers {
     replica: Arc<Replica>,
     tls: rustls::ClientConfig,
@@ -72,15 +85,13 @@ impl Servers {
         &self,
         address: &str,
         path: &str,
-    ) -> Result<T, String> {
-        let client = self.client(address).map_err(|error| error.to_string())?;
+    ) -> Result<T, PartialError> {
+        let client = self.client(address)?;
         match tokio::time::timeout(PART_TIMEOUT, client.page(path)).await {
-            Ok(Ok(json)) => serde_json::from_slice(&json).map_err(|error| error.to_string()),
-            Ok(Err(error)) if error.is_not_found() => {
-                Err("the server runs an older release".to_owned())
-            }
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("timed out".to_owned()),
+            Ok(Ok(json)) => Ok(serde_json::from_slice(&json)?),
+            Ok(Err(error)) if error.is_not_found() => Err(PartialError::OlderRelease),
+            Ok(Err(error)) => Err(PartialError::Request(error)),
+            Err(_) => Err(PartialError::Timeout),
         }
     }
 
@@ -104,7 +115,11 @@ impl Servers {
         for (member, part) in status.members.values().zip(parts) {
             match part {
                 Ok(part) => response.found.push(part),
-                Err(cause) => drop(response.missing.insert(member.name.clone(), cause)),
+                Err(error) => {
+                    response
+                        .missing
+                        .insert(member.name.clone(), error.to_string());
+                }
             }
         }
         response

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, LocalOptions};
 use trireme_http_codec::h1::head::{self, Limits};
 use trireme_http_codec::h1::server::{self, Reply, Request};
-use trireme_http_codec::h1::{Decoder, Step, Transport};
+use trireme_http_codec::h1::{BodyError, Decoder, Step, Transport};
 use trireme_http_codec::{Body, Drain, Response};
 
 /// Timeout of each test. It expires only if a test hangs.
@@ -385,17 +385,14 @@ fn request(bytes: &[u8]) -> Result<Option<head::RequestHead>, head::HeadError> {
     }
 }
 
-fn decode(decoder: Decoder, parts: &[&[u8]]) -> Result<(Vec<u8>, bool), String> {
+fn decode(decoder: Decoder, parts: &[&[u8]]) -> Result<(Vec<u8>, bool), BodyError> {
     let mut decoder = decoder;
     let mut buffer = BytesMut::new();
     let mut data = Vec::new();
     for part in parts {
         buffer.extend_from_slice(part);
         loop {
-            match decoder
-                .step(&mut buffer)
-                .map_err(|error| error.to_string())?
-            {
+            match decoder.step(&mut buffer)? {
                 Step::Data(more) => data.extend_from_slice(&more),
                 Step::More => break,
                 Step::End => return Ok((data, true)),

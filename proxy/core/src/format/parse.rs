@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::Segment;
 use super::operator::Operator;
+use super::{FormatError, Segment};
 
 /// Splits a format string into literal text and operators.
-pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, String> {
+pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, FormatError> {
     let mut segments = Vec::new();
     let mut literal = String::new();
     let mut rest = text;
@@ -34,20 +34,20 @@ pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, String> {
 
 /// Parses one format operator such as `%START_TIME%`. `text` starts after the opening `%`. Returns the operator and the
 /// input that follows the closing `%`.
-fn operator(text: &str) -> Result<(Segment, &str), String> {
+fn operator(text: &str) -> Result<(Segment, &str), FormatError> {
     let name_end = text
         .find(|ch: char| !(ch.is_ascii_alphanumeric() || ch == '_'))
-        .ok_or_else(|| format!("no closing % after {text:?}"))?;
+        .ok_or_else(|| FormatError::UnterminatedName(text.to_owned()))?;
     let (name, mut rest) = text.split_at(name_end);
     if name.is_empty() {
-        return Err(format!("missing operator name before {rest:?}"));
+        return Err(FormatError::MissingName(rest.to_owned()));
     }
 
     let mut argument = None;
     if let Some(inner) = rest.strip_prefix('(') {
         let end = inner
             .find(')')
-            .ok_or_else(|| format!("missing closing parenthesis after {name}("))?;
+            .ok_or_else(|| FormatError::UnterminatedArgument(name.to_owned()))?;
         argument = Some(&inner[..end]);
         rest = &inner[end + 1..];
     }
@@ -56,18 +56,19 @@ fn operator(text: &str) -> Result<(Segment, &str), String> {
     if let Some(inner) = rest.strip_prefix(':') {
         let end = inner
             .find('%')
-            .ok_or_else(|| format!("no closing % after {name}"))?;
-        max_length = Some(
-            inner[..end]
-                .parse::<usize>()
-                .map_err(|_| format!("length {:?} of {name} is not a number", &inner[..end]))?,
-        );
+            .ok_or_else(|| FormatError::UnterminatedOperator(name.to_owned()))?;
+        let length = &inner[..end];
+        let invalid_length = |_| FormatError::InvalidLength {
+            operator: name.to_owned(),
+            length: length.to_owned(),
+        };
+        max_length = Some(length.parse::<usize>().map_err(invalid_length)?);
         rest = &inner[end..];
     }
 
     let rest = rest
         .strip_prefix('%')
-        .ok_or_else(|| format!("no closing % after {name}"))?;
+        .ok_or_else(|| FormatError::UnterminatedOperator(name.to_owned()))?;
     let operator = operator_by_name(name, argument)?;
     Ok((
         Segment::Operator {
@@ -78,11 +79,11 @@ fn operator(text: &str) -> Result<(Segment, &str), String> {
     ))
 }
 
-fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, String> {
-    let headers = || -> Result<(Arc<str>, Option<Arc<str>>), String> {
+fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, FormatError> {
+    let headers = || -> Result<(Arc<str>, Option<Arc<str>>), FormatError> {
         let argument = argument
             .filter(|argument| !argument.is_empty())
-            .ok_or_else(|| format!("{name} requires a header name in parentheses"))?;
+            .ok_or_else(|| FormatError::MissingHeaderName(name.to_owned()))?;
         let lower = argument.to_ascii_lowercase();
         Ok(match lower.split_once('?') {
             Some((main, other)) => (Arc::from(main), Some(Arc::from(other))),
@@ -152,7 +153,7 @@ fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, Stri
         "DOWNSTREAM_PEER_URI_SAN" => Operator::PeerIdentity,
         "TRACE_ID" => Operator::Trace,
         other if is_known_but_absent(other) => Operator::Absent(Arc::from(other)),
-        other => return Err(format!("unknown operator {other}")),
+        other => return Err(FormatError::UnknownOperator(other.to_owned())),
     })
 }
 

@@ -200,10 +200,19 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
     }
 }
 
+/// The reason why the proxy rejects an xDS resource. The message becomes part of the NACK.
+#[derive(Debug, thiserror::Error)]
+enum ResourceError {
+    #[error(transparent)]
+    Parse(#[from] parse::ParseError),
+    #[error("secret {0:?} has no private_key, and its certificate does not match the proxy's CSR")]
+    KeyMismatch(Arc<str>),
+}
+
 /// Adds the proxy's private key to a workload certificate that was received over SDS and issued for the proxy's CSR.
 /// Other resources are returned unchanged. Control plane servers of older releases ignore the CSR and send a key of
 /// their own with the certificate.
-fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
+fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, ResourceError> {
     if let Parsed::Secret(secret) = &mut parsed
         && let SecretContent::IssuedChain(chain) = secret.content.clone()
     {
@@ -211,12 +220,7 @@ fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
             SecretSource::Inline(pem) => key.pem_if_certified_by(pem).map(SecretSource::Inline),
             SecretSource::File(_) | SecretSource::Sds(_) => None,
         };
-        let key = key.ok_or_else(|| {
-            format!(
-                "secret {:?} has no private_key, and its certificate does not match the proxy's CSR",
-                secret.name
-            )
-        })?;
+        let key = key.ok_or_else(|| ResourceError::KeyMismatch(secret.name.clone()))?;
         Arc::make_mut(secret).content = SecretContent::Certificate { chain, key };
     }
     Ok(parsed)
@@ -498,7 +502,7 @@ impl Client {
 
         for resource in &response.resources {
             let parsed = match &resource.resource {
-                Some(any) => parse::resource(any).map_err(|error| error.to_string()),
+                Some(any) => parse::resource(any).map_err(ResourceError::Parse),
                 None => continue,
             };
             match parsed.and_then(|parsed| with_key(parsed, key)) {
@@ -519,7 +523,7 @@ impl Client {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "rejected an invalid xDS resource; keeping the last valid version");
-                    errors.push(error);
+                    errors.push(error.to_string());
                 }
             }
         }

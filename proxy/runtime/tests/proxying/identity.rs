@@ -28,6 +28,12 @@ struct Mesh {
     proxy: Arc<Shared>,
 }
 
+/// The proxy's rejection of an xDS response.
+#[derive(Debug)]
+struct Nack {
+    message: String,
+}
+
 impl Mesh {
     async fn start() -> Mesh {
         let plane = ControlPlane::default();
@@ -57,8 +63,8 @@ impl Mesh {
     }
 
     /// Signs the PEM-encoded CSR in `request` and sends the certificate to the proxy. The certificate expires
-    /// `ttl_secs` after the proxy's start. Returns the NACK message as the error if the proxy rejects the certificate.
-    async fn issue(&self, request: &str, ttl_secs: u64) -> Result<rcgen::Certificate, String> {
+    /// `ttl_secs` after the proxy's start. Returns the NACK if the proxy rejects the certificate.
+    async fn issue(&self, request: &str, ttl_secs: u64) -> Result<rcgen::Certificate, Nack> {
         let mut csr = CertificateSigningRequestParams::from_pem(request).expect("valid CSR");
         csr.params.subject_alt_names = vec![SanType::URI(WEB.try_into().expect("valid URI"))];
         csr.params.not_before = rcgen::date_time_ymd(1970, 1, 1);
@@ -102,7 +108,7 @@ impl Mesh {
         self.plane
             .acknowledged(Kind::Secret, "s")
             .await
-            .map_or(Ok(certificate), Err)
+            .map_or(Ok(certificate), |message| Err(Nack { message }))
     }
 }
 
@@ -114,7 +120,7 @@ fn renewal_uses_new_key_and_keeps_old_certificate_until_issued() {
         mesh.issue(&first, 4).await.expect("accepted");
         let before = mesh.proxy.secrets().1;
         let second = mesh.next_csr(Kind::Secret).await;
-        let nack = mesh
+        let Nack { message: nack } = mesh
             .issue(&first, 3600)
             .await
             .expect_err("a certificate for the old key should be rejected");

@@ -82,7 +82,8 @@ impl TestTunnel {
     /// relay task has not yet reported to the tunnel's counter.
     fn read(&self) -> (u64, u64) {
         let relay = RELAY.with_borrow(Weak::upgrade).unwrap();
-        let ((forward, backward), pair) = (self.counted.0.get(), &relay.pairs.borrow()[0]);
+        let (forward, backward) = self.counted.0.get();
+        let pair = &relay.pairs.borrow()[0];
         (forward + pair.read[0], backward + pair.read[1])
     }
 }
