@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use trireme_client::Client;
 use trireme_dashboard::{QueryResponse, path_of};
 use trireme_model::kinds::{self, Kind};
-use trireme_proxy_xds::report::Party;
+use trireme_proto_telemetry::report::Party;
 
 use crate::connect::ClusterFlags;
 

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use trireme_dashboard::Tapped;
 use trireme_model::kinds;
-use trireme_proxy_xds::report::{Call, REPORT_INTERVAL};
+use trireme_proto_telemetry::report::{Call, REPORT_INTERVAL};
 
 use super::observed::{self, Observer, Scope, Target, duration};
 use crate::output::Format;

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use trireme_dashboard::{Row, Traffic};
 use trireme_model::kinds;
-use trireme_proxy_xds::report::{FlowKey, REPORT_INTERVAL};
+use trireme_proto_telemetry::report::{FlowKey, REPORT_INTERVAL};
 
 use super::observed::{self, Observer, Scope, Target, duration};
 use crate::output::{Format, table};

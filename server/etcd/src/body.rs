@@ -7,7 +7,7 @@ use http::{HeaderValue, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use serde_json::Value;
-use trireme_proxy::{Body, Response};
+use trireme_http_codec::{Body, Response};
 use trireme_state::etcd::{Code, Error};
 
 use crate::Result;

@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream};
 use http::header::AUTHORIZATION;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
-use trireme_proxy_core::headers::Headers;
+use trireme_http_codec::Headers;
 use trireme_state::etcd::Error;
 
 use crate::handlers::{self, Responses};

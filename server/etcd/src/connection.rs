@@ -13,8 +13,8 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use trireme_proxy::h1::{BodyError, Transport};
-use trireme_proxy::{Body, Drain, h2, net};
+use trireme_http_codec::h1::{BodyError, Transport};
+use trireme_http_codec::{Body, Drain, h2};
 
 use crate::router;
 use crate::server::Server;
@@ -38,7 +38,7 @@ impl Server {
     /// `user` is the etcd user that the client's certificate names. A client without one can only get `/version` and `/health`.
     pub fn serve_http2(
         self: Arc<Self>,
-        stream: net::Stream,
+        stream: trireme_http_codec::Stream,
         user: Option<String>,
     ) -> LocalBoxFuture<'static, ()> {
         let config = http2_config();
@@ -64,7 +64,7 @@ impl Server {
     /// Serves an HTTP/1.1 connection until it closes. `user` has the same meaning as for [`Server::serve_http2`].
     pub fn serve_http1(
         self: Arc<Self>,
-        stream: net::Stream,
+        stream: trireme_http_codec::Stream,
         user: Option<String>,
     ) -> LocalBoxFuture<'static, ()> {
         Box::pin(async move {

@@ -9,8 +9,8 @@ use futures_util::{StreamExt, stream};
 use http::StatusCode;
 use http_body::Frame;
 use serde_json::{Value, json};
+use trireme_http_codec::{Body, Response};
 use trireme_proto_etcd::json::{take_message, write_message};
-use trireme_proxy::{Body, Response};
 use trireme_state::etcd::{Code, Error};
 
 use crate::Result;

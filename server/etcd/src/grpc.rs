@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body::Frame;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::time::timeout;
-use trireme_proxy::{Body, Response};
+use trireme_http_codec::{Body, Response};
 use trireme_state::etcd::{Code, Error};
 
 use crate::Result;

@@ -6,8 +6,7 @@ use http::header::CONTENT_TYPE;
 use http::uri::PathAndQuery;
 use http::{Method, StatusCode};
 use serde_json::json;
-use trireme_proxy::{Body, Response};
-use trireme_proxy_core::headers::Headers;
+use trireme_http_codec::{Body, Headers, Response};
 
 use crate::body::json_response;
 use crate::maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION};

@@ -6,8 +6,7 @@ use http_body_util::BodyExt;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::uri::PathAndQuery;
 use prost::Message;
-use trireme_proxy::{Body, h2, net};
-use trireme_proxy_core::head::RequestHead;
+use trireme_http_codec::{Body, RequestHead, h2};
 
 /// A compression flag and a length precede each message.
 const PREFIX_BYTES: usize = 5;
@@ -21,7 +20,7 @@ pub struct Responses {
 }
 
 impl Client {
-    pub fn new(stream: net::Stream) -> Client {
+    pub fn new(stream: trireme_http_codec::Stream) -> Client {
         let (sender, driver) = h2::connect(stream, &Default::default());
         tokio::task::spawn_local(driver);
         Client(sender)

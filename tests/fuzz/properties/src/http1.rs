@@ -1,8 +1,8 @@
 //! Fuzz properties for the proxy's HTTP/1.1 parser.
 
 use bytes::{Bytes, BytesMut};
-use trireme_proxy::h1::head::{HeadEnd, Limits, MAX_HEAD_BYTES, request, response};
-use trireme_proxy::h1::{Decoder, Step};
+use trireme_http_codec::h1::head::{HeadEnd, Limits, MAX_HEAD_BYTES, request, response};
+use trireme_http_codec::h1::{Decoder, Step};
 
 fn decode(parts: &[&[u8]]) -> Option<(Vec<u8>, bool)> {
     let mut decoder = Decoder::chunked();

@@ -2,11 +2,11 @@
 
 use http::Method;
 use tokio::runtime::{Builder, Runtime};
-use trireme_proxy::h2::hpack::{
+use trireme_http_codec::h2::hpack::{
     Decoder, Encoder, FIELD_OVERHEAD_BYTES, Field, TABLE_BYTES, huffman_decode, huffman_encode,
 };
-use trireme_proxy::h2::test_decoder::{Decoded, decode_as_client, decode_as_server};
-use trireme_proxy::h2::{ConnectionError, Limits, Options};
+use trireme_http_codec::h2::test_decoder::{Decoded, decode_as_client, decode_as_server};
+use trireme_http_codec::h2::{ConnectionError, Limits, Options};
 
 /// HTTP/2 settings for the fuzz tests. The limits are small, so that even short inputs can reach them.
 const OPTIONS: Options = Options {
