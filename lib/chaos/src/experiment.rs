@@ -3,82 +3,99 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
+use trireme_model::status::FieldError;
 
-use crate::field::{Field, Parsed};
+use crate::fault::Action;
+use crate::field::{Field, FieldResult};
 use crate::http::HttpFault;
-use crate::network::Scope;
+use crate::network::NetworkFault;
+use crate::peers::Peers;
 use crate::selector::Selector;
-use crate::{Action, NetworkFault, Stress};
+use crate::stress::Stress;
 
-/// In Chaos Mesh, a fault without a duration never ends.
+/// The duration of an experiment that specifies none. In Chaos Mesh, such an experiment never ends.
 const DEFAULT_DURATION: Duration = Duration::from_secs(3600);
-/// A fault is copied into the annotations of its pods, which are limited to 256 KiB in all.
+/// A fault is copied into the annotations of its pods, which are limited to 256 KiB in total.
 const MAX_SPEC_BYTES: usize = 16 << 10;
 
+/// Returns the kinds of experiments: PodChaos, NetworkChaos, StressChaos and HTTPChaos.
+pub fn experiment_kinds() -> [&'static Kind; 4] {
+    [
+        kinds::POD_CHAOS,
+        kinds::NETWORK_CHAOS,
+        kinds::STRESS_CHAOS,
+        kinds::HTTP_CHAOS,
+    ]
+}
+
+/// The validated spec of an experiment of any kind.
 pub struct Experiment {
     pub(crate) selector: Selector,
+    /// The time from the experiment's creation until its faults end.
     pub(crate) duration: Duration,
     pub(crate) action: Action,
-    /// The peers of a NetworkChaos.
-    pub(crate) scope: Option<Scope>,
+    /// The other end of the affected traffic. Only a NetworkChaos has it.
+    pub(crate) peers: Option<Peers>,
 }
 
 impl Experiment {
-    pub fn parse(object: &Value) -> Parsed<Experiment> {
-        let spec = Field {
-            path: "spec".into(),
-            value: &object["spec"],
-        };
-        if spec.value.to_string().len() > MAX_SPEC_BYTES {
-            return Err(trireme_model::status::FieldError::too_long("spec", MAX_SPEC_BYTES).into());
+    /// Parses an object of one of the [`experiment_kinds`]. Returns the error for the first invalid field.
+    pub fn parse(object: &Value) -> Result<Experiment, Box<FieldError>> {
+        if object["spec"].to_string().len() > MAX_SPEC_BYTES {
+            return Err(FieldError::too_long("spec", MAX_SPEC_BYTES).into());
         }
+        let spec = Field::spec_of(object);
+        spec.get("remoteCluster").reject_as_unsupported()?;
 
-        spec.get("remoteCluster").unsupported()?;
         let namespace = meta::namespace(object);
-        let mut scope = None;
+        let mut peers = None;
         let action = match meta::kind(object) {
             "NetworkChaos" => {
-                scope = Some(Scope::parse(&spec, namespace)?);
+                peers = Some(Peers::parse(&spec, namespace)?);
                 Action::Network(NetworkFault::parse(&spec)?)
             }
             "StressChaos" => Action::Stress(Stress::parse(&spec)?),
-            "HTTPChaos" => Action::Http(HttpFault::parse(&spec)?.into()),
-            _ => pod_action(&spec)?,
+            "HTTPChaos" => Action::Http(Box::new(HttpFault::parse(&spec)?)),
+            _ => parse_pod_action(&spec)?,
         };
 
-        let duration = spec.get("duration").duration(DEFAULT_DURATION)?;
+        // A one-shot action ignores `duration`, but the field must still be valid.
+        let duration = match spec.get("duration").duration()? {
+            Some(duration) if !action.is_one_shot() => duration,
+            _ => DEFAULT_DURATION,
+        };
+
         Ok(Experiment {
             selector: Selector::parse(&spec, namespace)?,
-            duration: if action.is_one_shot() {
-                DEFAULT_DURATION
-            } else {
-                duration
-            },
+            duration,
             action,
-            scope,
+            peers,
         })
     }
 }
 
-fn pod_action(spec: &Field) -> Parsed<Action> {
-    match spec.get("action").text() {
-        "pod-kill" => Ok(Action::PodKill {
-            grace_period_s: spec.get("gracePeriod").integer(0..=u32::MAX.into(), 0)?,
-        }),
+/// Parses the action of a PodChaos.
+fn parse_pod_action(spec: &Field) -> FieldResult<Action> {
+    let action = spec.get("action");
+    match action.text() {
+        "pod-kill" => {
+            let grace_period_s = spec
+                .get("gracePeriod")
+                .optional_integer(0..=u32::MAX.into())?;
+            Ok(Action::PodKill {
+                grace_period_s: grace_period_s.unwrap_or(0),
+            })
+        }
         "pod-failure" => Ok(Action::PodFailure),
         "container-kill" => {
             let names = spec.get("containerNames");
-            names.ensure(
-                names.is_set(),
-                "container-kill needs at least one container",
-            )?;
+            names.require("container-kill needs at least one container")?;
             Ok(Action::ContainerKill {
-                containers: names.read()?,
+                containers: names.deserialize()?,
             })
         }
-        _ => Err(spec
-            .get("action")
-            .invalid("supported actions: pod-kill, pod-failure, container-kill")),
+        _ => Err(action.error("supported actions: pod-kill, pod-failure, container-kill")),
     }
 }

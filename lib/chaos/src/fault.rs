@@ -1,4 +1,6 @@
 //! The fault that the controller passes to a node in a pod annotation.
+//!
+//! Servers and nodes of different releases exchange these types as JSON, so their serialized form must not change.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,31 +8,43 @@ use std::fmt;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::annotations::FAULT_PREFIX;
 use crate::http::HttpFault;
-use crate::{NetworkFault, Stress};
+use crate::network::NetworkFault;
+use crate::stress::Stress;
 
-/// Followed by an experiment's UID, the name of the annotation with its [`Fault`]. Only `system:masters` can set it.
-pub const FAULT_PREFIX: &str = "fault.chaos.trireme.io/";
-/// Followed by an experiment's UID, the name of the annotation in which the node reports [`INJECTED`] or an error.
-pub const RESULT_PREFIX: &str = "result.chaos.trireme.io/";
-pub const INJECTED: &str = "Injected";
-
+/// The effect of one experiment on one pod. `Display` prints the experiment and a summary of the action.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Fault {
     /// The experiment, as `KIND/NAME`.
     pub experiment: String,
+    /// The time at which the node ends the fault, even if it cannot reach the API server.
     pub until: Timestamp,
+    /// The action to apply to the pod.
     pub action: Action,
 }
 
+/// The action that a fault applies to a pod.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub enum Action {
-    PodKill { grace_period_s: u64 },
+    /// Deletes the pod. The controller does this itself, so the action never reaches a node.
+    PodKill {
+        /// The grace period of the deletion, in seconds.
+        grace_period_s: u64,
+    },
+    /// Keeps the pod's containers from running.
     PodFailure,
-    ContainerKill { containers: Vec<String> },
+    /// Kills containers of the pod once.
+    ContainerKill {
+        /// The names of the containers to kill.
+        containers: Vec<String>,
+    },
+    /// Drops or shapes the pod's packets.
     Network(NetworkFault),
+    /// Consumes CPU and memory in containers of the pod.
     Stress(Stress),
+    /// Aborts, delays or modifies the HTTP requests to one port of the pod, or their responses.
     Http(Box<HttpFault>),
 }
 
@@ -39,34 +53,41 @@ impl Action {
     pub fn is_one_shot(&self) -> bool {
         matches!(self, Action::PodKill { .. } | Action::ContainerKill { .. })
     }
-}
 
-impl Fault {
-    /// Returns the unexpired faults in a pod's annotations, each with its experiment's UID.
-    pub fn active(
-        annotations: Option<&BTreeMap<String, String>>,
-        now: Timestamp,
-    ) -> Vec<(String, Fault)> {
-        let faults = annotations.into_iter().flatten().filter_map(|(key, json)| {
-            Some((
-                key.strip_prefix(FAULT_PREFIX)?.to_owned(),
-                serde_json::from_str::<Fault>(json).ok()?,
-            ))
-        });
-        faults.filter(|(_, fault)| fault.until > now).collect()
-    }
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let action = match &self.action {
+    fn summary(&self) -> &str {
+        match self {
             Action::PodKill { .. } => "pod-kill",
             Action::PodFailure => "pod-failure",
             Action::ContainerKill { .. } => "container-kill",
             Action::Network(network) => network.qdisc.as_deref().unwrap_or("partition"),
             Action::Stress(_) => "stress",
             Action::Http(_) => "HTTP fault",
-        };
-        write!(f, "{} ({action})", self.experiment)
+        }
+    }
+}
+
+impl Fault {
+    /// Returns the faults in a pod's annotations that have not expired, each with its experiment's UID. Annotations
+    /// that cannot be parsed are ignored.
+    pub fn active(
+        annotations: Option<&BTreeMap<String, String>>,
+        now: Timestamp,
+    ) -> Vec<(String, Fault)> {
+        let mut active = Vec::new();
+        for (key, json) in annotations.into_iter().flatten() {
+            if let Some(experiment_uid) = key.strip_prefix(FAULT_PREFIX)
+                && let Ok(fault) = serde_json::from_str::<Fault>(json)
+                && fault.until > now
+            {
+                active.push((experiment_uid.to_owned(), fault));
+            }
+        }
+        active
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} ({})", self.experiment, self.action.summary())
     }
 }

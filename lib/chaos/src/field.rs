@@ -5,19 +5,36 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use trireme_formats::time::go_duration;
 use trireme_model::status::FieldError;
 
 /// The longest duration of a fault or a delay.
 const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
 
-pub(crate) type Parsed<T> = Result<T, Box<FieldError>>;
+pub(crate) type FieldResult<T> = Result<T, Box<FieldError>>;
 
+/// A value in a spec, together with its field path. The value of a field that is absent is null.
 pub(crate) struct Field<'a> {
-    pub path: String,
-    pub value: &'a Value,
+    path: String,
+    value: &'a Value,
+}
+
+/// A quantity such as `1.5mbit`.
+pub(crate) struct Quantity {
+    pub number: f64,
+    /// The unit in lowercase. It can be empty.
+    pub unit: String,
 }
 
 impl<'a> Field<'a> {
+    pub fn spec_of(object: &'a Value) -> Field<'a> {
+        Field {
+            path: "spec".to_owned(),
+            value: &object["spec"],
+        }
+    }
+
+    /// Returns the child field `name`.
     pub fn get(&self, name: &str) -> Field<'a> {
         Field {
             path: format!("{}.{name}", self.path),
@@ -25,76 +42,113 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// Returns false if the field is absent, an empty string or an empty list.
     pub fn is_set(&self) -> bool {
-        !(self.value.is_null()
-            || self.value == ""
-            || self.value.as_array().is_some_and(Vec::is_empty))
+        match self.value {
+            Value::Null => false,
+            Value::String(text) => !text.is_empty(),
+            Value::Array(items) => !items.is_empty(),
+            _ => true,
+        }
     }
 
+    pub fn is_map(&self) -> bool {
+        self.value.is_object()
+    }
+
+    /// Returns the field's string, or an empty string if the field is absent or of another type.
     pub fn text(&self) -> &'a str {
         self.value.as_str().unwrap_or_default()
     }
 
-    pub fn invalid(&self, detail: impl Into<String>) -> Box<FieldError> {
-        Box::new(match self.is_set() {
-            true => FieldError::invalid(&self.path, self.value.clone(), detail),
-            false => FieldError::required(&self.path, detail),
-        })
+    /// Returns an `Invalid` error if the field is set, and a `Required` error if it is not.
+    pub fn error(&self, detail: impl Into<String>) -> Box<FieldError> {
+        let error = if self.is_set() {
+            FieldError::invalid(&self.path, self.value.clone(), detail)
+        } else {
+            FieldError::required(&self.path, detail)
+        };
+        Box::new(error)
     }
 
-    pub fn ensure(&self, is_valid: bool, detail: &str) -> Parsed<()> {
+    /// Fails with `detail` unless `is_valid` is true.
+    pub fn ensure(&self, is_valid: bool, detail: &str) -> FieldResult<()> {
         if is_valid {
             Ok(())
         } else {
-            Err(self.invalid(detail))
+            Err(self.error(detail))
         }
     }
 
-    pub fn unsupported(&self) -> Parsed<()> {
-        self.ensure(!self.is_set(), "this field is not supported")
+    /// Fails with `detail` if the field is not set.
+    pub fn require(&self, detail: &str) -> FieldResult<()> {
+        self.ensure(self.is_set(), detail)
     }
 
-    pub fn read<T: DeserializeOwned + Default>(&self) -> Parsed<T> {
-        let read = serde_json::from_value::<Option<T>>(self.value.clone());
-        Ok(read
-            .map_err(|error| self.invalid(error.to_string()))?
-            .unwrap_or_default())
+    /// Fails with `detail` if the field is set.
+    pub fn forbid(&self, detail: &str) -> FieldResult<()> {
+        self.ensure(!self.is_set(), detail)
     }
 
-    /// Reads an integer, which may be written as a string.
-    pub fn integer(&self, range: RangeInclusive<u64>, default: u64) -> Parsed<u64> {
-        let number = match self.is_set() {
-            true => self.value.as_u64().or(self.text().parse().ok()),
-            false => Some(default),
-        };
-        let error = || {
-            self.invalid(format!(
+    /// Fails if the field is set. This is for the fields of Chaos Mesh that Trireme does not implement.
+    pub fn reject_as_unsupported(&self) -> FieldResult<()> {
+        self.forbid("this field is not supported")
+    }
+
+    /// Deserializes the field. Returns the default value of `T` if the field is absent.
+    pub fn deserialize<T: DeserializeOwned + Default>(&self) -> FieldResult<T> {
+        match serde_json::from_value::<Option<T>>(self.value.clone()) {
+            Ok(value) => Ok(value.unwrap_or_default()),
+            Err(error) => Err(self.error(error.to_string())),
+        }
+    }
+
+    /// Reads a required integer, which may be written as a string.
+    pub fn integer(&self, range: RangeInclusive<u64>) -> FieldResult<u64> {
+        match self.value.as_u64().or_else(|| self.text().parse().ok()) {
+            Some(number) if range.contains(&number) => Ok(number),
+            _ => Err(self.error(format!(
                 "must be an integer from {} to {}",
                 range.start(),
                 range.end()
-            ))
-        };
-        number.filter(|it| range.contains(it)).ok_or_else(error)
-    }
-
-    pub fn duration(&self, default: Duration) -> Parsed<Duration> {
-        if !self.is_set() {
-            return Ok(default);
+            ))),
         }
-        trireme_formats::time::go_duration(self.text())
-            .and_then(|nanos| nanos.try_into().ok())
-            .map(Duration::from_nanos)
-            .filter(|it| *it <= MAX_DURATION)
-            .ok_or_else(|| self.invalid("must be a duration such as 30s, of at most 24h"))
     }
 
-    /// Splits a text such as `1.5mbit` into its number and its lowercase unit.
-    pub fn with_unit(&self) -> Option<(f64, String)> {
+    /// Like [`Field::integer`], but returns `None` if the field is not set.
+    pub fn optional_integer(&self, range: RangeInclusive<u64>) -> FieldResult<Option<u64>> {
+        if !self.is_set() {
+            return Ok(None);
+        }
+        self.integer(range).map(Some)
+    }
+
+    /// Reads a duration in Go's syntax. Returns `None` if the field is not set.
+    pub fn duration(&self) -> FieldResult<Option<Duration>> {
+        if !self.is_set() {
+            return Ok(None);
+        }
+
+        let duration = go_duration(self.text())
+            .and_then(|nanos| nanos.try_into().ok())
+            .map(Duration::from_nanos);
+        match duration {
+            Some(duration) if duration <= MAX_DURATION => Ok(Some(duration)),
+            _ => Err(self.error("must be a duration such as 30s, of at most 24h")),
+        }
+    }
+
+    /// Reads a number and its unit. Returns `None` if the field is not a string that starts with a number.
+    pub fn quantity(&self) -> Option<Quantity> {
         let text = self.text().trim();
-        let (number, unit) = text.split_at(
-            text.find(|it: char| !it.is_ascii_digit() && it != '.')
-                .unwrap_or(text.len()),
-        );
-        Some((number.parse().ok()?, unit.trim().to_ascii_lowercase()))
+        let unit_start = text
+            .find(|character: char| !character.is_ascii_digit() && character != '.')
+            .unwrap_or(text.len());
+        let (number, unit) = text.split_at(unit_start);
+
+        Some(Quantity {
+            number: number.parse().ok()?,
+            unit: unit.trim().to_ascii_lowercase(),
+        })
     }
 }

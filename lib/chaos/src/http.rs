@@ -1,107 +1,74 @@
-//! HTTPChaos: which messages match, and how they change.
+//! HTTPChaos: selects HTTP requests or responses, and aborts, delays or modifies them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::field::{Field, Parsed};
+use crate::field::{Field, FieldResult};
 
 /// Matching a path costs its length times that of the pattern.
 const MAX_PATTERN_BYTES: usize = 256;
+/// The serialized value of a status code that is not set.
+const NO_STATUS_CODE: u16 = 0;
 
+/// Names with their values. A name can occur more than once.
 type Pairs = Vec<(String, String)>;
 
-/// Empty strings and zeros stand for fields that are not set.
+/// The fault of an HTTPChaos.
+///
+/// The struct is the wire format between the controller and the nodes. In that format, a string that is not set is
+/// empty, and a status code that is not set is 0.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HttpFault {
+    /// The pod's TCP port whose traffic is intercepted.
     pub port: u16,
-    /// True if the response is affected, and false if the request is.
+    /// True if the fault applies to the response, and false if it applies to the request.
     pub on_response: bool,
+
+    /// The pattern that the request's path must match. `*` matches any bytes, and `?` matches one byte.
     path: String,
+    /// The method that the request must have.
     method: String,
+    /// The status code that the response must have.
     code: u16,
+    /// The headers that the request must have.
     request_headers: Pairs,
+    /// The headers that the response must have.
     response_headers: Pairs,
+
+    /// True if the connection is closed instead of forwarding the message.
     pub abort: bool,
+    /// The time to wait before forwarding the message.
     pub delay: Duration,
+
+    /// The request's new path, or an empty string to keep the path.
     pub replace_path: String,
+    /// The request's new method, or an empty string to keep the method.
     pub replace_method: String,
+    /// The response's new status code, or 0 to keep the status code.
     pub replace_code: u16,
+    /// Query parameters that replace the request's parameters of the same name.
     pub replace_queries: BTreeMap<String, String>,
+    /// Headers that replace the message's headers of the same name.
     replace_headers: Pairs,
-    /// In Base64.
+    /// The message's new body, in Base64.
     pub replace_body: Option<String>,
+
+    /// Query parameters to append to the request, as names with their values.
     pub add_queries: Pairs,
+    /// Headers to append to the message.
     add_headers: Pairs,
-    /// A JSON merge patch.
+    /// A JSON merge patch for the message's body.
     pub patch_body: Option<Value>,
 }
 
-fn header((name, value): &(String, String)) -> Option<(HeaderName, HeaderValue)> {
-    Some((name.parse().ok()?, value.parse().ok()?))
-}
-
-fn headers(field: &Field) -> Parsed<Pairs> {
-    let pairs: Pairs = match field.value.is_object() {
-        true => field.read::<BTreeMap<_, _>>()?.into_iter().collect(),
-        false => field.read()?,
-    };
-    field.ensure(
-        pairs.iter().all(|it| header(it).is_some()),
-        "must be valid HTTP headers",
-    )?;
-    Ok(pairs)
-}
-
-fn method(field: &Field) -> Parsed<String> {
-    field.ensure(
-        !field.is_set() || field.text().parse::<Method>().is_ok(),
-        "must be an HTTP method",
-    )?;
-    Ok(field.text().to_ascii_uppercase())
-}
-
-fn code(field: &Field) -> Parsed<u16> {
-    Ok(if field.is_set() {
-        field.integer(200..=599, 0)? as u16
-    } else {
-        0
-    })
-}
-
-fn has_all(found: &HeaderMap, expected: &Pairs) -> bool {
-    expected
-        .iter()
-        .all(|(name, value)| found.get_all(name).iter().any(|it| it == value))
-}
-
-fn matches_wildcards(pattern: &[u8], text: &[u8]) -> bool {
-    let mut in_pattern = 0;
-    let mut in_text = 0;
-    let mut last_star = None;
-    while let Some(byte) = text.get(in_text) {
-        match (pattern.get(in_pattern), last_star) {
-            (Some(b'*'), _) => {
-                (last_star, in_pattern) = (Some((in_pattern, in_text)), in_pattern + 1)
-            }
-            (Some(expected), _) if expected == byte || *expected == b'?' => {
-                (in_pattern, in_text) = (in_pattern + 1, in_text + 1)
-            }
-            (_, Some((star, start))) => (in_pattern, in_text) = (star, start + 1),
-            (_, None) => return false,
-        }
-    }
-    pattern[in_pattern..].iter().all(|it| *it == b'*')
-}
-
 impl HttpFault {
-    pub(crate) fn parse(spec: &Field) -> Parsed<HttpFault> {
-        spec.get("tls").unsupported()?;
-        let replace = spec.get("replace");
-        let patch = spec.get("patch");
+    pub(crate) fn parse(spec: &Field) -> FieldResult<HttpFault> {
+        spec.get("tls").reject_as_unsupported()?;
+
         let path = spec.get("path");
         path.ensure(
             path.text().len() <= MAX_PATTERN_BYTES,
@@ -109,72 +76,176 @@ impl HttpFault {
         )?;
 
         let on_response = spec.get("target").text() == "Response";
-        let other_target = match on_response {
-            true => vec![
-                replace.get("path"),
-                replace.get("method"),
-                replace.get("queries"),
-                patch.get("queries"),
-            ],
-            false => vec![
-                spec.get("code"),
-                spec.get("response_headers"),
-                replace.get("code"),
-            ],
+        let inapplicable_fields = if on_response {
+            request_only_fields(spec)
+        } else {
+            response_only_fields(spec)
         };
-        for field in other_target {
-            field.ensure(!field.is_set(), "does not apply to this target")?;
+        for field in inapplicable_fields {
+            field.forbid("does not apply to this target")?;
         }
 
+        let replace = spec.get("replace");
+        let patch = spec.get("patch");
         let new_path = replace.get("path");
-        let body = patch.get("body").get("value");
-        let is_path =
-            new_path.text().starts_with('/') && new_path.text().parse::<http::Uri>().is_ok();
-        new_path.ensure(is_path || !new_path.is_set(), "must be an absolute path")?;
+        validate_absolute_path(&new_path)?;
 
-        let patch_body = body
-            .is_set()
-            .then(|| serde_json::from_str(body.text()))
-            .transpose();
         Ok(HttpFault {
-            port: spec.get("port").integer(1..=65535, 0)? as u16,
+            port: spec.get("port").integer(1..=u16::MAX.into())? as u16,
             on_response,
-            path: path.read()?,
-            method: method(&spec.get("method"))?,
-            code: code(&spec.get("code"))?,
-            request_headers: headers(&spec.get("request_headers"))?,
-            response_headers: headers(&spec.get("response_headers"))?,
-            abort: spec.get("abort").read()?,
-            delay: spec.get("delay").duration(Duration::ZERO)?,
-            replace_path: new_path.read()?,
-            replace_method: method(&replace.get("method"))?,
-            replace_code: code(&replace.get("code"))?,
-            replace_queries: replace.get("queries").read()?,
-            replace_headers: headers(&replace.get("headers"))?,
-            replace_body: replace.get("body").read()?,
-            add_queries: patch.get("queries").read()?,
-            add_headers: headers(&patch.get("headers"))?,
-            patch_body: patch_body
-                .map_err(|error| body.invalid(format!("must be JSON: {error}")))?,
+            path: path.deserialize()?,
+            method: parse_method(&spec.get("method"))?,
+            code: parse_status_code(&spec.get("code"))?,
+            request_headers: parse_headers(&spec.get("request_headers"))?,
+            response_headers: parse_headers(&spec.get("response_headers"))?,
+            abort: spec.get("abort").deserialize()?,
+            delay: spec.get("delay").duration()?.unwrap_or_default(),
+            replace_path: new_path.deserialize()?,
+            replace_method: parse_method(&replace.get("method"))?,
+            replace_code: parse_status_code(&replace.get("code"))?,
+            replace_queries: replace.get("queries").deserialize()?,
+            replace_headers: parse_headers(&replace.get("headers"))?,
+            replace_body: replace.get("body").deserialize()?,
+            add_queries: patch.get("queries").deserialize()?,
+            add_headers: parse_headers(&patch.get("headers"))?,
+            patch_body: parse_json(&patch.get("body").get("value"))?,
         })
     }
 
+    /// Returns true if a request has the method, the path and the headers that the fault selects.
     pub fn matches_request(&self, method: &Method, path: &str, headers: &HeaderMap) -> bool {
         (self.method.is_empty() || self.method == method.as_str())
             && (self.path.is_empty() || matches_wildcards(self.path.as_bytes(), path.as_bytes()))
-            && has_all(headers, &self.request_headers)
+            && contains_all(headers, &self.request_headers)
     }
 
+    /// Returns true if a response has the status code and the headers that the fault selects. The fault applies only if
+    /// the request also [matches](Self::matches_request).
     pub fn matches_response(&self, code: u16, headers: &HeaderMap) -> bool {
-        (self.code == 0 || self.code == code) && has_all(headers, &self.response_headers)
+        (self.code == NO_STATUS_CODE || self.code == code)
+            && contains_all(headers, &self.response_headers)
     }
 
+    /// Replaces and appends the headers of a matching message.
     pub fn change_headers(&self, headers: &mut HeaderMap) {
-        for (name, value) in self.replace_headers.iter().filter_map(header) {
+        for (name, value) in self.replace_headers.iter().filter_map(to_header) {
             headers.insert(name, value);
         }
-        for (name, value) in self.add_headers.iter().filter_map(header) {
+        for (name, value) in self.add_headers.iter().filter_map(to_header) {
             headers.append(name, value);
         }
     }
+}
+
+/// Returns the fields that apply only if `target` is `Request`.
+fn request_only_fields<'a>(spec: &Field<'a>) -> Vec<Field<'a>> {
+    let replace = spec.get("replace");
+    vec![
+        replace.get("path"),
+        replace.get("method"),
+        replace.get("queries"),
+        spec.get("patch").get("queries"),
+    ]
+}
+
+/// Returns the fields that apply only if `target` is `Response`.
+fn response_only_fields<'a>(spec: &Field<'a>) -> Vec<Field<'a>> {
+    vec![
+        spec.get("code"),
+        spec.get("response_headers"),
+        spec.get("replace").get("code"),
+    ]
+}
+
+fn validate_absolute_path(field: &Field) -> FieldResult<()> {
+    let path = field.text();
+    let is_absolute = path.starts_with('/') && path.parse::<Uri>().is_ok();
+    field.ensure(is_absolute || !field.is_set(), "must be an absolute path")
+}
+
+fn parse_method(field: &Field) -> FieldResult<String> {
+    let is_method = field.text().parse::<Method>().is_ok();
+    field.ensure(is_method || !field.is_set(), "must be an HTTP method")?;
+    Ok(field.text().to_ascii_uppercase())
+}
+
+fn parse_status_code(field: &Field) -> FieldResult<u16> {
+    let code = field.optional_integer(200..=599)?;
+    Ok(code.map_or(NO_STATUS_CODE, |code| code as u16))
+}
+
+/// Parses headers, which Chaos Mesh writes as a map in some fields and as a list of pairs in others.
+fn parse_headers(field: &Field) -> FieldResult<Pairs> {
+    let pairs: Pairs = if field.is_map() {
+        field.deserialize::<BTreeMap<_, _>>()?.into_iter().collect()
+    } else {
+        field.deserialize()?
+    };
+
+    let are_valid = pairs.iter().all(|pair| to_header(pair).is_some());
+    field.ensure(are_valid, "must be valid HTTP headers")?;
+    Ok(pairs)
+}
+
+/// Parses a string that contains JSON. Returns `None` if the field is not set.
+fn parse_json(field: &Field) -> FieldResult<Option<Value>> {
+    if !field.is_set() {
+        return Ok(None);
+    }
+    match serde_json::from_str(field.text()) {
+        Ok(value) => Ok(Some(value)),
+        Err(error) => Err(field.error(format!("must be JSON: {error}"))),
+    }
+}
+
+/// Returns `None` if the name or the value is not valid in an HTTP header.
+fn to_header((name, value): &(String, String)) -> Option<(HeaderName, HeaderValue)> {
+    Some((name.parse().ok()?, value.parse().ok()?))
+}
+
+fn contains_all(headers: &HeaderMap, expected: &Pairs) -> bool {
+    expected.iter().all(|(name, expected_value)| {
+        let mut values = headers.get_all(name).iter();
+        values.any(|value| value == expected_value)
+    })
+}
+
+/// The positions at which the most recent `*` of a pattern started to match.
+#[derive(Clone, Copy)]
+struct Star {
+    pattern_index: usize,
+    text_index: usize,
+}
+
+/// Returns true if all of `text` matches `pattern`, in which `*` matches any bytes and `?` matches one byte.
+fn matches_wildcards(pattern: &[u8], text: &[u8]) -> bool {
+    let mut pattern_index = 0;
+    let mut text_index = 0;
+    let mut last_star = None;
+
+    while let Some(&byte) = text.get(text_index) {
+        match pattern.get(pattern_index) {
+            Some(b'*') => {
+                last_star = Some(Star {
+                    pattern_index,
+                    text_index,
+                });
+                pattern_index += 1;
+            }
+            Some(&expected) if expected == byte || expected == b'?' => {
+                pattern_index += 1;
+                text_index += 1;
+            }
+            _ => {
+                // Backtrack, and let the most recent `*` match one more byte.
+                let Some(star) = last_star else {
+                    return false;
+                };
+                pattern_index = star.pattern_index;
+                text_index = star.text_index + 1;
+            }
+        }
+    }
+
+    pattern[pattern_index..].iter().all(|byte| *byte == b'*')
 }

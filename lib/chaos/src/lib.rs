@@ -10,43 +10,32 @@
 //! Out of scope: I/O, and Chaos Mesh's other kinds.
 
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
+mod annotations;
 mod experiment;
 mod fault;
 mod field;
 pub mod http;
 mod network;
+mod peers;
+mod plan;
 mod reconcile;
 mod selector;
+mod status;
 mod stress;
 
-pub use experiment::Experiment;
-pub use fault::{Action, FAULT_PREFIX, Fault, INJECTED, RESULT_PREFIX};
-pub use network::{NetworkFault, split_peer};
-pub use reconcile::{Inputs, Plan, Write, chosen_pods, reconcile};
+pub use annotations::{
+    ENABLE_ANNOTATION, ENABLED, FAULT_PREFIX, INJECTED, PAUSE_ANNOTATION, RESULT_PREFIX, is_enabled,
+};
+pub use experiment::{Experiment, experiment_kinds};
+pub use fault::{Action, Fault};
+pub use network::NetworkFault;
+pub use peers::split_peer;
+pub use plan::{Plan, Write};
+pub use reconcile::{Inputs, reconcile};
+pub use status::chosen_pods;
 pub use stress::{MemorySize, Stress};
-use trireme_model::kinds::{self, Kind};
-use trireme_model::{Value, meta};
-
-/// The Namespace annotation that allows experiments, and its value.
-pub const ENABLE_ANNOTATION: &str = "chaos-mesh.org/inject";
-pub const ENABLED: &str = "enabled";
-/// An experiment is paused while this annotation is `true`.
-pub const PAUSE_ANNOTATION: &str = "experiment.chaos-mesh.org/pause";
-
-pub fn experiment_kinds() -> [&'static Kind; 4] {
-    [
-        kinds::POD_CHAOS,
-        kinds::NETWORK_CHAOS,
-        kinds::STRESS_CHAOS,
-        kinds::HTTP_CHAOS,
-    ]
-}
-
-/// Returns true if experiments are allowed in this Namespace.
-pub fn is_enabled(namespace: &Value) -> bool {
-    meta::annotation(namespace, ENABLE_ANNOTATION) == Some(ENABLED)
-}
 
 #[cfg(test)]
 mod tests;

@@ -1,118 +1,86 @@
-//! NetworkChaos: what happens to packets, and which packets of each pod are affected.
-
-use std::net::IpAddr;
-use std::time::Duration;
+//! NetworkChaos: translates the action into a Linux queueing discipline (qdisc).
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use crate::field::{Field, Parsed};
-use crate::selector::Selector;
+use crate::field::{Field, FieldResult, Quantity};
 
-/// A node resolves the host names one after another.
-const MAX_EXTERNAL_TARGETS: usize = 64;
-const EVERY_PEER: [&str; 2] = ["0.0.0.0/0", "::/0"];
+/// The largest size or count that tc(8) accepts.
+const MAX_TC_INTEGER: u64 = u32::MAX as u64;
 
+/// The fault of a NetworkChaos for one pod.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NetworkFault {
-    /// The queueing discipline for outgoing packets, as arguments of tc(8). `None` drops the packets.
+    /// The qdisc for the affected outgoing packets, as arguments of tc(8). `None` is a partition, which drops them.
     pub qdisc: Option<String>,
-    /// The peers of the affected packets: see [`split_peer`].
+    /// The destinations of the affected outgoing packets, in the syntax of [`split_peer`](crate::split_peer).
     pub egress: Vec<String>,
+    /// The sources of the affected incoming packets, in the same syntax. Only a partition affects incoming packets.
     pub ingress: Vec<String>,
 }
 
 impl NetworkFault {
-    pub(crate) fn parse(spec: &Field) -> Parsed<NetworkFault> {
-        for device in ["device", "targetDevice"].map(|it| spec.get(it)) {
-            device.ensure(
-                matches!(device.text(), "" | "eth0"),
-                "pods have only the device eth0",
-            )?;
+    /// Parses the action. The result has no peers yet, because they depend on the chosen pods.
+    pub(crate) fn parse(spec: &Field) -> FieldResult<NetworkFault> {
+        for name in ["device", "targetDevice"] {
+            let device = spec.get(name);
+            let exists = matches!(device.text(), "" | "eth0");
+            device.ensure(exists, "pods have only the device eth0")?;
         }
-        let action = spec.get("action");
-        let qdisc = match action.text() {
-            "partition" => None,
-            "bandwidth" => Some(token_bucket(&spec.get("bandwidth"))?),
-            "netem" => Some(netem(spec)?),
-            name @ ("delay" | "loss" | "duplicate" | "corrupt") => {
-                spec.get(name)
-                    .ensure(spec.get(name).is_set(), "the action needs this field")?;
-                Some(netem(spec)?)
-            }
-            _ => return Err(action.invalid(
-                "supported actions: netem, delay, loss, duplicate, corrupt, partition, bandwidth",
-            )),
-        };
+
         Ok(NetworkFault {
-            qdisc,
+            qdisc: parse_qdisc(spec)?,
             ..NetworkFault::default()
         })
     }
-}
 
-fn percent(field: &Field) -> Parsed<String> {
-    match field.with_unit() {
-        None if !field.is_set() => Ok("0%".into()),
-        Some((number, unit)) if unit.is_empty() && number <= 100.0 => Ok(format!("{number}%")),
-        _ => Err(field.invalid("must be a number from 0 to 100")),
+    pub(crate) fn is_partition(&self) -> bool {
+        self.qdisc.is_none()
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.egress.is_empty() || !self.ingress.is_empty()
     }
 }
 
-fn rate(field: &Field) -> Parsed<String> {
-    let is_unit = |unit: &str| {
-        matches!(
-            unit.strip_prefix(['k', 'm', 'g', 't']).unwrap_or(unit),
-            "bit" | "bps"
-        )
+/// Returns the qdisc for the spec's action, or `None` for a partition.
+fn parse_qdisc(spec: &Field) -> FieldResult<Option<String>> {
+    let action = spec.get("action");
+    let qdisc = match action.text() {
+        "partition" => return Ok(None),
+        "bandwidth" => token_bucket_qdisc(&spec.get("bandwidth"))?,
+        "netem" => netem_qdisc(spec)?,
+        name @ ("delay" | "loss" | "duplicate" | "corrupt") => {
+            spec.get(name).require("the action needs this field")?;
+            netem_qdisc(spec)?
+        }
+        _ => {
+            return Err(action.error(
+                "supported actions: netem, delay, loss, duplicate, corrupt, partition, bandwidth",
+            ));
+        }
     };
-    match field.with_unit() {
-        Some((number, unit)) if number > 0.0 && is_unit(&unit) => {
-            Ok(format!("rate {number}{unit}"))
-        }
-        _ => Err(field.invalid("must be a rate such as 1mbit or 100kbps")),
-    }
+    Ok(Some(qdisc))
 }
 
-fn netem(spec: &Field) -> Parsed<String> {
-    let delay = spec.get("delay");
+/// Returns the arguments of tc-netem(8) for all impairments that the spec sets.
+fn netem_qdisc(spec: &Field) -> FieldResult<String> {
     let mut options = Vec::new();
+
+    let delay = spec.get("delay");
     if delay.is_set() {
-        let [latency, jitter] =
-            ["latency", "jitter"].map(|it| delay.get(it).duration(Duration::ZERO));
-        options.push(format!(
-            "delay {}us {}us {}",
-            latency?.as_micros(),
-            jitter?.as_micros(),
-            percent(&delay.get("correlation"))?
-        ));
+        options.push(delay_option(&delay)?);
     }
 
-    for (parent, name) in [
-        (&delay, "reorder"),
-        (spec, "loss"),
-        (spec, "duplicate"),
-        (spec, "corrupt"),
-    ] {
-        let part = parent.get(name);
-        if part.is_set() {
-            options.push(format!(
-                "{name} {} {}",
-                percent(&part.get(name))?,
-                percent(&part.get("correlation"))?
-            ));
-        }
-        if part.get("gap").is_set() {
-            options.push(format!(
-                "gap {}",
-                part.get("gap").integer(0..=u32::MAX.into(), 0)?
-            ));
-        }
+    options.extend(probability_options(&delay, "reorder")?);
+    for name in ["loss", "duplicate", "corrupt"] {
+        options.extend(probability_options(spec, name)?);
     }
 
-    if spec.get("rate").is_set() {
-        options.push(rate(&spec.get("rate").get("rate"))?);
+    let rate = spec.get("rate");
+    if rate.is_set() {
+        options.push(rate_option(&rate.get("rate"))?);
     }
+
     spec.get("action").ensure(
         !options.is_empty(),
         "needs at least one of delay, loss, duplicate, corrupt and rate",
@@ -120,111 +88,77 @@ fn netem(spec: &Field) -> Parsed<String> {
     Ok(format!("netem {}", options.join(" ")))
 }
 
-fn token_bucket(bandwidth: &Field) -> Parsed<String> {
-    let size = |name| bandwidth.get(name).integer(1..=u32::MAX.into(), 0);
-    let mut qdisc = format!(
-        "tbf {} burst {} limit {}",
-        rate(&bandwidth.get("rate"))?,
-        size("buffer")?,
-        size("limit")?
-    );
+fn delay_option(delay: &Field) -> FieldResult<String> {
+    let latency = delay.get("latency").duration()?.unwrap_or_default();
+    let jitter = delay.get("jitter").duration()?.unwrap_or_default();
+    let correlation = percentage(&delay.get("correlation"))?;
+    Ok(format!(
+        "delay {}us {}us {correlation}",
+        latency.as_micros(),
+        jitter.as_micros()
+    ))
+}
+
+/// Returns the netem options for an impairment that affects a percentage of the packets, such as `loss`.
+///
+/// Chaos Mesh repeats the impairment's name for its probability, as in `loss: {loss: "25", correlation: "10"}`.
+fn probability_options(parent: &Field, name: &str) -> FieldResult<Vec<String>> {
+    let impairment = parent.get(name);
+    if !impairment.is_set() {
+        return Ok(Vec::new());
+    }
+
+    let probability = percentage(&impairment.get(name))?;
+    let correlation = percentage(&impairment.get("correlation"))?;
+    let mut options = vec![format!("{name} {probability} {correlation}")];
+
+    if let Some(gap) = impairment.get("gap").optional_integer(0..=MAX_TC_INTEGER)? {
+        options.push(format!("gap {gap}"));
+    }
+    Ok(options)
+}
+
+/// Returns the arguments of tc-tbf(8).
+fn token_bucket_qdisc(bandwidth: &Field) -> FieldResult<String> {
+    let positive = |name| bandwidth.get(name).integer(1..=MAX_TC_INTEGER);
+
+    let rate = rate_option(&bandwidth.get("rate"))?;
+    let burst = positive("buffer")?;
+    let limit = positive("limit")?;
+    let mut qdisc = format!("tbf {rate} burst {burst} limit {limit}");
+
     if bandwidth.get("peakrate").is_set() || bandwidth.get("minburst").is_set() {
-        qdisc += &format!(" peakrate {} mtu {}", size("peakrate")?, size("minburst")?);
+        let peak_rate = positive("peakrate")?;
+        let min_burst = positive("minburst")?;
+        qdisc += &format!(" peakrate {peak_rate} mtu {min_burst}");
     }
     Ok(qdisc)
 }
 
-/// The peers and the direction of the affected packets.
-pub(crate) struct Scope {
-    pub target: Option<Selector>,
-    external: Vec<String>,
-    to: bool,
-    from: bool,
-}
-
-/// Splits `HOST[/PREFIX][:PORT]`. An IPv6 address with a port is in brackets. Returns `None` if the text is invalid.
-pub fn split_peer(text: &str) -> Option<(&str, Option<u8>, Option<u16>)> {
-    let (rest, port) = match text.rsplit_once(':') {
-        Some((rest, port)) if !rest.contains(':') || rest.ends_with(']') => {
-            (rest.trim_matches(['[', ']']), Some(port.parse().ok()?))
-        }
-        _ => (text, None),
-    };
-    let (host, prefix) = match rest.split_once('/') {
-        Some((host, prefix)) => (host, Some(prefix.parse().ok()?)),
-        None => (rest, None),
-    };
-    let is_valid = match host.parse::<IpAddr>() {
-        Ok(address) => prefix <= Some(if address.is_ipv4() { 32 } else { 128 }),
-        Err(_) => {
-            prefix.is_none()
-                && trireme_formats::name::subdomain(&host.to_ascii_lowercase()).is_empty()
-        }
-    };
-    is_valid.then_some((host, prefix, port))
-}
-
-fn addresses(pods: &[&Value]) -> Vec<String> {
-    let all = pods
-        .iter()
-        .filter_map(|it| it["status"]["podIPs"].as_array())
-        .flatten();
-    all.filter_map(|it| Some(it["ip"].as_str()?.to_owned()))
-        .collect()
-}
-
-impl Scope {
-    pub fn parse(spec: &Field, namespace: &str) -> Parsed<Scope> {
-        let [target, external, direction] =
-            ["target", "externalTargets", "direction"].map(|it| spec.get(it));
-        let mut scope = Scope {
-            target: target
-                .is_set()
-                .then(|| Selector::parse(&target, namespace))
-                .transpose()?,
-            external: external.read()?,
-            to: direction.text() != "from",
-            from: matches!(direction.text(), "from" | "both"),
-        };
-        let is_valid = scope.external.len() <= MAX_EXTERNAL_TARGETS
-            && scope.external.iter().all(|it| split_peer(it).is_some());
-        external.ensure(
-            is_valid,
-            &format!("must be at most {MAX_EXTERNAL_TARGETS} addresses, CIDRs or host names, each with an optional port"),
-        )?;
-        if !target.is_set() && !external.is_set() {
-            scope.external = EVERY_PEER.map(String::from).into();
-        }
-        let has_sender =
-            !scope.from || scope.external.is_empty() || spec.get("action").text() == "partition";
-        direction.ensure(has_sender, "only outgoing packets can be shaped, so this direction needs target and excludes externalTargets")?;
-        Ok(scope)
+/// Formats a number from 0 to 100 as a percentage for tc(8). A field that is not set is 0%.
+fn percentage(field: &Field) -> FieldResult<String> {
+    if !field.is_set() {
+        return Ok("0%".to_owned());
     }
 
-    /// Returns the fault for the pods of `spec.selector`, and the fault for those of `spec.target`. A partition applies
-    /// at both ends, because the sender does not see the address of a pod behind a Service.
-    pub fn sides(
-        &self,
-        fault: &NetworkFault,
-        sources: &[&Value],
-        targets: &[&Value],
-    ) -> [NetworkFault; 2] {
-        let side = |peers: Vec<String>, egress: bool, ingress: bool| NetworkFault {
-            qdisc: fault.qdisc.clone(),
-            egress: if egress { peers.clone() } else { Vec::new() },
-            ingress: if ingress && fault.qdisc.is_none() {
-                peers
-            } else {
-                Vec::new()
-            },
-        };
-        [
-            side(
-                [addresses(targets), self.external.clone()].concat(),
-                self.to,
-                self.from,
-            ),
-            side(addresses(sources), self.from, self.to),
-        ]
+    match field.quantity() {
+        Some(Quantity { number, unit }) if unit.is_empty() && number <= 100.0 => {
+            Ok(format!("{number}%"))
+        }
+        _ => Err(field.error("must be a number from 0 to 100")),
     }
+}
+
+fn rate_option(field: &Field) -> FieldResult<String> {
+    match field.quantity() {
+        Some(Quantity { number, unit }) if number > 0.0 && is_rate_unit(&unit) => {
+            Ok(format!("rate {number}{unit}"))
+        }
+        _ => Err(field.error("must be a rate such as 1mbit or 100kbps")),
+    }
+}
+
+fn is_rate_unit(unit: &str) -> bool {
+    let without_prefix = unit.strip_prefix(['k', 'm', 'g', 't']).unwrap_or(unit);
+    matches!(without_prefix, "bit" | "bps")
 }

@@ -6,366 +6,330 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use trireme_model::meta;
 
-use crate::{
-    Action, Experiment, FAULT_PREFIX, Fault, INJECTED, NetworkFault, PAUSE_ANNOTATION,
-    RESULT_PREFIX,
-};
+use crate::annotations::{self, FAULT_PREFIX, INJECTED, RESULT_PREFIX};
+use crate::experiment::Experiment;
+use crate::fault::{Action, Fault};
+use crate::network::NetworkFault;
+use crate::peers::Peers;
+use crate::plan::{Plan, Write};
+use crate::status::{ExperimentStatus, MAX_PODS, Problem, Record, Role};
 
 const FINALIZER: &str = "chaos-mesh/records";
-/// Bounds the size of an experiment's status, and of the peer lists in a pod's annotation.
-const MAX_PODS: usize = 500;
-const SELECTOR_KEYS: [&str; 2] = [".", ".Target"];
-const NOT_INJECTED: &str = "Not Injected";
 
+/// The state from which [`reconcile`] decides.
 pub struct Inputs<'a> {
+    /// The experiment object, with its status.
     pub experiment: &'a Value,
-    /// Whether the namespace allows experiments.
+    /// True if the experiment's namespace [allows experiments](crate::is_enabled).
     pub is_enabled: bool,
-    /// The pods that [`chosen_pods`] names. If it names none, all pods of the namespace, or `None` to ask for them.
+    /// The existing pods among those that [`chosen_pods`](crate::chosen_pods) names.
+    ///
+    /// If it names none, these are all pods of the namespace. The caller can then pass `None`, and list the pods only
+    /// if the plan [needs them](Plan::needs_pods).
     pub pods: Option<&'a [Value]>,
+    /// Returns the Node object with the given name, if it exists.
     pub get_node: &'a dyn Fn(&str) -> Option<Value>,
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// A write in the experiment's namespace. Patches are JSON merge patches that contain their precondition.
-#[derive(Debug, PartialEq)]
-pub enum Write {
-    PatchPod {
-        name: String,
-        patch: Value,
-    },
-    DeletePod {
-        name: String,
-        uid: String,
-        grace_period_s: u64,
-    },
-    PatchExperiment {
-        subresource: &'static str,
-        patch: Value,
-    },
-    Event {
-        warning: bool,
-        reason: &'static str,
-        message: String,
-    },
-}
+/// Returns the next writes for an experiment. Execute them and call the function again, until the plan
+/// [is finished](Plan::is_finished).
+pub fn reconcile(inputs: &Inputs) -> Plan {
+    let object = inputs.experiment;
+    let mut plan = Plan::default();
 
-#[derive(Debug, Default)]
-pub struct Plan {
-    /// The writes of the pods come first. The others must be skipped if one of those fails.
-    pub writes: Vec<Write>,
-    /// True if the experiment must be reconciled again with all pods of its namespace.
-    pub needs_pods: bool,
-    /// True if nothing more happens until the experiment is changed.
-    pub is_finished: bool,
-}
+    let is_deleted = meta::deletion_timestamp(object).is_some();
+    if !is_deleted && !has_finalizer(object) {
+        plan.writes.push(add_finalizer(object));
+        return plan;
+    }
 
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Record {
-    id: String,
-    uid: String,
-    selector_key: String,
-    phase: String,
-    injected_count: u64,
-    recovered_count: u64,
-}
+    let (spec, mut problem) = match Experiment::parse(object) {
+        Ok(spec) => (Some(spec), None),
+        Err(error) => (None, Some(Problem::InvalidSpec(error))),
+    };
+    let until = end_time(object, spec.as_ref());
+    let is_paused = annotations::is_paused(object);
+    let should_run = !is_deleted && !is_paused && inputs.now < until;
+    if should_run && !inputs.is_enabled {
+        problem.get_or_insert(Problem::NamespaceNotEnabled);
+    }
 
-fn records(experiment: &Value) -> Vec<Record> {
-    Vec::deserialize(&experiment["status"]["experiment"]["containerRecords"]).unwrap_or_default()
-}
+    let running_spec = spec.as_ref().filter(|_| should_run && inputs.is_enabled);
+    let mut status = ExperimentStatus {
+        records: Record::all_of(object),
+        is_running: running_spec.is_some(),
+        is_paused,
+        problem,
+    };
 
-/// Returns the names of the pods that an experiment has chosen.
-pub fn chosen_pods(experiment: &Value) -> Vec<String> {
-    records(experiment)
-        .iter()
-        .filter_map(|it| Some(it.id.split('/').nth(1)?.to_owned()))
-        .take(MAX_PODS)
-        .collect()
-}
-
-fn choose(spec: &Experiment, inputs: &Inputs, pods: &[Value]) -> Result<Vec<Record>, String> {
-    let selectors = [
-        Some(&spec.selector),
-        spec.scope.as_ref().and_then(|it| it.target.as_ref()),
-    ];
-    let mut records = Vec::new();
-    for (selector, key) in selectors.into_iter().flatten().zip(SELECTOR_KEYS) {
-        let chosen = selector.choose(
-            pods,
-            inputs.get_node,
-            &format!("{}{key}", meta::uid(inputs.experiment)),
-        );
-        if chosen.is_empty() {
-            return Err("no pod matches the selector".into());
+    if let Some(spec) = running_spec
+        && status.records.is_empty()
+    {
+        let Some(pods) = inputs.pods else {
+            plan.needs_pods = true;
+            return plan;
+        };
+        match choose_pods(spec, inputs, pods) {
+            Ok(records) => status.records = records,
+            Err(problem) => status.problem = Some(problem),
         }
-        records.extend(chosen.into_iter().map(|pod| Record {
-            id: format!("{}/{}", meta::namespace(pod), meta::name(pod)),
-            uid: meta::uid(pod).into(),
-            selector_key: key.into(),
-            phase: NOT_INJECTED.into(),
-            ..Record::default()
-        }));
+    } else {
+        let pods = pods_by_uid(inputs.pods.unwrap_or_default());
+        let injection = Injection {
+            experiment: object,
+            until,
+            is_one_shot: spec.as_ref().is_some_and(|spec| spec.action.is_one_shot()),
+            actions: match running_spec {
+                Some(spec) => pending_actions(spec, &status.records, &pods),
+                None => BTreeMap::new(),
+            },
+            pods,
+        };
+        plan.writes = injection.sync_pods(&mut status);
+
+        let has_fired = injection.is_one_shot && status.is_running && injection.actions.is_empty();
+        plan.is_finished = !should_run || has_fired;
     }
-    match records.len() {
-        count if count > MAX_PODS => Err(format!(
-            "{count} pods are selected, but the limit is {MAX_PODS}"
-        )),
-        _ => Ok(records),
+
+    if !is_deleted {
+        plan.writes.extend(status.writes(object));
+    } else if has_finalizer(object) {
+        plan.writes.push(remove_finalizer(object));
     }
+    plan.is_finished &= plan.writes.is_empty();
+    plan
+}
+
+/// Returns the time at which an experiment's faults end. For an invalid experiment, that is the Unix epoch.
+fn end_time(object: &Value, spec: Option<&Experiment>) -> Timestamp {
+    let created: Timestamp = meta::creation_timestamp(object).parse().unwrap_or_default();
+    spec.and_then(|spec| created.checked_add(spec.duration).ok())
+        .unwrap_or_default()
+}
+
+fn has_finalizer(experiment: &Value) -> bool {
+    meta::finalizers(experiment)
+        .iter()
+        .any(|finalizer| finalizer == FINALIZER)
+}
+
+fn add_finalizer(experiment: &Value) -> Write {
+    let mut finalizers = meta::finalizers(experiment);
+    finalizers.push(FINALIZER.to_owned());
+    set_finalizers(experiment, finalizers)
+}
+
+fn remove_finalizer(experiment: &Value) -> Write {
+    let mut finalizers = meta::finalizers(experiment);
+    finalizers.retain(|finalizer| finalizer != FINALIZER);
+    set_finalizers(experiment, finalizers)
+}
+
+fn set_finalizers(experiment: &Value, finalizers: Vec<String>) -> Write {
+    let patch = json!({"metadata": {"finalizers": finalizers}});
+    Write::patch_experiment(experiment, "", patch)
+}
+
+/// Chooses the pods of `spec.selector`, and those of `spec.target` if the experiment has one.
+fn choose_pods(spec: &Experiment, inputs: &Inputs, pods: &[Value]) -> Result<Vec<Record>, Problem> {
+    let mut selectors = vec![(Role::Source, &spec.selector)];
+    if let Some(target) = spec.peers.as_ref().and_then(|peers| peers.target.as_ref()) {
+        selectors.push((Role::Target, target));
+    }
+
+    let mut records = Vec::new();
+    for (role, selector) in selectors {
+        let seed = format!("{}{}", meta::uid(inputs.experiment), role.selector_key());
+        let chosen = selector.choose(pods, inputs.get_node, &seed);
+        if chosen.is_empty() {
+            return Err(Problem::NoMatchingPod);
+        }
+        records.extend(chosen.into_iter().map(|pod| Record::new(pod, role)));
+    }
+
+    if records.len() > MAX_PODS {
+        return Err(Problem::TooManyPods(records.len()));
+    }
+    Ok(records)
+}
+
+type PodsByUid<'a> = BTreeMap<&'a str, &'a Value>;
+
+fn pods_by_uid(pods: &[Value]) -> PodsByUid<'_> {
+    pods.iter().map(|pod| (meta::uid(pod), pod)).collect()
 }
 
 /// Returns the action for each chosen pod that needs one, by the pod's UID.
-fn actions(
+fn pending_actions(
     spec: &Experiment,
     records: &[Record],
-    pods: &BTreeMap<&str, &Value>,
+    pods: &PodsByUid,
 ) -> BTreeMap<String, Action> {
-    let (Action::Network(fault), Some(scope)) = (&spec.action, &spec.scope) else {
-        let pending = records
-            .iter()
-            .filter(|it| !spec.action.is_one_shot() || it.injected_count == 0);
-        return pending
-            .map(|it| (it.uid.clone(), spec.action.clone()))
-            .collect();
-    };
-
-    let members = SELECTOR_KEYS.map(|key| {
-        let side = records.iter().filter(|it| it.selector_key == key);
-        side.filter_map(|it| pods.get(it.uid.as_str()).copied())
-            .collect::<Vec<_>>()
-    });
-    let mut faults = BTreeMap::<String, NetworkFault>::new();
-    for (side, pods) in scope
-        .sides(fault, &members[0], &members[1])
-        .iter()
-        .zip(members)
+    if let Action::Network(fault) = &spec.action
+        && let Some(peers) = &spec.peers
     {
-        for pod in pods
-            .iter()
-            .filter(|_| !(side.egress.is_empty() && side.ingress.is_empty()))
-        {
-            let merged = faults
-                .entry(meta::uid(pod).into())
-                .or_insert_with(|| fault.clone());
-            merged.egress.extend_from_slice(&side.egress);
-            merged.ingress.extend_from_slice(&side.ingress);
+        return network_actions(fault, peers, records, pods);
+    }
+
+    records
+        .iter()
+        .filter(|record| !(spec.action.is_one_shot() && record.was_ever_injected()))
+        .map(|record| (record.uid.clone(), spec.action.clone()))
+        .collect()
+}
+
+/// Returns the action for each pod whose packets a NetworkChaos affects, by the pod's UID.
+fn network_actions(
+    fault: &NetworkFault,
+    peers: &Peers,
+    records: &[Record],
+    pods: &PodsByUid,
+) -> BTreeMap<String, Action> {
+    let sources = pods_with_role(Role::Source, records, pods);
+    let targets = pods_with_role(Role::Target, records, pods);
+    let sides = [
+        (&sources, peers.fault_for_sources(fault, &targets)),
+        (&targets, peers.fault_for_targets(fault, &sources)),
+    ];
+
+    // A pod that both selectors have chosen gets the peers of both sides.
+    let mut faults = BTreeMap::<String, NetworkFault>::new();
+    for (side_pods, side_fault) in sides {
+        if !side_fault.has_peers() {
+            continue;
+        }
+        for pod in side_pods {
+            let uid = meta::uid(pod).to_owned();
+            let merged = faults.entry(uid).or_insert_with(|| fault.clone());
+            merged.egress.extend_from_slice(&side_fault.egress);
+            merged.ingress.extend_from_slice(&side_fault.ingress);
         }
     }
 
     faults
         .into_iter()
-        .map(|(uid, it)| (uid, Action::Network(it)))
+        .map(|(uid, fault)| (uid, Action::Network(fault)))
         .collect()
 }
 
-/// Plans the write that gives a pod its fault, or removes it. Returns the result of the fault, if it is known.
-fn sync_pod<'a>(
-    pod: &'a Value,
-    id: &str,
-    fault: Option<Fault>,
-    writes: &mut Vec<Write>,
-) -> Option<&'a str> {
-    let name = meta::name(pod).to_owned();
-    let uid = meta::uid(pod).to_owned();
-    if let Some(Action::PodKill { grace_period_s }) = fault.as_ref().map(|it| &it.action) {
-        writes.push(Write::DeletePod {
-            name,
-            uid,
-            grace_period_s: *grace_period_s,
-        });
-        return Some(INJECTED);
-    }
-    let [fault_key, result_key] =
-        [FAULT_PREFIX, RESULT_PREFIX].map(|prefix| format!("{prefix}{id}"));
-    let desired = fault.map(|it| json!(it).to_string());
-    let result = meta::annotation(pod, &result_key);
-    if meta::annotation(pod, &fault_key) != desired.as_deref() {
-        let patch = json!({"metadata": {"uid": uid, "annotations": {fault_key: desired, result_key: null}}});
-        writes.push(Write::PatchPod { name, patch });
-    }
-    result
+fn pods_with_role<'a>(role: Role, records: &[Record], pods: &PodsByUid<'a>) -> Vec<&'a Value> {
+    records
+        .iter()
+        .filter(|record| record.has_role(role))
+        .filter_map(|record| pods.get(record.uid.as_str()).copied())
+        .collect()
 }
 
-fn patch_experiment(experiment: &Value, subresource: &'static str, mut patch: Value) -> Write {
-    patch["metadata"]["resourceVersion"] = meta::resource_version(experiment).into();
-    Write::PatchExperiment { subresource, patch }
+/// The result of injecting a fault into one pod.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome<'a> {
+    /// The node has not reported a result yet.
+    Pending,
+    Injected,
+    /// The node has reported this error message.
+    Failed(&'a str),
+    PodGone,
 }
 
-fn set_finalizer(experiment: &Value, is_needed: bool) -> Option<Write> {
-    let (own, mut finalizers): (Vec<_>, Vec<_>) = meta::finalizers(experiment)
-        .into_iter()
-        .partition(|it| it == FINALIZER);
-    finalizers.extend(is_needed.then(|| FINALIZER.to_owned()));
-    (own.is_empty() == is_needed).then(|| {
-        patch_experiment(
-            experiment,
-            "",
-            json!({"metadata": {"finalizers": finalizers}}),
-        )
-    })
-}
-
-/// The contents of an experiment's status.
-struct Progress {
-    records: Vec<Record>,
-    is_running: bool,
-    is_paused: bool,
-    /// Why the experiment does not have its effect.
-    problem: Option<String>,
-}
-
-impl Progress {
-    /// Plans the status update and the events for the conditions that change.
-    fn publish(&self, experiment: &Value, writes: &mut Vec<Write>) {
-        let all =
-            |phase| !self.records.is_empty() && self.records.iter().all(|it| it.phase == phase);
-        let condition =
-            |name, holds| json!({"type": name, "status": if holds { "True" } else { "False" }});
-        let is_injected = all(INJECTED);
-        let is_recovered = all(NOT_INJECTED) && !self.is_running;
-        let mut injected = condition("AllInjected", is_injected);
-        let recovered = condition("AllRecovered", is_recovered);
-        if let Some(problem) = &self.problem {
-            injected["reason"] = json!(problem);
-        }
-
-        let mut status = json!({
-            "conditions": [condition("Selected", !self.records.is_empty()), injected, recovered, condition("Paused", self.is_paused)],
-            "experiment": {"desiredPhase": if self.is_running { "Run" } else { "Stop" }},
-        });
-        if !self.records.is_empty() {
-            status["experiment"]["containerRecords"] = json!(self.records);
-        }
-
-        let old = &experiment["status"];
-        if *old == status {
-            return;
-        }
-        writes.push(patch_experiment(
-            experiment,
-            "status",
-            json!({"status": status}),
-        ));
-
-        let count = self.records.len();
-        for (condition, reason, message) in [
-            (&injected, "Failed", self.problem.clone()),
-            (
-                &injected,
-                "Applied",
-                is_injected.then(|| format!("Injected the fault into {count} pod(s)")),
-            ),
-            (
-                &recovered,
-                "Recovered",
-                is_recovered.then(|| format!("Removed the fault from {count} pod(s)")),
-            ),
-        ] {
-            if let Some(message) = message.filter(|_| {
-                !old["conditions"]
-                    .as_array()
-                    .is_some_and(|all| all.contains(condition))
-            }) {
-                writes.push(Write::Event {
-                    warning: reason == "Failed",
-                    reason,
-                    message,
-                });
-            }
+impl Outcome<'_> {
+    fn problem(self, record: &Record) -> Option<Problem> {
+        match self {
+            Outcome::Pending | Outcome::Injected => None,
+            Outcome::Failed(message) => Some(Problem::InjectionFailed {
+                pod: record.id.clone(),
+                message: message.to_owned(),
+            }),
+            Outcome::PodGone => Some(Problem::PodGone {
+                pod: record.id.clone(),
+            }),
         }
     }
 }
 
-pub fn reconcile(inputs: &Inputs) -> Plan {
-    let object = inputs.experiment;
-    let mut plan = Plan::default();
-    let is_deleted = meta::deletion_timestamp(object).is_some();
-    if !is_deleted && let Some(write) = set_finalizer(object, true) {
-        plan.writes.push(write);
-        return plan;
-    }
+/// The faults that the chosen pods of an experiment should have now.
+struct Injection<'a> {
+    experiment: &'a Value,
+    until: Timestamp,
+    is_one_shot: bool,
+    /// The actions by pod UID. A chosen pod that has no action must not have the fault.
+    actions: BTreeMap<String, Action>,
+    pods: PodsByUid<'a>,
+}
 
-    let parsed = Experiment::parse(object);
-    let spec = parsed.as_ref().ok();
-    let created = meta::creation_timestamp(object)
-        .parse::<Timestamp>()
-        .unwrap_or_default();
-    let until = spec
-        .and_then(|it| created.checked_add(it.duration).ok())
-        .unwrap_or_default();
-    let is_paused = meta::annotation(object, PAUSE_ANNOTATION) == Some("true");
-    let is_due = !is_deleted && !is_paused && inputs.now < until;
-    let running = spec.filter(|_| is_due && inputs.is_enabled);
-    let mut progress = Progress {
-        records: records(object),
-        is_running: running.is_some(),
-        is_paused,
-        problem: match &parsed {
-            Err(error) => Some(error.to_string()),
-            Ok(_) => (is_due && !inputs.is_enabled)
-                .then(|| "chaos experiments are not enabled in this namespace".into()),
-        },
-    };
-
-    let is_one_shot = spec.is_some_and(|it| it.action.is_one_shot());
-    if let Some(spec) = running.filter(|_| progress.records.is_empty()) {
-        match inputs.pods.map(|pods| choose(spec, inputs, pods)) {
-            None => {
-                return Plan {
-                    needs_pods: true,
-                    ..plan
-                };
-            }
-            Some(Ok(records)) => progress.records = records,
-            Some(Err(problem)) => progress.problem = Some(problem),
-        }
-    } else {
-        let pods: BTreeMap<_, _> = inputs
-            .pods
-            .into_iter()
-            .flatten()
-            .map(|it| (meta::uid(it), it))
-            .collect();
-        let actions = running
-            .map(|it| actions(it, &progress.records, &pods))
-            .unwrap_or_default();
-        for record in &mut progress.records {
-            let experiment = format!("{}/{}", meta::kind(object), meta::name(object));
-            let fault = actions.get(&record.uid).cloned().map(|action| Fault {
-                experiment,
-                until,
-                action,
-            });
-            let is_affected = fault.is_some();
-            let result = match pods.get(record.uid.as_str()) {
-                Some(pod) => sync_pod(pod, meta::uid(object), fault, &mut plan.writes),
-                None if is_one_shot => Some(INJECTED),
-                None => Some("the pod no longer exists"),
+impl<'a> Injection<'a> {
+    /// Returns the writes that add or remove the fault of each chosen pod, and updates `status` with the nodes'
+    /// results.
+    fn sync_pods(&self, status: &mut ExperimentStatus) -> Vec<Write> {
+        let mut writes = Vec::new();
+        for record in &mut status.records {
+            let action = self.actions.get(&record.uid);
+            let outcome = match self.pods.get(record.uid.as_str()) {
+                Some(pod) => self.sync_pod(pod, action, &mut writes),
+                // A one-shot action has nothing left to kill.
+                None if self.is_one_shot => Outcome::Injected,
+                None => Outcome::PodGone,
             };
-            let was_injected = record.phase == INJECTED;
-            let is_injected = was_injected && is_one_shot
-                || running.is_some() && (!is_affected || result == Some(INJECTED));
-            if let Some(error) = result.filter(|_| running.is_some() && !is_injected) {
-                progress
-                    .problem
-                    .get_or_insert(format!("{}: {error:.500}", record.id));
+
+            let has_fired = self.is_one_shot && record.is_injected();
+            let is_in_effect = action.is_none() || outcome == Outcome::Injected;
+            record.set_injected(has_fired || (status.is_running && is_in_effect));
+
+            if status.is_running && !record.is_injected() && status.problem.is_none() {
+                status.problem = outcome.problem(record);
             }
-            record.injected_count += u64::from(is_injected && !was_injected);
-            record.recovered_count += u64::from(was_injected && !is_injected);
-            record.phase = if is_injected { INJECTED } else { NOT_INJECTED }.into();
         }
-        plan.is_finished = !is_due || is_one_shot && running.is_some() && actions.is_empty();
+        writes
     }
 
-    match is_deleted {
-        true => plan.writes.extend(set_finalizer(object, false)),
-        false => progress.publish(object, &mut plan.writes),
+    /// Plans the write that applies `action` to a pod, or that removes the pod's fault if there is no action.
+    fn sync_pod(
+        &self,
+        pod: &'a Value,
+        action: Option<&Action>,
+        writes: &mut Vec<Write>,
+    ) -> Outcome<'a> {
+        let name = meta::name(pod).to_owned();
+        let uid = meta::uid(pod).to_owned();
+        if let Some(&Action::PodKill { grace_period_s }) = action {
+            writes.push(Write::DeletePod {
+                name,
+                uid,
+                grace_period_s,
+            });
+            return Outcome::Injected;
+        }
+
+        let experiment_uid = meta::uid(self.experiment);
+        let fault_key = format!("{FAULT_PREFIX}{experiment_uid}");
+        let result_key = format!("{RESULT_PREFIX}{experiment_uid}");
+        let outcome = match meta::annotation(pod, &result_key) {
+            None => Outcome::Pending,
+            Some(INJECTED) => Outcome::Injected,
+            Some(message) => Outcome::Failed(message),
+        };
+
+        let desired = action.map(|action| self.fault_annotation(action));
+        if meta::annotation(pod, &fault_key) != desired.as_deref() {
+            let annotations = json!({fault_key: desired, result_key: null});
+            let patch = json!({"metadata": {"uid": uid, "annotations": annotations}});
+            writes.push(Write::PatchPod { name, patch });
+        }
+        outcome
     }
-    plan.is_finished &= plan.writes.is_empty();
-    plan
+
+    fn fault_annotation(&self, action: &Action) -> String {
+        let kind = meta::kind(self.experiment);
+        let name = meta::name(self.experiment);
+        let fault = Fault {
+            experiment: format!("{kind}/{name}"),
+            until: self.until,
+            action: action.clone(),
+        };
+        json!(fault).to_string()
+    }
 }

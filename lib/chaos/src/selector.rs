@@ -1,4 +1,4 @@
-//! Chooses an experiment's pods.
+//! Pod selectors: choose the pods of an experiment.
 
 use std::collections::BTreeMap;
 
@@ -8,134 +8,186 @@ use trireme_model::kinds::POD;
 use trireme_model::meta;
 use trireme_model::selector::{FieldSelector, LabelSelector};
 
-use crate::field::{Field, Parsed};
+use crate::field::{Field, FieldResult};
 
-const OWN_NAMESPACE: &str = "an experiment can select only pods of its own namespace";
+const OWN_NAMESPACE_ONLY: &str = "an experiment can select only pods of its own namespace";
 
-enum Count {
+/// Returns the Node object with the given name, if it exists.
+pub(crate) type NodeLookup<'a> = &'a dyn Fn(&str) -> Option<Value>;
+
+/// The number of pods to choose among the matching ones.
+enum Mode {
     Fixed(u64),
     Percent(u64),
+    /// A random percentage from 1 to this maximum.
     RandomMaxPercent(u64),
 }
 
+impl Mode {
+    /// Parses the fields `mode` and `value` of `parent`.
+    fn parse(parent: &Field) -> FieldResult<Mode> {
+        let mode = parent.get("mode");
+        let value = parent.get("value");
+        match mode.text() {
+            "one" => Ok(Mode::Fixed(1)),
+            "all" => Ok(Mode::Percent(100)),
+            "fixed" => Ok(Mode::Fixed(value.integer(1..=u32::MAX.into())?)),
+            "fixed-percent" => Ok(Mode::Percent(value.integer(1..=100)?)),
+            "random-max-percent" => Ok(Mode::RandomMaxPercent(value.integer(1..=100)?)),
+            _ => {
+                Err(mode
+                    .error("supported modes: one, all, fixed, fixed-percent, random-max-percent"))
+            }
+        }
+    }
+
+    /// Returns the largest number of pods to choose. A percentage is rounded up.
+    fn limit(&self, matching_pods: usize, seed: &str) -> usize {
+        let percent = match *self {
+            Mode::Fixed(count) => return count as usize,
+            Mode::Percent(percent) => percent,
+            Mode::RandomMaxPercent(max) => 1 + seeded_hash(seed, "") % max,
+        };
+        (matching_pods as u64 * percent).div_ceil(100) as usize
+    }
+}
+
+/// A pod selector with its mode. A criterion that is empty matches every pod.
 pub(crate) struct Selector {
     namespace: String,
-    count: Count,
-    /// If set, the other fields do not apply.
-    names: Option<Vec<String>>,
+    mode: Mode,
+    /// The names of the pods. If they are specified, the criteria below do not apply.
+    pod_names: Option<Vec<String>>,
     labels: LabelSelector,
     fields: FieldSelector,
     annotations: BTreeMap<String, String>,
     phases: Vec<String>,
-    nodes: Vec<String>,
+    node_names: Vec<String>,
     node_labels: BTreeMap<String, String>,
 }
 
-fn hash(seed: &str, text: &str) -> u64 {
-    Sha256::digest(format!("{seed}/{text}"))
-        .iter()
-        .take(8)
-        .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
-}
-
 impl Selector {
-    /// Parses the fields `selector`, `mode` and `value` of `parent`.
-    pub fn parse(parent: &Field, namespace: &str) -> Parsed<Selector> {
+    /// Parses the fields `selector`, `mode` and `value` of `parent`. `namespace` is that of the experiment.
+    pub fn parse(parent: &Field, namespace: &str) -> FieldResult<Selector> {
         let selector = parent.get("selector");
-        let value = parent.get("value");
-        let namespaces = selector.get("namespaces");
-        let pods = selector.get("pods");
-        namespaces.ensure(
-            namespaces
-                .read::<Vec<String>>()?
-                .iter()
-                .all(|it| it == namespace),
-            OWN_NAMESPACE,
-        )?;
+        validate_namespaces(&selector.get("namespaces"), namespace)?;
+        let pod_names = parse_pod_names(&selector.get("pods"), namespace)?;
 
-        let mut names: BTreeMap<String, Vec<String>> = pods.read()?;
-        pods.ensure(names.keys().all(|it| it == namespace), OWN_NAMESPACE)?;
         let labels = json!({
-            "matchLabels": selector.get("labelSelectors").read::<BTreeMap<String, String>>()?,
-            "matchExpressions": selector.get("expressionSelectors").read::<Vec<Value>>()?,
+            "matchLabels": selector.get("labelSelectors").deserialize::<BTreeMap<String, String>>()?,
+            "matchExpressions": selector.get("expressionSelectors").deserialize::<Vec<Value>>()?,
         });
         let fields = selector.get("fieldSelectors");
-        let terms: Vec<_> = fields
-            .read::<BTreeMap<String, String>>()?
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
-        Ok(Selector {
-            namespace: namespace.into(),
-            count: match parent.get("mode").text() {
-                "one" => Count::Fixed(1),
-                "all" => Count::Percent(100),
-                "fixed" => Count::Fixed(value.integer(1..=u32::MAX.into(), 0)?),
-                "fixed-percent" => Count::Percent(value.integer(1..=100, 0)?),
-                "random-max-percent" => Count::RandomMaxPercent(value.integer(1..=100, 0)?),
-                _ => {
-                    return Err(parent.get("mode").invalid(
-                        "supported modes: one, all, fixed, fixed-percent, random-max-percent",
-                    ));
-                }
-            },
-            names: names.remove(namespace),
-            labels: LabelSelector::from_json(&labels)
-                .map_err(|error| selector.invalid(error.to_string()))?,
-            fields: FieldSelector::parse(POD, &terms.join(","))
-                .map_err(|error| fields.invalid(error.to_string()))?,
-            annotations: selector.get("annotationSelectors").read()?,
-            phases: selector.get("podPhaseSelectors").read()?,
-            nodes: selector.get("nodes").read()?,
-            node_labels: selector.get("nodeSelectors").read()?,
-        })
-    }
+        let field_expression = field_selector_expression(&fields)?;
 
-    fn matches(&self, pod: &Value, get_node: &dyn Fn(&str) -> Option<Value>) -> bool {
-        let phase = &pod["status"]["phase"];
-        let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
-        let has_ended =
-            phase == "Succeeded" || phase == "Failed" || meta::deletion_timestamp(pod).is_some();
-        if has_ended || meta::namespace(pod) != self.namespace {
-            return false;
-        }
-        if let Some(names) = &self.names {
-            return names.iter().any(|it| it == meta::name(pod));
-        }
-        let is_on_node = || match self.node_labels.is_empty() {
-            true => self.nodes.is_empty(),
-            false => get_node(node)
-                .is_some_and(|it| LabelSelector::from_map(&self.node_labels).matches_object(&it)),
-        };
-        self.labels.matches_object(pod)
-            && self.fields.matches(POD, pod)
-            && self
-                .annotations
-                .iter()
-                .all(|(key, value)| meta::annotation(pod, key) == Some(value))
-            && (self.phases.is_empty() || self.phases.iter().any(|it| phase == it))
-            && (self.nodes.iter().any(|it| it == node) || is_on_node())
+        Ok(Selector {
+            namespace: namespace.to_owned(),
+            mode: Mode::parse(parent)?,
+            pod_names,
+            labels: LabelSelector::from_json(&labels)
+                .map_err(|error| selector.error(error.to_string()))?,
+            fields: FieldSelector::parse(POD, &field_expression)
+                .map_err(|error| fields.error(error.to_string()))?,
+            annotations: selector.get("annotationSelectors").deserialize()?,
+            phases: selector.get("podPhaseSelectors").deserialize()?,
+            node_names: selector.get("nodes").deserialize()?,
+            node_labels: selector.get("nodeSelectors").deserialize()?,
+        })
     }
 
     /// Chooses among the matching pods. The choice is random, but the same for the same `seed`.
     pub fn choose<'a>(
         &self,
         pods: &'a [Value],
-        get_node: &dyn Fn(&str) -> Option<Value>,
+        get_node: NodeLookup,
         seed: &str,
     ) -> Vec<&'a Value> {
         let mut matching: Vec<_> = pods
             .iter()
-            .filter(|it| self.matches(it, get_node))
+            .filter(|pod| self.matches(pod, get_node))
             .collect();
-        matching.sort_by_cached_key(|it| hash(seed, meta::uid(it)));
-        let share = |percent: u64| (matching.len() as u64 * percent).div_ceil(100);
-        let count = match self.count {
-            Count::Fixed(count) => count,
-            Count::Percent(percent) => share(percent),
-            Count::RandomMaxPercent(max) => share(1 + hash(seed, "") % max),
-        };
-        matching.truncate(count as usize);
+
+        matching.sort_by_cached_key(|pod| seeded_hash(seed, meta::uid(pod)));
+        matching.truncate(self.mode.limit(matching.len(), seed));
         matching
     }
+
+    fn matches(&self, pod: &Value, get_node: NodeLookup) -> bool {
+        if is_terminated_or_terminating(pod) || meta::namespace(pod) != self.namespace {
+            return false;
+        }
+        if let Some(names) = &self.pod_names {
+            return names.iter().any(|name| name == meta::name(pod));
+        }
+
+        self.labels.matches_object(pod)
+            && self.fields.matches(POD, pod)
+            && self.matches_annotations(pod)
+            && self.matches_phase(pod)
+            && self.matches_node(pod, get_node)
+    }
+
+    fn matches_annotations(&self, pod: &Value) -> bool {
+        self.annotations
+            .iter()
+            .all(|(key, value)| meta::annotation(pod, key) == Some(value))
+    }
+
+    fn matches_phase(&self, pod: &Value) -> bool {
+        let pod_phase = &pod["status"]["phase"];
+        self.phases.is_empty() || self.phases.iter().any(|phase| pod_phase == phase)
+    }
+
+    /// Returns true if the pod's node has one of the names or all of the labels, or if the selector specifies neither.
+    fn matches_node(&self, pod: &Value, get_node: NodeLookup) -> bool {
+        let node_name = pod["spec"]["nodeName"].as_str().unwrap_or_default();
+        if self.node_names.iter().any(|name| name == node_name) {
+            return true;
+        }
+        if self.node_labels.is_empty() {
+            return self.node_names.is_empty();
+        }
+
+        get_node(node_name)
+            .is_some_and(|node| LabelSelector::from_map(&self.node_labels).matches_object(&node))
+    }
+}
+
+fn validate_namespaces(field: &Field, own_namespace: &str) -> FieldResult<()> {
+    let namespaces: Vec<String> = field.deserialize()?;
+    let are_own = namespaces
+        .iter()
+        .all(|namespace| namespace == own_namespace);
+    field.ensure(are_own, OWN_NAMESPACE_ONLY)
+}
+
+/// Parses `selector.pods`, which maps each namespace to a list of pod names.
+fn parse_pod_names(field: &Field, own_namespace: &str) -> FieldResult<Option<Vec<String>>> {
+    let mut by_namespace: BTreeMap<String, Vec<String>> = field.deserialize()?;
+    let names = by_namespace.remove(own_namespace);
+    field.ensure(by_namespace.is_empty(), OWN_NAMESPACE_ONLY)?;
+    Ok(names)
+}
+
+/// Converts a map of field paths and values into the syntax of a Kubernetes field selector.
+fn field_selector_expression(field: &Field) -> FieldResult<String> {
+    let values: BTreeMap<String, String> = field.deserialize()?;
+    let terms: Vec<_> = values
+        .iter()
+        .map(|(path, value)| format!("{path}={value}"))
+        .collect();
+    Ok(terms.join(","))
+}
+
+fn is_terminated_or_terminating(pod: &Value) -> bool {
+    let phase = &pod["status"]["phase"];
+    phase == "Succeeded" || phase == "Failed" || meta::deletion_timestamp(pod).is_some()
+}
+
+/// Returns a pseudorandom number that depends only on the arguments, and is the same on every server.
+fn seeded_hash(seed: &str, text: &str) -> u64 {
+    let digest = Sha256::digest(format!("{seed}/{text}"));
+    let mut first_bytes = [0; 8];
+    first_bytes.copy_from_slice(&digest[..8]);
+    u64::from_be_bytes(first_bytes)
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
+use trireme_model::meta;
 use trireme_model::patch::merge;
 
 use super::*;
@@ -63,11 +64,11 @@ impl Cluster {
                         let pod = self
                             .pods
                             .iter_mut()
-                            .find(|it| meta::name(it) == name)
+                            .find(|pod| meta::name(pod) == name)
                             .unwrap();
                         *pod = merge(pod, &patch).unwrap();
                     }
-                    Write::DeletePod { uid, .. } => self.pods.retain(|it| meta::uid(it) != uid),
+                    Write::DeletePod { uid, .. } => self.pods.retain(|pod| meta::uid(pod) != uid),
                     Write::PatchExperiment { patch, .. } => {
                         self.experiment = merge(&self.experiment, &patch).unwrap()
                     }
@@ -90,10 +91,10 @@ impl Cluster {
 #[test]
 fn a_fault_ends_on_expiry_pause_deletion_and_disabling() {
     let ends: [fn(&mut Cluster); 4] = [
-        |it| it.now += Duration::from_secs(3600),
-        |it| meta::set_annotation(&mut it.experiment, PAUSE_ANNOTATION, "true"),
-        |it| meta::set_deletion(&mut it.experiment, it.now, 0),
-        |it| it.is_enabled = false,
+        |cluster| cluster.now += Duration::from_secs(3600),
+        |cluster| meta::set_annotation(&mut cluster.experiment, PAUSE_ANNOTATION, "true"),
+        |cluster| meta::set_deletion(&mut cluster.experiment, cluster.now, 0),
+        |cluster| cluster.is_enabled = false,
     ];
     for end in ends {
         let mut cluster = Cluster::new("PodChaos", json!({"action": "pod-failure"}));
