@@ -1,11 +1,9 @@
 //! Cluster bootstrap: the first server creates the CAs, the join token and its own credentials.
 
-use crate::cluster::serving_addresses;
 use crate::directory::{Directory, DirectoryError, Identity};
+use crate::server_certificates::{IssueError, issue_server_certificates};
 use crate::token;
-use trireme_identity::{
-    AuthorityError, CertificateAuthority, Credential, Subject, signing_key_pem,
-};
+use trireme_identity::{AuthorityError, CertificateAuthority, Credential, signing_key_pem};
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
@@ -13,6 +11,8 @@ pub enum BootstrapError {
     Authority(#[from] AuthorityError),
     #[error(transparent)]
     Directory(#[from] DirectoryError),
+    #[error(transparent)]
+    Certificates(#[from] IssueError),
     #[error(transparent)]
     Tls(#[from] trireme_client::TlsError),
 }
@@ -30,55 +30,6 @@ pub fn bootstrap(directory: &Directory, identity: &Identity) -> Result<(), Boots
     issue_server_certificates(directory, identity, &cluster, &peer)?;
     directory.write_identity(identity)?;
     Ok(())
-}
-
-/// Issues the serving and peer certificates of a server that holds the CA keys. Also called to renew them.
-pub fn issue_server_certificates(
-    directory: &Directory,
-    identity: &Identity,
-    cluster: &CertificateAuthority,
-    peer: &CertificateAuthority,
-) -> Result<(), BootstrapError> {
-    let addresses = own_addresses(identity);
-    let additional = directory
-        .read(crate::endpoint::NAMES_FILE)?
-        .unwrap_or_default();
-    let names: Vec<_> = additional
-        .lines()
-        .map(str::to_owned)
-        .chain(addresses.clone())
-        .collect();
-    directory.write_credential(
-        "server",
-        &cluster.issue(&Subject {
-            common_name: format!("system:server:{}", identity.name),
-            organization: Some("system:masters".to_owned()),
-            addresses: serving_addresses(identity, &names),
-        })?,
-    )?;
-    directory.write_credential(
-        "peer",
-        &peer.issue(&Subject {
-            common_name: identity.name.clone(),
-            organization: None,
-            addresses,
-        })?,
-    )?;
-    Ok(())
-}
-
-/// Returns the names and addresses that this server's certificates must cover: the server's name, and the host parts of
-/// its API address and its Raft peer address.
-pub fn own_addresses(identity: &Identity) -> Vec<String> {
-    let mut addresses = vec![identity.name.clone()];
-    for address in [&identity.api_address, &identity.peer_address] {
-        let host = address
-            .rsplit_once(':')
-            .map_or(&**address, |(host, _)| host);
-        addresses.push(host.trim_matches(['[', ']']).to_owned());
-    }
-    addresses.dedup();
-    addresses
 }
 
 pub fn write_ca(

@@ -11,7 +11,6 @@ use trireme_client::JoinToken;
 use trireme_identity::{
     CertificateAuthority, Credential, OptionalClientAuth, RenewalProof, Subject,
 };
-use trireme_model::cidr::IpRange;
 use trireme_proto::v1::cluster_server::Cluster;
 use trireme_proto::v1::{
     AddServerReply, AddServerRequest, AuthorityReply, AuthorityRequest, BackupRequest, JoinReply,
@@ -26,6 +25,7 @@ use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity as ServerIdentity, TOKEN_PUBLISHED};
 use crate::peers::Peers;
 use crate::secrets::{Keyring, root};
+use crate::server_certificates::serving_addresses;
 use crate::status::{StatusCollector, to_proto};
 use crate::token::{self as tokens, TokenRejection};
 use crate::{dual_stack_cidr, renewal};
@@ -76,7 +76,11 @@ impl Cluster for ClusterService {
             .and_then(|restrictions| restrictions.allow(for_server, Timestamp::now()))
             .map_err(|rejection| Status::unauthenticated(rejection.to_string()))?;
         check_name(&request.name)?;
-        if let Some(address) = request.addresses.iter().find_map(|it| it.parse().ok()) {
+        if let Some(address) = request
+            .addresses
+            .iter()
+            .find_map(|address| address.parse().ok())
+        {
             dual_stack_cidr::check_address(&self.identity.cluster_cidr, address, for_server)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
         }
@@ -384,29 +388,6 @@ impl ClusterService {
     }
 }
 
-/// Returns the DNS names and IP addresses for an API server's serving certificate.
-pub fn serving_addresses(identity: &ServerIdentity, local: &[String]) -> Vec<String> {
-    let mut names = vec![
-        "localhost".to_owned(),
-        "127.0.0.1".to_owned(),
-        "kubernetes".to_owned(),
-        "kubernetes.default".to_owned(),
-        "kubernetes.default.svc".to_owned(),
-        format!("kubernetes.default.svc.{}", identity.cluster_domain),
-    ];
-    names.extend(first_address(&identity.service_cidr));
-    names.extend(local.iter().cloned());
-    names.sort();
-    names.dedup();
-    names
-}
-
-/// Returns the cluster IP of the `kubernetes` Service: the first address of the primary Service CIDR.
-fn first_address(cidr: &str) -> Option<String> {
-    let primary: IpRange = cidr.split(',').next()?.parse().ok()?;
-    Some(primary.at(1).to_string())
-}
-
 fn addresses(request: &JoinRequest) -> Vec<String> {
     let mut addresses = request.addresses.clone();
     addresses.push(request.name.clone());
@@ -445,16 +426,6 @@ fn membership_status(error: MembershipError) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn kubernetes_service_gets_first_address_of_primary_cidr() {
-        assert_eq!(first_address("10.43.0.0/16").as_deref(), Some("10.43.0.1"));
-        assert_eq!(
-            first_address("fd43::/112,10.43.0.0/16").as_deref(),
-            Some("fd43::1")
-        );
-        assert_eq!(first_address("nonsense"), None);
-    }
 
     #[test]
     fn names_are_dns_names() {

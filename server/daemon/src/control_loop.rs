@@ -86,8 +86,8 @@ impl ControlLoop {
     ) -> ControlLoop {
         view.set_node_grace_period(node_grace_period.try_into().unwrap_or_default());
         let controllers = trireme_controllers::controllers(configuration);
-        let queue =
-            WorkQueue::new(Instant::now()).with_metrics(controllers.iter().map(|it| it.name()));
+        let queue = WorkQueue::new(Instant::now())
+            .with_metrics(controllers.iter().map(|controller| controller.name()));
         ControlLoop {
             executor,
             heartbeats,

@@ -11,10 +11,10 @@ use trireme_identity::{
     CertificateAuthority, Credential, ReloadableCertificate, Subject, TrustStore, Validity,
 };
 
-use crate::bootstrap::issue_server_certificates;
 use crate::directory::{Directory, Identity};
 use crate::endpoint::{NAMES_FILE, StableEndpoint};
 use crate::kubeconfig::with_endpoint;
+use crate::server_certificates::issue_server_certificates;
 
 /// Maximum interval between checks for certificates that are due for renewal. A longer sleep could miss the renewal
 /// time if the machine is suspended or its clock is changed.
@@ -51,13 +51,15 @@ impl Credentials {
         address_changed: bool,
         endpoint: &StableEndpoint,
     ) -> Result<Credentials> {
-        let ca = |name: &str| -> Result<Arc<CertificateAuthority>> {
+        let load_ca = |name: &str| -> Result<Arc<CertificateAuthority>> {
             let credential = required(directory, name)?;
             let ca =
                 CertificateAuthority::from_pem(&credential.certificate_pem, &credential.key_pem)?;
             Ok(Arc::new(ca.with_lifetime(lifetime)))
         };
-        let (ca, peer_ca) = (ca("ca")?, ca("peer-ca")?);
+        let ca = load_ca("ca")?;
+        let peer_ca = load_ca("peer-ca")?;
+
         let now = SystemTime::now();
         let due = |name| is_due(directory, name, lifetime, now);
         let names = endpoint.names().join("\n");

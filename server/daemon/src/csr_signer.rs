@@ -1,15 +1,32 @@
 //! Signs approved CertificateSigningRequests with the cluster CA. The CSR signing controller only plans a `SignCsr`
 //! action, and this module turns that action into a status update.
 
+use std::string::FromUtf8Error;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use trireme_controllers::{Action, Plan};
-use trireme_identity::{CertificateAuthority, Csr};
+use trireme_identity::{AuthorityError, CertificateAuthority, Csr, CsrError};
 use trireme_model::certificates::{RequestedNames, rejection_reason};
 use trireme_model::kinds;
+
+/// The reason that a request is not signed. The message goes into the request's `Failed` condition.
+#[derive(Debug, thiserror::Error)]
+enum SignError {
+    #[error(transparent)]
+    NotBase64(#[from] base64::DecodeError),
+    #[error(transparent)]
+    NotUtf8(#[from] FromUtf8Error),
+    #[error(transparent)]
+    InvalidCsr(#[from] CsrError),
+    /// The signer does not allow the requested names or usages.
+    #[error("{reason}")]
+    NotAllowed { reason: String },
+    #[error(transparent)]
+    Signing(#[from] AuthorityError),
+}
 
 /// Replaces each `SignCsr` action in `plan` with a status update that contains the certificate or the failure.
 pub(crate) fn sign_requests(ca: &CertificateAuthority, plan: &mut Plan) {
@@ -20,7 +37,7 @@ pub(crate) fn sign_requests(ca: &CertificateAuthority, plan: &mut Plan) {
         let mut object = request.take();
         match certificate(ca, &object["spec"]) {
             Ok(pem) => object["status"]["certificate"] = STANDARD.encode(pem).into(),
-            Err(reason) => fail(&mut object, &reason),
+            Err(error) => fail(&mut object, &error.to_string()),
         }
         intent.action = Action::UpdateStatus {
             kind: kinds::CERTIFICATE_SIGNING_REQUEST.clone(),
@@ -29,13 +46,12 @@ pub(crate) fn sign_requests(ca: &CertificateAuthority, plan: &mut Plan) {
     }
 }
 
-fn certificate(ca: &CertificateAuthority, spec: &Value) -> Result<String, String> {
+/// Returns the certificate for the spec of a CertificateSigningRequest, in PEM.
+fn certificate(ca: &CertificateAuthority, spec: &Value) -> Result<String, SignError> {
     let encoded = spec["request"].as_str().unwrap_or_default();
-    let pem = STANDARD
-        .decode(encoded)
-        .map_err(|error| error.to_string())?;
-    let pem = String::from_utf8(pem).map_err(|error| error.to_string())?;
-    let request = Csr::from_pem(&pem).map_err(|error| error.to_string())?;
+    let pem = String::from_utf8(STANDARD.decode(encoded)?)?;
+    let request = Csr::from_pem(&pem)?;
+
     let requested = RequestedNames {
         common_name: request.common_name.clone(),
         organizations: request.organizations.clone(),
@@ -49,11 +65,11 @@ fn certificate(ca: &CertificateAuthority, spec: &Value) -> Result<String, String
     let usages: Vec<String> = usages.collect();
     let signer = spec["signerName"].as_str().unwrap_or_default();
     if let Some(reason) = rejection_reason(signer, &requested, &usages) {
-        return Err(reason);
+        return Err(SignError::NotAllowed { reason });
     }
-    let seconds = spec["expirationSeconds"].as_u64();
-    ca.sign_csr(&request, &usages, seconds.map(Duration::from_secs))
-        .map_err(|error| error.to_string())
+
+    let lifetime = spec["expirationSeconds"].as_u64().map(Duration::from_secs);
+    Ok(ca.sign_csr(&request, &usages, lifetime)?)
 }
 
 /// Adds a `Failed` condition with the reason to a CertificateSigningRequest.

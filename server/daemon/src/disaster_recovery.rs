@@ -7,12 +7,13 @@ use trireme_identity::CertificateAuthority;
 use trireme_raft::force_new_cluster::{Survivor, force_new_cluster, inspect};
 use trireme_raft::rocks::Owner;
 
-use crate::bootstrap::{issue_server_certificates, write_ca};
+use crate::bootstrap::write_ca;
 use crate::credentials::required;
 use crate::directory::{Directory, Identity};
 use crate::repair::RepairRecord;
 use crate::replica::cluster;
 use crate::secrets::root;
+use crate::server_certificates::issue_server_certificates;
 
 fn open(data: &Path) -> Result<(Directory, Identity)> {
     if !data.join("server.json").exists() {

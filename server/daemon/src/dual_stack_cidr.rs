@@ -25,7 +25,10 @@ pub(crate) struct ClusterCidrs {
 }
 
 fn is_ipv6_first(ranges: &str) -> bool {
-    ranges.split(',').next().is_some_and(|it| it.contains(':'))
+    ranges
+        .split(',')
+        .next()
+        .is_some_and(|first| first.contains(':'))
 }
 
 impl ClusterCidrs {
@@ -139,7 +142,7 @@ pub(crate) fn check_address(cluster_cidr: &str, address: IpAddr, is_server: bool
 /// Copies the IPv6 CIDRs that the flags specify into `identity`, and returns true if `identity` had no IPv6 CIDRs
 /// before. Once set, the CIDRs can never change, because Pods and Services have addresses from them.
 pub(crate) fn enable_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result<bool> {
-    let Some(requested) = ipv6.map(|it| it.to_string()) else {
+    let Some(requested) = ipv6.map(|cidr| cidr.to_string()) else {
         return Ok(false);
     };
     if !identity.ipv6.is_empty() && identity.ipv6 != requested {
@@ -186,7 +189,7 @@ mod tests {
             ("10.42.0.0/16", "10.43.0.0/16")
         );
         assert_eq!(
-            both.ipv6.map(|it| it.to_string()).as_deref(),
+            both.ipv6.map(|cidr| cidr.to_string()).as_deref(),
             Some("fd42::/56,fd43::/112")
         );
         for (pods, services, expected) in [

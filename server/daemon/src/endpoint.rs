@@ -20,23 +20,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a server keeps the virtual IP while it is not ready, so that an election does not move the address.
 const UNREADY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The addresses at which clients reach the API, whichever server is available.
 #[derive(Clone, Debug, Default)]
 pub struct StableEndpoint {
+    /// The address that one healthy server announces.
     pub virtual_ip: Option<Ipv4Addr>,
+    /// Additional DNS names and IP addresses for the serving certificate, such as those of a load balancer.
     pub tls_sans: Vec<String>,
     /// Receives the server's state while it can serve the virtual IP.
     pub health: watch::Sender<Option<HealthyServer>>,
 }
 
 impl StableEndpoint {
+    /// Returns the names that the serving certificate must cover in addition to the server's own, sorted.
     pub(crate) fn names(&self) -> Vec<String> {
         let mut names = self.tls_sans.clone();
-        names.extend(self.virtual_ip.map(|it| it.to_string()));
+        names.extend(self.virtual_ip.map(|ip| ip.to_string()));
         names.sort();
         names.dedup();
         names
     }
 
+    /// Keeps [`StableEndpoint::health`] up to date. Returns at once if there is no virtual IP, and otherwise never.
     pub(crate) async fn report_health(self, replica: Arc<Replica>, identity: Identity) {
         let mut ready_at = Instant::now();
         while self.virtual_ip.is_some() {
@@ -68,7 +73,7 @@ fn describe(replica: &Replica, identity: &Identity) -> Option<HealthyServer> {
             .status()
             .members
             .values()
-            .flat_map(|it| it.peer_address.parse())
+            .flat_map(|member| member.peer_address.parse())
             .collect(),
         bgp_peers: peers.kvs.iter().filter_map(stored::object).collect(),
     })

@@ -7,12 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::future::{OptionFuture, join};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinSet, LocalSet};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use trireme_api::{ETCD_USER_PREFIX, MASTERS};
 use trireme_etcd::{Config, Server};
+use trireme_identity::Subject;
 use trireme_raft::Replica;
 
 use crate::credentials::Credentials;
@@ -26,11 +27,16 @@ const BLOCKING_NICE_INCREMENT: i32 = 10;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
+/// The settings of a server's etcd API.
 #[derive(Clone, Debug)]
 pub struct EtcdOptions {
+    /// The TCP port of the API.
     pub port: u16,
+    /// The size of the etcd keys and their history at which the NOSPACE alarm is raised.
     pub quota_bytes: u64,
+    /// The interval between the progress notifications of an idle watch.
     pub progress_interval: Duration,
+    /// The age at which the server compacts the history. If it is `None`, only clients compact.
     pub retention: Option<Duration>,
 }
 
@@ -42,28 +48,12 @@ pub fn start(
     replica: Arc<Replica>,
     stop: CancellationToken,
 ) -> Result<Vec<std::thread::JoinHandle<()>>> {
-    let address: SocketAddr = credentials.identity.api_address.parse()?;
-    let config = Config {
-        cluster_id: u64::from_str_radix(
-            &crate::replica::cluster(credentials.peer_ca.certificate_pem())?,
-            16,
-        )?,
-        client_url: format!("https://{}", SocketAddr::new(address.ip(), options.port)),
-        quota_bytes: options.quota_bytes,
-        progress_interval: options.progress_interval,
-        retention: options.retention,
-    };
-    let mut tls = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(credentials.trust.clone())
-        .with_cert_resolver(credentials.server.clone());
-    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    let server = Server::new(replica, server_config(options, credentials)?, stop.clone());
+    let acceptor = tls_acceptor(credentials);
+    let thread_count = thread_count();
 
-    let workers =
-        std::thread::available_parallelism().map_or(1, |it| it.get().div_ceil(2).min(MAX_THREADS));
-    let server = Server::new(replica, config, stop.clone());
-    let acceptor = TlsAcceptor::from(Arc::new(tls));
     let mut threads = Vec::new();
-    for number in 0..workers {
+    for index in 0..thread_count {
         let runtime = Builder::new_current_thread()
             .thread_name("etcd")
             .on_thread_start(crate::threads::lower_priority(BLOCKING_NICE_INCREMENT)?)
@@ -73,26 +63,79 @@ pub fn start(
             let _context = runtime.enter();
             TcpListener::from_std(listener.try_clone()?)?
         };
-        let server = server.clone();
-        let acceptor = acceptor.clone();
-        let stop = stop.clone();
-        threads.push(
-            std::thread::Builder::new()
-                .name("etcd".into())
-                .spawn(move || {
-                    let background =
-                        OptionFuture::from((number == 0).then(|| server.clone().run()));
-                    let accepting = stop.run_until_cancelled(accept(
-                        server,
-                        listener,
-                        acceptor,
-                        MAX_CONNECTIONS / workers,
-                    ));
-                    LocalSet::new().block_on(&runtime, join(background, accepting));
-                })?,
-        );
+
+        let worker = Worker {
+            runtime,
+            listener,
+            server: server.clone(),
+            acceptor: acceptor.clone(),
+            max_connections: MAX_CONNECTIONS / thread_count,
+            runs_background_tasks: index == 0,
+            stop: stop.clone(),
+        };
+        let thread = std::thread::Builder::new().name("etcd".into());
+        threads.push(thread.spawn(move || worker.run())?);
     }
     Ok(threads)
+}
+
+fn server_config(options: &EtcdOptions, credentials: &Credentials) -> Result<Config> {
+    let api_address: SocketAddr = credentials.identity.api_address.parse()?;
+    let etcd_address = SocketAddr::new(api_address.ip(), options.port);
+    let cluster_id_hex = crate::replica::cluster(credentials.peer_ca.certificate_pem())?;
+
+    Ok(Config {
+        cluster_id: u64::from_str_radix(&cluster_id_hex, 16)?,
+        client_url: format!("https://{etcd_address}"),
+        quota_bytes: options.quota_bytes,
+        progress_interval: options.progress_interval,
+        retention: options.retention,
+    })
+}
+
+fn tls_acceptor(credentials: &Credentials) -> TlsAcceptor {
+    let mut tls = rustls::ServerConfig::builder()
+        .with_client_cert_verifier(credentials.trust.clone())
+        .with_cert_resolver(credentials.server.clone());
+    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    TlsAcceptor::from(Arc::new(tls))
+}
+
+fn thread_count() -> usize {
+    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
+    cpus.div_ceil(2).min(MAX_THREADS)
+}
+
+/// One thread of the API. All threads accept connections from the same socket.
+struct Worker {
+    runtime: Runtime,
+    listener: TcpListener,
+    server: Arc<Server>,
+    acceptor: TlsAcceptor,
+    max_connections: usize,
+    /// True for the one thread that also runs [`Server::run`].
+    runs_background_tasks: bool,
+    stop: CancellationToken,
+}
+
+impl Worker {
+    fn run(self) {
+        let background = self
+            .runs_background_tasks
+            .then(|| self.server.clone().run());
+        let accepting = accept(
+            self.server,
+            self.listener,
+            self.acceptor,
+            self.max_connections,
+        );
+
+        let tasks = join(
+            OptionFuture::from(background),
+            self.stop.run_until_cancelled(accepting),
+        );
+        LocalSet::new().block_on(&self.runtime, tasks);
+    }
 }
 
 async fn accept(
@@ -107,12 +150,15 @@ async fn accept(
             Some(_) = connections.join_next() => continue,
             accepted = listener.accept(), if connections.len() < max_connections => accepted,
         };
-        let Ok((stream, client)) =
-            accepted.inspect_err(|error| tracing::warn!(%error, "failed to accept an etcd client"))
-        else {
-            tokio::time::sleep(ACCEPT_BACKOFF).await;
-            continue;
+        let (stream, client) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept an etcd client");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
         };
+
         let serving = serve(server.clone(), stream, acceptor.clone());
         connections.spawn_local(async move {
             if let Err(error) = serving.await {
@@ -122,33 +168,33 @@ async fn accept(
     }
 }
 
+/// Serves one connection. Fails only if the TLS handshake fails.
 async fn serve(server: Arc<Server>, stream: TcpStream, acceptor: TlsAcceptor) -> Result<()> {
     stream.set_nodelay(true)?;
-    let stream = tokio::time::timeout(
-        HANDSHAKE_TIMEOUT,
-        acceptor.accept(tokio::io::BufReader::new(stream)),
-    )
-    .await??;
-    let certificate = stream
-        .get_ref()
-        .1
+    let handshake = acceptor.accept(tokio::io::BufReader::new(stream));
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+
+    let (_, session) = stream.get_ref();
+    let subject = session
         .peer_certificates()
-        .and_then(<[_]>::first);
-    let subject = certificate
-        .and_then(|it| trireme_identity::Subject::of(it))
+        .and_then(|chain| Subject::of(chain.first()?))
         .context("no client certificate")?;
-    // The same CA signs the certificates of nodes and of Kubernetes users.
-    let administrator =
-        (subject.organization.as_deref() == Some(MASTERS)).then_some(&*subject.common_name);
-    let user = subject
-        .common_name
-        .strip_prefix(ETCD_USER_PREFIX)
-        .or(administrator);
-    let serve = if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
-        Server::serve_http2
+    let user = etcd_user(&subject).map(str::to_owned);
+
+    if session.alpn_protocol() == Some(b"h2") {
+        server.serve_http2(Box::new(stream), user).await;
     } else {
-        Server::serve_http1
-    };
-    serve(server, Box::new(stream), user.map(String::from)).await;
+        server.serve_http1(Box::new(stream), user).await;
+    }
     Ok(())
+}
+
+/// Returns the etcd user that a client certificate identifies. The same CA signs the certificates of nodes and of
+/// Kubernetes users, so only those that were issued for etcd, and those of administrators, identify a user.
+fn etcd_user(subject: &Subject) -> Option<&str> {
+    if let Some(user) = subject.common_name.strip_prefix(ETCD_USER_PREFIX) {
+        return Some(user);
+    }
+    let is_administrator = subject.organization.as_deref() == Some(MASTERS);
+    is_administrator.then_some(&subject.common_name)
 }

@@ -80,7 +80,7 @@ fn request(query: &ExplainRouteRequest) -> Result<Request, Status> {
         }
     };
 
-    let (Some(host), Some(authority)) = (uri.host(), uri.authority()) else {
+    let Some((host, authority)) = uri.host().zip(uri.authority()) else {
         return Err(invalid(format!("--to {:?} has no host", query.url)));
     };
     let path = uri.path_and_query().map_or("/", |path| path.as_str());

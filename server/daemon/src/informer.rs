@@ -16,7 +16,7 @@ use trireme_model::kinds::{Kind, Kinds};
 use trireme_raft::{Replica, Watch};
 use trireme_state::{Event, EventKind, KeyValue, Revision};
 
-use crate::stored;
+use crate::stored::{self, InformerError};
 
 /// Maximum number of watch events that are applied to the controllers' cache before the controllers reconcile. Batching
 /// lets the controllers handle a burst of changes in one reconciliation.
@@ -102,7 +102,10 @@ impl Informer {
             match self.try_next().await {
                 Ok(update) => return update,
                 Err(error) => {
-                    tracing::debug!(error, "relisting the objects that the controllers watch")
+                    tracing::debug!(
+                        error = error.to_string(),
+                        "relisting the objects that the controllers watch"
+                    )
                 }
             }
             self.watch = None;
@@ -110,15 +113,14 @@ impl Informer {
         }
     }
 
-    async fn try_next(&mut self) -> Result<InformerUpdate, String> {
+    async fn try_next(&mut self) -> Result<InformerUpdate, InformerError> {
         let watch = match &mut self.watch {
             Some(watch) => watch,
             None => {
                 tokio::time::sleep_until(self.restart_at).await;
                 // Wait for a linearizable read before listing. A newly elected leader may not yet have applied
                 // everything that its predecessor committed.
-                let barrier = self.replica.read_barrier().await;
-                self.revision = barrier.map_err(|error| error.to_string())?;
+                self.revision = self.replica.read_barrier().await?;
                 self.required_revision = Some(self.revision);
                 self.unlisted = self.kinds.values().cloned().collect();
                 let watch = stored::watch(&self.replica, self.revision)?;
@@ -132,8 +134,7 @@ impl Informer {
 
         let mut events = Vec::new();
         if self.required_revision.is_none() {
-            let barrier = self.replica.read_barrier().await;
-            self.required_revision = Some(barrier.map_err(|error| error.to_string())?);
+            self.required_revision = Some(self.replica.read_barrier().await?);
             // The watch may already have reached that revision, in which case no event would wake the caller.
             return Ok(InformerUpdate::Events(events));
         }
@@ -143,8 +144,7 @@ impl Informer {
         }
         let mut next = Poll::Ready(watch.next().await);
         while let Poll::Ready(batch) = next {
-            let batch = batch.ok_or("the local Raft replica has stopped")?;
-            let batch = batch.map_err(|error| error.to_string())?;
+            let batch = stored::require_batch(batch)?;
             self.revision = self.revision.max(batch.revision);
             let known = |event: Arc<Event>| Some((kind_of(&self.kinds, &event.kv.key)?, event));
             events.extend(batch.events.into_iter().filter_map(known));
@@ -205,7 +205,7 @@ fn diff<'a>(
         };
         let known = view.get(kind, &key);
         let known: Option<Revision> =
-            known.and_then(|it| it.metadata().resource_version.as_ref()?.parse().ok());
+            known.and_then(|object| object.metadata().resource_version.as_ref()?.parse().ok());
         if known >= Some(kv.create_revision) {
             deleted.remove(&key);
         }

@@ -3,8 +3,8 @@
 use trireme_client::{JoinToken, tcp_dialer};
 use trireme_proto::v1::{JoinRequest, Server, join_request};
 
-use crate::bootstrap::own_addresses;
 use crate::directory::{Directory, DirectoryError, Identity};
+use crate::server_certificates::own_addresses;
 use trireme_identity::{AuthorityError, Credential, certificate_request};
 
 #[derive(Debug, thiserror::Error)]

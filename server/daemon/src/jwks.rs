@@ -63,7 +63,7 @@ pub(crate) async fn run(
             let needed = jwks::urls_to_fetch(mesh.view());
             let cached = mesh.view().jwks.iter();
             let unused: Vec<String> = cached
-                .filter(|(_, it)| !needed.contains_key(&it.url))
+                .filter(|(_, cached)| !needed.contains_key(&cached.url))
                 .map(|(name, _)| name.clone())
                 .collect();
             (needed, unused)
@@ -93,12 +93,43 @@ pub(crate) async fn run(
     }
 }
 
+/// The reason that an issuer's key set could not be fetched. The message is stored with the cached key set.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error("no response within {0:?}")]
+    TimedOut(Duration),
+    /// The request for the configured URL failed.
+    #[error("{0}")]
+    Request(BoxError),
+    #[error("the discovery document has no jwks_uri")]
+    NoJwksUri,
+    #[error("the discovery document's jwks_uri is not https")]
+    InsecureJwksUri,
+    /// The request for the `jwks_uri` of the discovery document failed.
+    #[error("failed to fetch jwks_uri: {0}")]
+    JwksUriRequest(BoxError),
+    #[error("the response is not a JSON Web Key Set with a usable key")]
+    NoUsableKey,
+    #[error("the key set exceeds {MAX_JWKS_BYTES} bytes")]
+    TooLarge,
+}
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A key set that has been fetched.
+struct FetchedJwks {
+    /// The key set as JSON.
+    keys: String,
+    /// The delay until the next fetch.
+    refresh_after: Duration,
+}
+
 /// Returns the cached key set (JWKS) to store after an attempt to fetch it. If the fetch failed, the previous keys are
 /// kept until the issuer has been failing for longer than `MAX_OUTAGE`.
 fn next_state(
     url: &str,
     current: CachedJwks,
-    outcome: Result<String, String>,
+    outcome: Result<String, FetchError>,
     now: Timestamp,
 ) -> CachedJwks {
     let url = url.to_owned();
@@ -118,11 +149,27 @@ fn next_state(
             CachedJwks {
                 url,
                 keys,
-                error,
+                error: error.to_string(),
                 failing_since: since.to_string(),
             }
         }
     }
+}
+
+/// Validates a key set, and returns it as JSON with its keys sorted. Some issuers return the keys in random order,
+/// which would change the proxies' listener configuration on every fetch.
+fn normalized_key_set(document: &Value) -> Result<String, FetchError> {
+    if !jwks::is_usable(document) {
+        return Err(FetchError::NoUsableKey);
+    }
+
+    let mut keys = document["keys"].as_array().cloned().unwrap_or_default();
+    keys.sort_by_cached_key(Value::to_string);
+    let key_set = json!({"keys": keys}).to_string();
+    if key_set.len() > MAX_JWKS_BYTES {
+        return Err(FetchError::TooLarge);
+    }
+    Ok(key_set)
 }
 
 impl JwksFetcher {
@@ -143,16 +190,17 @@ impl JwksFetcher {
         let mut backoff = MIN_FETCH_INTERVAL;
         loop {
             let outcome = tokio::time::timeout(timeout, self.fetch(&url)).await;
-            let outcome =
-                outcome.unwrap_or_else(|_| Err(format!("no response within {timeout:?}")));
-            let mut remaining = outcome.as_ref().map_or(backoff, |(_, max_age)| *max_age);
+            let outcome = outcome.unwrap_or(Err(FetchError::TimedOut(timeout)));
+            let mut remaining = outcome
+                .as_ref()
+                .map_or(backoff, |fetched| fetched.refresh_after);
             backoff = if outcome.is_ok() {
                 MIN_FETCH_INTERVAL
             } else {
                 MAX_BACKOFF.min(2 * backoff)
             };
             if let Some(before) = current() {
-                let outcome = outcome.map(|(keys, _)| keys);
+                let outcome = outcome.map(|fetched| fetched.keys);
                 let updated = next_state(
                     &url,
                     before.clone().unwrap_or_default(),
@@ -178,43 +226,35 @@ impl JwksFetcher {
         }
     }
 
-    /// Fetches a key set, and returns it with the delay until the next fetch.
-    async fn fetch(&self, url: &str) -> Result<(String, Duration), String> {
-        let (mut found, mut max_age) = self.api.fetch_document(url).await?;
+    /// Fetches the key set at `url`, which can also be that of an OIDC discovery document.
+    async fn fetch(&self, url: &str) -> Result<FetchedJwks, FetchError> {
+        let (mut document, mut max_age) = self
+            .api
+            .fetch_document(url)
+            .await
+            .map_err(|error| FetchError::Request(error.into()))?;
+
         if jwks::is_discovery(url) {
-            let jwks_uri = found["jwks_uri"]
+            let jwks_uri = document["jwks_uri"]
                 .as_str()
-                .ok_or("the discovery document has no jwks_uri")?
+                .ok_or(FetchError::NoJwksUri)?
                 .to_owned();
             if url.starts_with("https:") && !jwks_uri.starts_with("https:") {
-                return Err("the discovery document's jwks_uri is not https".to_owned());
+                return Err(FetchError::InsecureJwksUri);
             }
-            (found, max_age) = self
+            (document, max_age) = self
                 .api
                 .fetch_document(&jwks_uri)
                 .await
-                .map_err(|error| format!("failed to fetch jwks_uri: {error}"))?;
+                .map_err(|error| FetchError::JwksUriRequest(error.into()))?;
         }
 
-        if !jwks::is_usable(&found) {
-            return Err("the response is not a JSON Web Key Set with a usable key".to_owned());
-        }
-        let mut all = found["keys"].as_array().cloned().unwrap_or_default();
-
-        // Sort the keys. Some issuers return them in random order, which would change the proxies' listener
-        // configuration on every fetch.
-        all.sort_by_cached_key(Value::to_string);
-        let set = json!({"keys": all}).to_string();
-        if set.len() > MAX_JWKS_BYTES {
-            return Err(format!("the key set exceeds {MAX_JWKS_BYTES} bytes"));
-        }
-
-        Ok((
-            set,
-            max_age
+        Ok(FetchedJwks {
+            keys: normalized_key_set(&document)?,
+            refresh_after: max_age
                 .unwrap_or(MAX_REFRESH_INTERVAL)
                 .clamp(MIN_FETCH_INTERVAL, MAX_REFRESH_INTERVAL),
-        ))
+        })
     }
 
     async fn write(
@@ -246,8 +286,14 @@ mod tests {
     #[test]
     fn keys_stay_valid_for_a_week_of_issuer_outage() {
         let day = |number: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * number);
-        let down =
-            |current, number| next_state("url", current, Err("down".to_owned()), day(number));
+        let down = |current, number| {
+            next_state(
+                "url",
+                current,
+                Err(FetchError::Request("down".into())),
+                day(number),
+            )
+        };
         let good = next_state("url", CachedJwks::default(), Ok("keys".to_owned()), day(0));
         let cached = down(down(good.clone(), 1), 8);
         assert_eq!(

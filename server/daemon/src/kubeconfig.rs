@@ -28,7 +28,7 @@ pub(crate) fn with_endpoint(
     for name in endpoint
         .names()
         .iter()
-        .filter(|it| !it.starts_with('*') && *it != KUBECONFIG_CONTEXT)
+        .filter(|name| !name.starts_with('*') && *name != KUBECONFIG_CONTEXT)
     {
         servers.push((
             name.clone(),
@@ -61,7 +61,7 @@ pub(crate) fn with_endpoint(
             },
         }],
         "contexts": contexts,
-        "current-context": endpoint.virtual_ip.map_or(KUBECONFIG_CONTEXT.to_owned(), |it| it.to_string()),
+        "current-context": endpoint.virtual_ip.map_or(KUBECONFIG_CONTEXT.to_owned(), |ip| ip.to_string()),
         "preferences": {},
     });
 

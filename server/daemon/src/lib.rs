@@ -55,6 +55,7 @@ mod repair;
 mod replica;
 pub mod secrets;
 mod server;
+mod server_certificates;
 mod status;
 mod stored;
 mod threads;

@@ -1,5 +1,6 @@
 //! Mesh support on every server: feeds the mesh with objects from the local replica, and authorizes xDS clients.
 
+use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -19,10 +20,10 @@ use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_raft::Replica;
 use trireme_server_xds::mesh::{IdentifyFn, Principal};
 use trireme_server_xds::{Admit, MeshSource};
-use trireme_state::{EventKind, KeyValue, RangeRequest, Revision};
+use trireme_state::{EventKind, KeyValue, RangeError, RangeRequest, Revision};
 
 use crate::execute::TimeSlice;
-use crate::stored::{self, object};
+use crate::stored::{self, InformerError, object};
 use crate::threads;
 
 /// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
@@ -68,8 +69,8 @@ pub async fn run_informer(
     loop {
         let informer = list_and_watch(&replica, &api, &source, &conditions, is_relist, &slice);
         tokio::select! {
-            error = slice.run(informer) => {
-                tracing::debug!(error, "relisting the objects that the mesh control plane watches");
+            Err(error) = slice.run(informer) => {
+                tracing::debug!(error = error.to_string(), "relisting the objects that the mesh control plane watches");
             }
             () = shutdown.cancelled() => return,
         }
@@ -86,7 +87,8 @@ pub async fn read_off_runtime<T: Send + 'static>(
     source: &MeshSource,
     read: impl FnOnce(&trireme_mesh::Mesh) -> T + Send + 'static,
 ) -> Option<T> {
-    let (source, guard) = (source.clone(), source.lock_updates().await);
+    let guard = source.lock_updates().await;
+    let source = source.clone();
     let reading = threads::blocking(move || {
         let _guard = guard;
         source.with(read)
@@ -103,12 +105,10 @@ async fn list_and_watch(
     conditions: &watch::Sender<u64>,
     is_relist: bool,
     slice: &TimeSlice,
-) -> String {
+) -> Result<Infallible, InformerError> {
     // Catch up with the leader first. A server that has just joined has no objects yet, and must not send an empty
     // configuration to proxies.
-    if let Err(error) = replica.read_barrier().await {
-        return error.to_string();
-    }
+    replica.read_barrier().await?;
 
     let revision = replica.revision();
     let served = api.upgrade().map(|api| api.kinds());
@@ -116,14 +116,11 @@ async fn list_and_watch(
     kinds.retain(|kind| {
         served
             .as_ref()
-            .is_none_or(|it| it.is_built_in(kind.group(), kind.plural()))
+            .is_none_or(|served| served.is_built_in(kind.group(), kind.plural()))
     });
     drop(served);
 
-    let mut watch = match stored::watch(replica, revision) {
-        Ok(watch) => watch,
-        Err(error) => return error,
-    };
+    let mut watch = stored::watch(replica, revision)?;
     let guard = source.lock_updates().await;
     if is_relist {
         source.restart();
@@ -131,9 +128,7 @@ async fn list_and_watch(
 
     // Proxies receive no configuration until `complete` is called, so the list can be applied in parts.
     for &kind in &kinds {
-        if let Err(error) = load(replica, source, kind, revision, slice).await {
-            return error;
-        }
+        load(replica, source, kind, revision, slice).await?;
     }
 
     source.complete();
@@ -150,19 +145,14 @@ async fn list_and_watch(
                 watch.next().await
             }
         };
-        let Some(batch) = batch else {
-            return "the local Raft replica has stopped".to_owned();
-        };
+        let batch = batch.ok_or(InformerError::ReplicaStopped)?;
         slice.yield_if_exhausted().await;
 
-        let batch = match batch {
-            Ok(batch) => batch,
-            Err(error) => return error.to_string(),
-        };
+        let batch = batch?;
         if batch
             .events
             .iter()
-            .any(|it| it.kv.key.starts_with(RBAC_PREFIX))
+            .any(|event| event.kv.key.starts_with(RBAC_PREFIX))
             && let Some(api) = api.upgrade()
         {
             // RBAC changed in this batch of watch events. Authorize the connected xDS clients again before applying the
@@ -204,7 +194,7 @@ async fn load(
     kind: &'static Kind,
     revision: Revision,
     slice: &TimeSlice,
-) -> Result<(), String> {
+) -> Result<(), RangeError> {
     let (start, end) = stored::prefix_range(&kind.prefix(None));
     let mut request = RangeRequest {
         start,
@@ -216,7 +206,7 @@ async fn load(
     };
     loop {
         slice.yield_if_exhausted().await;
-        let page = replica.range(&request).map_err(|error| error.to_string())?;
+        let page = replica.range(&request)?;
         source.apply(
             page.kvs
                 .iter()
@@ -238,7 +228,7 @@ fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
     }
     // Of a Deployment that no Gateway owns, the mesh needs to know only that it exists.
     if kind == DEPLOYMENT
-        && std::str::from_utf8(&kv.value).is_ok_and(|it| !it.contains("\"Gateway\""))
+        && std::str::from_utf8(&kv.value).is_ok_and(|json| !json.contains("\"Gateway\""))
     {
         return stored::object_without(
             kv,
@@ -273,11 +263,13 @@ pub fn identify(api: &Arc<Api>) -> IdentifyFn {
                 && identity
                     .extra
                     .get(POD_NAME)
-                    .is_some_and(|it| !it.is_empty()),
+                    .is_some_and(|names| !names.is_empty()),
             service_account: account,
             may_read: Box::new(move |secret| {
                 let api = api.upgrade();
-                api.is_some_and(|it| it.may_get_secret(&identity, &secret.namespace, &secret.name))
+                api.is_some_and(|api| {
+                    api.may_get_secret(&identity, &secret.namespace, &secret.name)
+                })
             }),
         })
     })
@@ -300,7 +292,7 @@ pub fn admit(source: MeshSource) -> Admit {
         })?;
         if extensions
             .get::<MeshToken>()
-            .is_some_and(|it| !it.is_valid())
+            .is_some_and(|token| !token.is_valid())
         {
             return Err(Status::unauthenticated(
                 "the token of this stream has expired, or its pod or service account was deleted",

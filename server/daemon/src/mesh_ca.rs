@@ -81,7 +81,7 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
     };
     let Some(secret) = existing else {
         if stored(replica, kinds::SECRET, PLUG_IN_CA_SECRET)
-            .is_some_and(|it| meta::annotations(&it).contains_key(CA_IN_USE_ANNOTATION))
+            .is_some_and(|secret| meta::annotations(&secret).contains_key(CA_IN_USE_ANNOTATION))
         {
             // The self-signed mesh CA was deleted in favor of a user-provided CA, which is already in use. Do not
             // generate a new CA.

@@ -22,7 +22,7 @@ impl NodeOptions {
         let ipv4 = |text: &str| {
             text.split(',')
                 .flat_map(str::parse::<IpRange>)
-                .find(|it| !it.is_ipv6())
+                .find(|cidr| !cidr.is_ipv6())
         };
         let pods = ipv4(cluster_cidr);
         let mask = self.cidr_mask_size;
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn additional_cidrs_must_be_usable() {
         let check = |cidrs: &str| {
-            let additional_cidrs = cidrs.split(',').map(|it| it.parse().unwrap()).collect();
+            let additional_cidrs = cidrs.split(',').map(|cidr| cidr.parse().unwrap()).collect();
             let options = NodeOptions {
                 grace_period: Duration::ZERO,
                 cidr_mask_size: 24,

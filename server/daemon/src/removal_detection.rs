@@ -50,7 +50,10 @@ async fn query_membership(
     addresses.retain(|address| *address != identity.api_address);
     let config = ClientConfig::new(addresses, tls.clone(), "trireme-server");
     let status = Client::new(config).ok()?.cluster_status().await.ok()?;
-    let has_leader = status.servers.iter().any(|it| it.role == "leader");
-    let mut servers = status.servers.iter().filter_map(|it| it.server.as_ref());
+    let has_leader = status.servers.iter().any(|server| server.role == "leader");
+    let mut servers = status
+        .servers
+        .iter()
+        .filter_map(|server| server.server.as_ref());
     has_leader.then(|| servers.any(|server| server.id == identity.id))
 }

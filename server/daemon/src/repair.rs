@@ -202,7 +202,10 @@ async fn query_members(
             Err(_) => tokio::time::sleep(QUERY_INTERVAL).await,
         }
     };
-    let servers = status.servers.into_iter().filter_map(|it| it.server);
+    let servers = status
+        .servers
+        .into_iter()
+        .filter_map(|reported| reported.server);
     let member = |server: Server| {
         let Server {
             id,
@@ -297,7 +300,9 @@ pub async fn replace_store(
     identity.member = false;
     // With an empty store, the server that created the cluster would otherwise create another one.
     identity.bootstrap = false;
-    let others = members.into_values().filter(|it| it.name != identity.name);
+    let others = members
+        .into_values()
+        .filter(|member| member.name != identity.name);
     identity.others = others.map(|member| member.api_address).collect();
     directory.write_identity(identity)?;
     tracing::warn!(

@@ -170,7 +170,11 @@ pub async fn run(
     // The API port is reserved now, but refuses connections until this server can serve requests, so that clients move
     // on to another server.
     let api_socket = bind(port_of(&identity.api_address)?)?;
-    let etcd_socket = options.etcd.as_ref().map(|it| bind(it.port)).transpose()?;
+    let etcd_socket = options
+        .etcd
+        .as_ref()
+        .map(|etcd| bind(etcd.port))
+        .transpose()?;
     let peer_listener = bind(port_of(&identity.peer_address)?)?.listen(LISTEN_BACKLOG)?;
     let transport = PeerTransport::start(
         &credentials,
@@ -471,7 +475,7 @@ async fn load_or_create_identity(
         member: false,
         others: Vec::new(),
         restored: false,
-        ipv6: cidrs.ipv6.map(|it| it.to_string()).unwrap_or_default(),
+        ipv6: cidrs.ipv6.map(|cidr| cidr.to_string()).unwrap_or_default(),
     };
     match &options.start {
         Start::Bootstrap => {

@@ -16,6 +16,23 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// sooner, which saves the query.
 const RAFT_QUERY_DELAY: Duration = Duration::from_millis(250);
 
+/// The reason that a server's own status is not available. The message becomes the server's health message.
+#[derive(Debug, thiserror::Error)]
+enum Unavailable {
+    #[error("unreachable: {}", .0.message())]
+    RequestFailed(tonic::Status),
+    #[error("unreachable: timed out")]
+    TimedOut,
+    #[error("unreachable: a server with another ID responds at this address")]
+    WrongServer,
+    #[error("the store is damaged: waiting for the other servers to confirm a quorum")]
+    Damaged,
+    #[error("being repaired: refilling the store from the other servers")]
+    Repairing,
+    #[error("being repaired, but unreachable")]
+    RepairingButUnreachable,
+}
+
 pub struct StatusCollector<'a> {
     pub identity: &'a Identity,
     pub replica: &'a Replica,
@@ -74,9 +91,12 @@ impl StatusCollector<'_> {
             level: status.cluster_version,
             greatest_level: status.max_cluster_version,
             program: self.version.to_owned(),
-            next_level: finalization.map_or(0, |it| it.version),
-            next_level_seconds: finalization.map_or(0, |it| {
-                it.at.saturating_duration_since(Instant::now()).as_secs()
+            next_level: finalization.map_or(0, |pending| pending.version),
+            next_level_seconds: finalization.map_or(0, |pending| {
+                pending
+                    .at
+                    .saturating_duration_since(Instant::now())
+                    .as_secs()
             }),
         }
     }
@@ -85,7 +105,7 @@ impl StatusCollector<'_> {
         let ids = status.ids_of_server(id);
         let result = match ids.len() {
             1 => self.fetch(id, &status.members[&id]).await,
-            _ => Err(self.describe_repair(&ids).await),
+            _ => Err(self.repair_state(&ids).await),
         };
         match result {
             Ok(reported) if status.learners.contains(&id) => ServerStatus {
@@ -93,12 +113,12 @@ impl StatusCollector<'_> {
                 ..reported
             },
             Ok(reported) => reported,
-            Err(message) => unavailable(status, id, message),
+            Err(reason) => unavailable(status, id, reason.to_string()),
         }
     }
 
     /// Returns the status that another server reports, or the reason why it reports none.
-    async fn fetch(&self, id: u64, member: &Member) -> Result<ServerStatus, String> {
+    async fn fetch(&self, id: u64, member: &Member) -> Result<ServerStatus, Unavailable> {
         let overdue_index = self.replica.overdue_index();
         let fetching = tokio::time::timeout(STATUS_TIMEOUT, self.peers.status(&member.api_address));
         // A damaged server closes its API port, and reports the damage only on its Raft port.
@@ -109,32 +129,35 @@ impl StatusCollector<'_> {
         let mut reported = tokio::select! {
             fetched = fetching => match fetched {
                 Ok(Ok(reported)) => reported,
-                Ok(Err(error)) => return Err(format!("unreachable: {}", error.message())),
-                Err(_) => return Err("unreachable: timed out".into()),
+                Ok(Err(error)) => return Err(Unavailable::RequestFailed(error)),
+                Err(_) => return Err(Unavailable::TimedOut),
             },
-            PeerState::Damaged = raft_port => {
-                return Err("the store is damaged: waiting for the other servers to confirm a quorum".into());
-            }
+            PeerState::Damaged = raft_port => return Err(Unavailable::Damaged),
         };
-        if reported.server.as_ref().is_some_and(|it| it.id != id) {
-            return Err("unreachable: a server with another ID responds at this address".into());
+        if reported
+            .server
+            .as_ref()
+            .is_some_and(|server| server.id != id)
+        {
+            return Err(Unavailable::WrongServer);
         }
         // A server that does not replicate may not know the leader's commit index, and release 0.1.0 does not check its
         // own progress. Therefore also compare the server's progress with the commit index that is known here.
         if reported.healthy
             && let Some(message) = replication_problem(reported.applied_index, overdue_index)
         {
-            (reported.healthy, reported.message) = (false, message);
+            reported.healthy = false;
+            reported.message = message;
         }
         Ok(reported)
     }
 
-    /// Returns the health message of a server that is a member under all of these IDs.
-    async fn describe_repair(&self, ids: &[u64]) -> String {
+    /// Returns the state of a server that is being repaired, and is therefore a member under all of these IDs.
+    async fn repair_state(&self, ids: &[u64]) -> Unavailable {
         let states = join_all(ids.iter().map(|id| self.replica.peer_state(*id))).await;
         match states.contains(&PeerState::Running) {
-            true => "being repaired: refilling the store from the other servers".into(),
-            false => "being repaired, but unreachable".into(),
+            true => Unavailable::Repairing,
+            false => Unavailable::RepairingButUnreachable,
         }
     }
 }

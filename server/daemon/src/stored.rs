@@ -7,14 +7,39 @@ use serde_json::Value;
 use trireme_controllers::ObjectKey;
 use trireme_model::kinds::Kind;
 use trireme_model::meta::{self, Skip};
-use trireme_raft::{Replica, Watch};
-use trireme_state::{KeyValue, RangeRequest, Revision};
+use trireme_raft::{ReadError, Replica, Watch, WatchBatch, WatchError};
+use trireme_state::{KeyValue, RangeError, RangeRequest, Revision};
 
 /// Storage key prefix of all objects.
 const REGISTRY: &str = "/registry/";
 /// An informer pauses this long after events that required no work. A stream of unrelated writes then wakes its thread
 /// once per pause instead of once per write.
 pub const UNAFFECTED_PAUSE: Duration = Duration::from_millis(10);
+
+/// The reason that an informer has stopped, and must list its objects again.
+#[derive(Debug, thiserror::Error)]
+pub enum InformerError {
+    #[error(transparent)]
+    ReadBarrier(#[from] ReadError),
+    #[error(transparent)]
+    Range(#[from] RangeError),
+    #[error(transparent)]
+    Watch(#[from] WatchError),
+    #[error("the local Raft replica has stopped")]
+    ReplicaStopped,
+    #[error("the server is stopping")]
+    ServerStopping,
+}
+
+/// Returns the batch that a watch has yielded, or the reason that the watch has ended.
+pub fn require_batch(
+    item: Option<Result<WatchBatch, WatchError>>,
+) -> Result<WatchBatch, InformerError> {
+    match item {
+        Some(batch) => Ok(batch?),
+        None => Err(InformerError::ReplicaStopped),
+    }
+}
 
 /// Returns the key range for a prefix that ends with a slash. `0` is the byte after `/`.
 pub fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
@@ -23,14 +48,17 @@ pub fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
 }
 
 /// Watches all objects for changes after a revision.
-pub fn watch(replica: &Replica, after: Revision) -> Result<Watch, String> {
+pub fn watch(replica: &Replica, after: Revision) -> Result<Watch, RangeError> {
     let (start, end) = prefix_range(REGISTRY);
-    let watch = replica.watch(start, end, after);
-    watch.map_err(|error| error.to_string())
+    replica.watch(start, end, after)
 }
 
 /// Lists the objects of a kind at a revision.
-pub fn all(replica: &Replica, kind: &Kind, revision: Revision) -> Result<Vec<KeyValue>, String> {
+pub fn all(
+    replica: &Replica,
+    kind: &Kind,
+    revision: Revision,
+) -> Result<Vec<KeyValue>, RangeError> {
     with_prefix(replica, &kind.prefix(None), revision)
 }
 
@@ -47,15 +75,15 @@ pub fn with_prefix(
     replica: &Replica,
     prefix: &str,
     revision: Revision,
-) -> Result<Vec<KeyValue>, String> {
+) -> Result<Vec<KeyValue>, RangeError> {
     let (start, end) = prefix_range(prefix);
     let reply = replica.range(&RangeRequest {
         start,
         end,
         revision: Some(revision),
         ..RangeRequest::default()
-    });
-    Ok(reply.map_err(|error| error.to_string())?.kvs)
+    })?;
+    Ok(reply.kvs)
 }
 
 pub fn key(kind: &Kind, kv: &KeyValue) -> Option<ObjectKey> {

@@ -23,7 +23,7 @@ fn try_issue(order: &CertificateRequest) -> Result<(Vec<u8>, Vec<u8>), Authority
         Some(request) => (ca.sign_spiffe(request, identity)?, String::new()),
         None => ca
             .issue_spiffe(identity)
-            .map(|it| (it.certificate_pem, it.key_pem))?,
+            .map(|credential| (credential.certificate_pem, credential.key_pem))?,
     };
     let mut chain = certificate.into_bytes();
     chain.extend(&by.chain);

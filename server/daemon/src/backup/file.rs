@@ -123,8 +123,8 @@ impl Backup {
         let mut file = BufReader::new(File::open(path)?);
         let mut line = String::new();
         let read = (&mut file).take(MAX_LINE_BYTES).read_line(&mut line);
-        let format = line.trim_end().strip_prefix(MAGIC).map(str::parse::<u32>);
-        let (Ok(_), Some(Ok(format))) = (read, format) else {
+        let version = read.ok().and(line.trim_end().strip_prefix(MAGIC));
+        let Some(Ok(format)) = version.map(str::parse::<u32>) else {
             return Err(invalid_data("the file is not a Trireme backup".to_owned()));
         };
         if format != FORMAT {

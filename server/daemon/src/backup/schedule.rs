@@ -168,13 +168,13 @@ impl Series {
         let folder = format!("{}/", self.cluster_id);
         let name = format!("{folder}{}", path.file_name().unwrap_or_default().display());
         let mut older = bucket.list(&folder).await?;
-        if older.iter().all(|it| it.name != name) {
+        if older.iter().all(|object| object.name != name) {
             bucket.upload(&path, &name).await?;
             tracing::info!(name, "uploaded a backup");
         }
-        older.retain(|it| {
-            it.name != name
-                && it
+        older.retain(|object| {
+            object.name != name
+                && object
                     .name
                     .strip_prefix(&folder)
                     .is_some_and(|file| self.is_own_name(file))
@@ -282,7 +282,7 @@ impl Series {
             let entry = entry?;
             let file = entry.file_name();
             let path = entry.path();
-            if file.to_str().is_some_and(|it| self.is_own_name(it))
+            if file.to_str().is_some_and(|name| self.is_own_name(name))
                 && path.is_file()
                 && Header::read(&path).is_ok_and(|header| header.scheduled_by == self.cluster_id)
             {

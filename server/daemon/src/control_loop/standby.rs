@@ -115,7 +115,7 @@ async fn wait_until_large(replica: &Arc<Replica>) {
         let is_large = move || {
             replica
                 .range(&request)
-                .is_ok_and(|it| it.kvs.len() == MIN_PODS)
+                .is_ok_and(|reply| reply.kvs.len() == MIN_PODS)
         };
         if threads::blocking(is_large).await == Some(true) {
             return;

@@ -152,7 +152,7 @@ impl WorkQueue {
                 QUEUE_ADDS.add(labels, 1);
                 QUEUE_DEPTH.add(labels, 1);
             }
-            let stage = match self.in_progress.iter().any(|it| it.contains(&item)) {
+            let stage = match self.in_progress.iter().any(|items| items.contains(&item)) {
                 true => Stage::InProgress,
                 false => Stage::New,
             };
@@ -346,7 +346,7 @@ mod tests {
     fn changes_are_batched_only_while_many_items_write() {
         let mut queue = WorkQueue::new(Instant::now());
         for (distinct, is_busy) in [(5, false), (2 * BUSY_ITEMS, true)] {
-            for name in (0..2 * BUSY_ITEMS).map(|it| it % distinct) {
+            for name in (0..2 * BUSY_ITEMS).map(|number| number % distinct) {
                 queue.started(&item(0, name));
                 queue.finished(item(0, name), Some(1), false);
             }

@@ -39,12 +39,12 @@ pub(super) fn next_step(
     lifetime: impl FnOnce() -> Duration,
     now: Timestamp,
 ) -> Result<Option<Value>> {
-    let (Some(certificate), Some(key)) = (text(&secret, CERTIFICATE), text(&secret, KEY)) else {
+    let Some((certificate, key)) = text(&secret, CERTIFICATE).zip(text(&secret, KEY)) else {
         return Ok(None);
     };
     let requested = meta::annotations(&secret).remove(ROTATE_ANNOTATION);
-    let due: Option<Timestamp> = requested.as_ref().and_then(|it| it.parse().ok());
-    if due.is_some_and(|it| now < it)
+    let due: Option<Timestamp> = requested.as_ref().and_then(|time| time.parse().ok());
+    if due.is_some_and(|due| now < due)
         || (requested.is_none() && !Validity::of(&certificate)?.is_due(now.into()))
     {
         return Ok(None);

@@ -354,7 +354,8 @@ impl Pages {
 impl Encryption for Keyring {
     fn applies_to(&self, txn: &Txn) -> bool {
         let mut operations = txn.success.iter().chain(&txn.failure);
-        operations.any(|it| matches!(it, Operation::Put { key, .. } if self.is_secret(key)))
+        operations
+            .any(|operation| matches!(operation, Operation::Put { key, .. } if self.is_secret(key)))
     }
 
     fn encrypt(&self, mut txn: Txn) -> BoxFuture<'_, Result<Txn, ProposeError>> {

@@ -149,7 +149,7 @@ async fn no_file_contains_a_plaintext_secret() {
         events[1]
             .previous
             .as_ref()
-            .is_some_and(|it| has(it, &hidden))
+            .is_some_and(|value| has(value, &hidden))
     );
     let past = RangeRequest {
         revision: Some(events[0].kv.mod_revision),
