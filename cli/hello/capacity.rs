@@ -2,8 +2,13 @@
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// The number of requests that have arrived, and the number that have finished.
-static COUNTS: Mutex<(u64, u64)> = Mutex::new((0, 0));
+/// The numbers of requests since the start.
+struct Counts {
+    arrived: u64,
+    finished: u64,
+}
+
+static COUNTS: Mutex<Counts> = Mutex::new(Counts { arrived: 0, finished: 0 });
 /// A waiting request uses the entry for its turn, so that a finished request does not wake all of them.
 static TURNS: [Condvar; crate::MAX_CONNECTIONS] = [const { Condvar::new() }; crate::MAX_CONNECTIONS];
 
@@ -12,9 +17,9 @@ pub struct Slot(());
 impl Slot {
     pub fn acquire(capacity: u64) -> Slot {
         let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.0 += 1;
-        let turn = counts.0.saturating_sub(capacity);
-        drop(TURNS[turn as usize % TURNS.len()].wait_while(counts, |it| it.1 < turn));
+        counts.arrived += 1;
+        let turn = counts.arrived.saturating_sub(capacity);
+        drop(TURNS[turn as usize % TURNS.len()].wait_while(counts, |counts| counts.finished < turn));
         Slot(())
     }
 }
@@ -22,7 +27,7 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.1 += 1;
-        TURNS[counts.1 as usize % TURNS.len()].notify_all();
+        counts.finished += 1;
+        TURNS[counts.finished as usize % TURNS.len()].notify_all();
     }
 }

@@ -87,7 +87,9 @@ fn main() {
         delay_ms: number("DELAY_MS", 0),
         capacity: number("CAPACITY", u64::MAX).max(1),
     });
-    if let (Some(target), rate @ 0.001..) = (&identity.upstream, number("LOAD_RATE", 0.0)) {
+    if let Some(target) = &identity.upstream
+        && let rate @ 0.001.. = number("LOAD_RATE", 0.0)
+    {
         return load::run(target, rate, Duration::from_millis(number("LOAD_TIMEOUT_MS", 1000)));
     }
 

@@ -9,7 +9,7 @@ pub fn run(target: &Target, rate: f64, timeout: Duration) {
     let request = || {
         let start = Instant::now();
         let response = upstream::get(target, &[], timeout).ok();
-        let status = response.filter(|_| start.elapsed() <= timeout).map_or(0, |it| it.status);
+        let status = response.filter(|_| start.elapsed() <= timeout).map_or(0, |response| response.status);
         println!("{status} {}", start.elapsed().min(timeout).as_micros());
     };
     let mut next = Instant::now();

@@ -1,6 +1,5 @@
 //! `trireme apply --atomic`: server-side apply of many objects in one transaction.
 
-use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use trireme_client::v2::operation_result::Effect;
 use trireme_client::{Error, manifests, v2};
 use trireme_model::{meta, schema};
 
-use crate::connect::ClusterFlags;
+use crate::connect::{ClusterFlags, Connection};
 
 /// The admission of other objects reads these kinds, so they come first.
 const FIRST_KINDS: [&str; 11] = [
@@ -28,9 +27,9 @@ const FIRST_KINDS: [&str; 11] = [
     "Role",
 ];
 /// The server's limit for a transaction.
-const MAX_BYTES: usize = 8 << 20;
+const MAX_TRANSACTION_BYTES: usize = 8 << 20;
 /// Longer than the server's own timeout.
-const TIMEOUT: Duration = Duration::from_secs(70);
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(70);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -56,130 +55,180 @@ pub struct Options {
     cluster: ClusterFlags,
 }
 
-/// Returns each object with its location, in the order of application.
-fn read(paths: &[PathBuf]) -> Result<Vec<(String, Value)>> {
-    let mut objects = Vec::new();
-    let mut bytes = 0;
-    for file in manifests::read_all(paths)? {
-        let (name, text) = file?;
-        for (number, document) in schema::parse_documents(&text) {
-            let location = format!("{name}, document {number}");
-            let (object, duplicates) = document.context(location.clone())?;
-            if let Some(duplicate) = duplicates.first() {
-                bail!("{location}: {duplicate}");
-            }
-            bytes += object.to_string().len();
-            ensure!(
-                bytes <= MAX_BYTES,
-                "the objects exceed the limit of {} MiB for a transaction",
-                MAX_BYTES >> 20
-            );
-            let items = object["items"]
-                .as_array()
-                .filter(|_| meta::kind(&object).ends_with("List"))
-                .cloned();
-            objects.extend(
-                items
-                    .unwrap_or_else(|| vec![object])
-                    .into_iter()
-                    .map(|it| (location.clone(), it)),
-            );
-        }
-    }
-
-    ensure!(!objects.is_empty(), "found no objects to apply");
-    objects.sort_by_key(|it| {
-        FIRST_KINDS
-            .iter()
-            .position(|kind| it.1["kind"] == *kind)
-            .unwrap_or(usize::MAX)
-    });
-    Ok(objects)
-}
-
-fn explain(error: Error, objects: &[(String, Value)]) -> anyhow::Error {
-    let located = error.status().and_then(|status| {
-        let index = status.details.as_ref()?["operation"].as_u64()?;
-        Some(format!(
-            "{}: {}",
-            objects.get(index as usize)?.0,
-            status.message.split_once(": ")?.1
-        ))
-    });
-    match located {
-        Some(message) => anyhow!("nothing was applied: {message}"),
-        None if error.is_outcome_unknown() => {
-            anyhow!("either all objects were applied or none; run the command again: {error}")
-        }
-        None if error.is_unknown_call() => anyhow!(
-            "nothing was applied: the server does not support transactions; finish its upgrade first"
-        ),
-        None => anyhow!("nothing was applied: {error}"),
-    }
+/// An object to apply.
+struct Manifest {
+    /// The file and the document that contain the object, for error messages.
+    location: String,
+    object: Value,
 }
 
 pub async fn run(options: Options) -> Result<()> {
-    let objects = read(&options.filename)?;
+    let manifests = read_manifests(&options.filename)?;
     let mut connection = options.cluster.connect()?;
-    let mut operations = Vec::new();
-    connection.config.deadline = TIMEOUT;
-    for (location, object) in &objects {
-        let own = Some(meta::namespace(object)).filter(|it| !it.is_empty());
-        if let Some((own, flag)) = own.zip(options.namespace.as_deref()) {
-            ensure!(
-                own == flag,
-                "{location}: the namespace {own:?} does not match --namespace {flag}"
-            );
-        }
-        let target = v2::Reference {
-            namespace: connection.namespace(own.or(options.namespace.as_deref())),
-            ..Default::default()
-        };
-        let object = v2::Object {
-            content: Some(v2::object::Content::Json(object.to_string().into())),
-        };
-        operations.push(v2::Operation {
-            request: Some(v2::operation::Request::Apply(v2::WriteRequest {
-                object: Some(object),
-                target: Some(target),
-                options: None,
-            })),
-        });
-    }
+    connection.config.deadline = TRANSACTION_TIMEOUT;
 
-    let write = v2::WriteOptions {
-        dry_run: options.dry_run,
-        field_manager: options.field_manager,
-        force: options.force_conflicts,
-        json: true,
-        ..Default::default()
-    };
-    let transaction = v2::TransactRequest {
-        operations,
-        options: Some(write),
-        preconditions: Vec::new(),
-    };
+    let transaction = build_transaction(&manifests, &options, &connection)?;
     let (reply, warnings) = connection
         .client()?
         .transact(transaction)
         .await
-        .map_err(|error| explain(error, &objects))?;
-    warnings.iter().for_each(|it| eprintln!("Warning: {it}"));
-    for ((_, object), result) in objects.iter().zip(reply.results) {
-        let effect = match result.effect() {
-            Effect::Created => "created",
-            Effect::Unchanged => "unchanged",
-            _ => "configured",
-        };
-        let suffix = if options.dry_run { " (dry run)" } else { "" };
-        // The transaction has succeeded even if standard output is closed.
-        writeln!(
-            std::io::stdout(),
-            "{}/{} {effect}{suffix}",
-            meta::kind(object).to_lowercase(),
-            meta::name(object)
-        )
-        .ok();
+        .map_err(|error| explain_failure(&error, &manifests))?;
+
+    for warning in warnings {
+        eprintln!("Warning: {warning}");
+    }
+    for (manifest, result) in manifests.iter().zip(reply.results) {
+        print_result(&manifest.object, result.effect(), options.dry_run);
     }
     Ok(())
+}
+
+/// Returns the objects in `paths`, in the order in which they are applied.
+fn read_manifests(paths: &[PathBuf]) -> Result<Vec<Manifest>> {
+    let mut found = Vec::new();
+    let mut total_bytes = 0;
+
+    for file in manifests::read_all(paths)? {
+        let (name, text) = file?;
+        for (number, document) in schema::parse_documents(&text) {
+            let location = format!("{name}, document {number}");
+            let (document, duplicate_keys) = document.context(location.clone())?;
+            if let Some(duplicate) = duplicate_keys.first() {
+                bail!("{location}: {duplicate}");
+            }
+
+            total_bytes += document.to_string().len();
+            ensure!(
+                total_bytes <= MAX_TRANSACTION_BYTES,
+                "the objects exceed the limit of {} MiB for a transaction",
+                MAX_TRANSACTION_BYTES >> 20
+            );
+
+            for object in objects_in(document) {
+                let location = location.clone();
+                found.push(Manifest { location, object });
+            }
+        }
+    }
+
+    ensure!(!found.is_empty(), "found no objects to apply");
+    found.sort_by_key(|manifest| apply_order(&manifest.object));
+    Ok(found)
+}
+
+/// Returns the items of a document that is a list, and otherwise the document itself.
+fn objects_in(document: Value) -> Vec<Value> {
+    match document["items"].as_array() {
+        Some(items) if meta::kind(&document).ends_with("List") => items.clone(),
+        _ => vec![document],
+    }
+}
+
+/// Returns the sort key that puts [`FIRST_KINDS`] before all other kinds.
+fn apply_order(object: &Value) -> usize {
+    FIRST_KINDS
+        .iter()
+        .position(|kind| object["kind"] == *kind)
+        .unwrap_or(FIRST_KINDS.len())
+}
+
+fn build_transaction(
+    manifests: &[Manifest],
+    options: &Options,
+    connection: &Connection,
+) -> Result<v2::TransactRequest> {
+    let mut operations = Vec::new();
+    for manifest in manifests {
+        let namespace = explicit_namespace(manifest, options.namespace.as_deref())?;
+        let namespace = connection.namespace(namespace);
+        operations.push(apply_operation(&manifest.object, namespace));
+    }
+
+    let write_options = v2::WriteOptions {
+        dry_run: options.dry_run,
+        field_manager: options.field_manager.clone(),
+        force: options.force_conflicts,
+        json: true,
+        ..Default::default()
+    };
+    Ok(v2::TransactRequest {
+        operations,
+        options: Some(write_options),
+        preconditions: Vec::new(),
+    })
+}
+
+/// Returns the namespace that the object or `--namespace` specifies. Fails if they specify different ones.
+fn explicit_namespace<'a>(
+    manifest: &'a Manifest,
+    flag: Option<&'a str>,
+) -> Result<Option<&'a str>> {
+    let own = meta::namespace(&manifest.object);
+    if own.is_empty() {
+        return Ok(flag);
+    }
+
+    if let Some(flag) = flag {
+        ensure!(
+            own == flag,
+            "{}: the namespace {own:?} does not match --namespace {flag}",
+            manifest.location
+        );
+    }
+    Ok(Some(own))
+}
+
+fn apply_operation(object: &Value, namespace: String) -> v2::Operation {
+    let content = v2::object::Content::Json(object.to_string().into());
+    let request = v2::WriteRequest {
+        object: Some(v2::Object {
+            content: Some(content),
+        }),
+        target: Some(v2::Reference {
+            namespace,
+            ..Default::default()
+        }),
+        options: None,
+    };
+    v2::Operation {
+        request: Some(v2::operation::Request::Apply(request)),
+    }
+}
+
+/// Converts the error of a transaction into one that tells the user whether anything was applied.
+fn explain_failure(error: &Error, manifests: &[Manifest]) -> anyhow::Error {
+    if let Some(message) = message_with_location(error, manifests) {
+        anyhow!("nothing was applied: {message}")
+    } else if error.is_outcome_unknown() {
+        anyhow!("either all objects were applied or none; run the command again: {error}")
+    } else if error.is_unknown_call() {
+        anyhow!(
+            "nothing was applied: the server does not support transactions; finish its upgrade first"
+        )
+    } else {
+        anyhow!("nothing was applied: {error}")
+    }
+}
+
+/// If one operation caused the error, returns the error's message after the location of that operation's manifest.
+fn message_with_location(error: &Error, manifests: &[Manifest]) -> Option<String> {
+    let status = error.status()?;
+    let index = status.details.as_ref()?["operation"].as_u64()?;
+    let manifest = manifests.get(index as usize)?;
+
+    // The server's message starts with the operation's index, which the location replaces.
+    let (_operation, cause) = status.message.split_once(": ")?;
+    Some(format!("{}: {cause}", manifest.location))
+}
+
+fn print_result(object: &Value, effect: Effect, is_dry_run: bool) {
+    let kind = meta::kind(object).to_lowercase();
+    let name = meta::name(object);
+    let effect = match effect {
+        Effect::Created => "created",
+        Effect::Unchanged => "unchanged",
+        _ => "configured",
+    };
+    let suffix = if is_dry_run { " (dry run)" } else { "" };
+    println!("{kind}/{name} {effect}{suffix}");
 }

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, Subcommand};
+use tempfile::NamedTempFile;
 use tokio::runtime::Handle;
-use trireme_client::Error;
 use trireme_daemon::backup::{Backup, Bucket, Header, Restore, restore};
 
 use crate::connect::ClusterFlags;
+use crate::host::host_name;
 use crate::output::{Format, format_megabytes};
 use crate::s3::S3Flags;
-use crate::server::host_name;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -93,17 +93,33 @@ fn require_bucket(flags: S3Flags) -> Result<Bucket> {
         .context("set --s3-bucket, or s3-bucket in the configuration file")
 }
 
-impl Location {
-    /// Returns the path of a backup, and the guard of its temporary copy if it was downloaded.
-    async fn fetch(self, file: &Path) -> Result<(PathBuf, Option<tempfile::NamedTempFile>)> {
-        if !self.is_remote {
-            return Ok((file.to_owned(), None));
+/// A backup that can be read from the local disk.
+enum LocalBackup {
+    File(PathBuf),
+    /// A copy of an object in the bucket, which is deleted when it is dropped.
+    Downloaded(NamedTempFile),
+}
+
+impl LocalBackup {
+    fn path(&self) -> &Path {
+        match self {
+            LocalBackup::File(path) => path,
+            LocalBackup::Downloaded(copy) => copy.path(),
         }
-        let mut copy = tempfile::NamedTempFile::new()?;
-        require_bucket(self.s3)?
-            .download(&file.to_string_lossy(), &mut copy)
-            .await?;
-        Ok((copy.path().to_owned(), Some(copy)))
+    }
+}
+
+impl Location {
+    /// Downloads the backup `file` if it is in the bucket.
+    async fn fetch(self, file: &Path) -> Result<LocalBackup> {
+        if !self.is_remote {
+            return Ok(LocalBackup::File(file.to_owned()));
+        }
+
+        let mut copy = NamedTempFile::new()?;
+        let bucket = require_bucket(self.s3)?;
+        bucket.download(&file.to_string_lossy(), &mut copy).await?;
+        Ok(LocalBackup::Downloaded(copy))
     }
 }
 
@@ -115,32 +131,19 @@ pub async fn run(options: Options) -> Result<()> {
             cluster,
             location,
         } => {
-            let description = match location.is_remote {
-                true => {
-                    save_to_bucket(
-                        &require_bucket(location.s3)?,
-                        &file.to_string_lossy(),
-                        without_key,
-                        &cluster,
-                    )
-                    .await?
-                }
-                false => save(&file, without_key, &cluster).await?,
+            let description = if location.is_remote {
+                let bucket = require_bucket(location.s3)?;
+                save_to_bucket(&bucket, &file.to_string_lossy(), without_key, &cluster).await?
+            } else {
+                save_to_file(&file, without_key, &cluster).await?
             };
             println!("{}: {description}", file.display());
             Ok(())
         }
-        Command::List { s3, output } => {
-            let objects = require_bucket(s3)?.list("").await?.into_iter();
-            let rows: Vec<_> = objects
-                .map(|it| vec![it.name, format_megabytes(it.size_bytes), it.modified])
-                .collect();
-            print!("{}", output.rows(&["NAME", "SIZE", "UPLOADED"], &rows));
-            Ok(())
-        }
+        Command::List { s3, output } => list(&require_bucket(s3)?, output).await,
         Command::Verify { file, location } => {
-            let (path, _copy) = location.fetch(&file).await?;
-            println!("{} is valid: {}", file.display(), read(&path)?);
+            let backup = location.fetch(&file).await?;
+            println!("{} is valid: {}", file.display(), verify(backup.path())?);
             Ok(())
         }
         Command::Restore {
@@ -153,10 +156,10 @@ pub async fn run(options: Options) -> Result<()> {
             secrets_key,
             location,
         } => {
-            let (file, _copy) = location.fetch(&file).await?;
+            let backup = location.fetch(&file).await?;
             let name = name.map_or_else(host_name, Ok)?;
             let header = restore(&Restore {
-                file,
+                file: backup.path().to_owned(),
                 data: data.clone(),
                 name,
                 address,
@@ -164,6 +167,7 @@ pub async fn run(options: Options) -> Result<()> {
                 peer_port,
                 secrets_key,
             })?;
+
             let data = data.display();
             println!(
                 "restored {} as the first server of a new cluster: {}\nStart the server with `trireme server \
@@ -177,27 +181,43 @@ pub async fn run(options: Options) -> Result<()> {
     }
 }
 
+async fn list(bucket: &Bucket, output: Format) -> Result<()> {
+    let mut rows = Vec::new();
+    for object in bucket.list("").await? {
+        let size = format_megabytes(object.size_bytes);
+        rows.push(vec![object.name, size, object.modified]);
+    }
+    print!("{}", output.rows(&["NAME", "SIZE", "UPLOADED"], &rows));
+    Ok(())
+}
+
+/// Saves a backup to a temporary file and uploads it. Returns its description.
 async fn save_to_bucket(
     bucket: &Bucket,
     name: &str,
     without_key: bool,
     cluster: &ClusterFlags,
 ) -> Result<String> {
-    if name.split('/').any(|it| matches!(it, "" | "." | "..")) {
+    if name
+        .split('/')
+        .any(|segment| matches!(segment, "" | "." | ".."))
+    {
         bail!("{name:?} is not a valid object name; use one such as before-upgrade.backup");
     }
-    if bucket.list(name).await?.iter().any(|it| it.name == name) {
+    let with_same_prefix = bucket.list(name).await?;
+    if with_same_prefix.iter().any(|object| object.name == name) {
         bail!("{name} already exists; choose a new name for the backup");
     }
+
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("backup");
-    let description = save(&file, without_key, cluster).await?;
+    let description = save_to_file(&file, without_key, cluster).await?;
     bucket.upload(&file, name).await?;
     Ok(description)
 }
 
 /// Saves and verifies a backup, and returns its description.
-async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<String> {
+async fn save_to_file(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<String> {
     if file.exists() {
         bail!(
             "{} already exists; choose a new file name for the backup",
@@ -210,7 +230,7 @@ async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<
         .backup(without_key)
         .await
         .map_err(|error| match error {
-            Error::Protocol { code, .. } if code as i32 == UNIMPLEMENTED => {
+            error if error.is_unknown_call() => {
                 anyhow!("the server runs a release that does not support backups; upgrade it first")
             }
             other => other.into(),
@@ -228,15 +248,12 @@ async fn save(file: &Path, without_key: bool, cluster: &ClusterFlags) -> Result<
 
     let written = writing.await?;
     written.with_context(|| format!("failed to write {}", file.display()))?;
-    read(file).inspect_err(|_| _ = std::fs::remove_file(file))
+    verify(file).inspect_err(|_| _ = std::fs::remove_file(file))
 }
-
-/// The gRPC status code `UNIMPLEMENTED`.
-pub const UNIMPLEMENTED: i32 = 12;
 
 /// Reads the entire backup file to verify it. Returns a one-line summary with the backup's revision, origin, record
 /// count and size.
-fn read(file: &Path) -> Result<String> {
+fn verify(file: &Path) -> Result<String> {
     let read = || -> io::Result<String> {
         let backup = Backup::open(file)?;
         let description = describe(&backup.header);

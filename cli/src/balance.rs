@@ -72,7 +72,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let first = known
         .borrow()
         .first(&configured)
-        .and_then(|it| it.parse().ok());
+        .and_then(|address| address.parse().ok());
     let preferred = watch::Sender::new(first);
     let tls = TlsConnector::from(Arc::new(trireme_client::unverified_config()?));
     let mut backends = Backends::new(configured, listener.local_addr()?, tls);
@@ -119,7 +119,11 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 async fn wait_for_failover(servers: &watch::Receiver<Vec<Backend>>, server: &Server) {
     loop {
         server.wait_until_unhealthy().await;
-        if servers.borrow().iter().any(|it| !it.server.is_unhealthy()) {
+        if servers
+            .borrow()
+            .iter()
+            .any(|backend| !backend.server.is_unhealthy())
+        {
             return;
         }
         tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -131,7 +135,8 @@ async fn relay(
     servers: &watch::Receiver<Vec<Backend>>,
     preferred: &watch::Sender<Option<SocketAddr>>,
 ) {
-    let (mut order, first) = (servers.borrow().clone(), *preferred.borrow());
+    let mut order = servers.borrow().clone();
+    let first = *preferred.borrow();
     // Unhealthy servers are tried last, as a fallback.
     order.sort_by_key(|Backend { server, rank }| {
         (server.is_unhealthy(), *rank, Some(server.address) != first)

@@ -11,8 +11,8 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use trireme_identity::{Validity, subject_common_name};
 
+use crate::local_cluster::state::State;
 use crate::output::Format;
-use crate::up::state::State;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -43,7 +43,11 @@ pub async fn run(options: Options) -> Result<()> {
         None => {}
     }
     let directories = match State::load(&options.data)? {
-        Some(state) => state.machines.into_iter().map(|it| it.data).collect(),
+        Some(state) => state
+            .machines
+            .into_iter()
+            .map(|machine| machine.data)
+            .collect(),
         None => vec![options.data.clone()],
     };
     let mut rows = Vec::new();
@@ -66,7 +70,9 @@ fn certificate_rows(data: &Path) -> Result<Vec<Vec<String>>> {
     let Ok(entries) = std::fs::read_dir(&directory) else {
         return Ok(Vec::new());
     };
-    let mut files: Vec<PathBuf> = entries.map(|it| Ok(it?.path())).collect::<Result<_>>()?;
+    let mut files: Vec<PathBuf> = entries
+        .map(|entry| Ok(entry?.path()))
+        .collect::<Result<_>>()?;
     files.retain(|file| {
         let name = file.file_name().and_then(|name| name.to_str());
         name.is_some_and(|name| name.ends_with(".pem") && !name.ends_with("-key.pem"))

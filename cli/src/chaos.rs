@@ -4,11 +4,12 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use trireme_chaos::{ENABLE_ANNOTATION, ENABLED, Fault, INJECTED, PAUSE_ANNOTATION, RESULT_PREFIX};
-use trireme_client::{Client, ListOptions, PatchType};
+use trireme_client::{Client, Error, ListOptions, PatchType};
 use trireme_model::kinds::{Kind, NAMESPACE};
 use trireme_model::meta;
 
 use crate::connect::ClusterFlags;
+use crate::simulator;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -39,96 +40,146 @@ enum Command {
 
 pub async fn run(options: Options) -> Result<()> {
     match options.command {
-        Command::Enable { namespace, cluster } => {
-            let object = json!({"metadata": {"name": namespace}});
-            annotate(
-                &cluster.client()?,
-                NAMESPACE,
-                &object,
-                ENABLE_ANNOTATION,
-                Some(ENABLED),
-            )
-            .await?;
-            println!("Enabled chaos experiments in namespace {namespace}");
-            Ok(())
-        }
+        Command::Enable { namespace, cluster } => enable(&cluster.client()?, &namespace).await,
         Command::Stop { namespace, cluster } => stop(&cluster.client()?, namespace).await,
-        Command::Run(_) => crate::simulator::exec(),
+        Command::Run(_) => simulator::exec(),
     }
 }
 
-async fn annotate(
-    client: &Client,
-    kind: &Kind,
-    object: &Value,
-    key: &str,
-    value: Option<&str>,
-) -> Result<Value, trireme_client::Error> {
-    let patch = json!({"metadata": {"annotations": {key: value}}});
+async fn enable(client: &Client, namespace: &str) -> Result<()> {
+    let patch = ENABLE_NAMESPACE.patch();
     client
-        .patch(
-            kind,
-            meta::namespace(object),
-            meta::name(object),
-            "",
-            PatchType::Merge,
-            &patch,
-        )
-        .await
+        .patch(NAMESPACE, "", namespace, "", PatchType::Merge, &patch)
+        .await?;
+    println!("Enabled chaos experiments in namespace {namespace}");
+    Ok(())
 }
 
-/// Continues after errors, so that the user stops everything that RBAC permits.
+/// Disables the namespaces and pauses their experiments. It continues after errors, so that the user stops everything
+/// that RBAC permits.
 async fn stop(client: &Client, namespace: Option<String>) -> Result<()> {
-    let mut errors = Vec::new();
-    let mut disabled = 0;
-    let mut paused = 0;
     let options = ListOptions {
         namespace,
         ..ListOptions::default()
     };
-    for kind in [NAMESPACE]
-        .into_iter()
-        .chain(trireme_chaos::experiment_kinds())
-    {
-        let found = match &options.namespace {
-            Some(name) if kind == NAMESPACE => client.get(kind, "", name).await.map(|it| vec![it]),
-            _ => client.list(kind, &options).await.map(|it| it.items),
-        };
-        let (key, value, count) = match kind == NAMESPACE {
-            true => (ENABLE_ANNOTATION, None, &mut disabled),
-            false => (PAUSE_ANNOTATION, Some("true"), &mut paused),
-        };
-        errors.extend(found.as_ref().err().map(ToString::to_string));
-        for object in found
-            .iter()
-            .flatten()
-            .filter(|it| meta::annotation(it, key) != value)
-        {
-            match annotate(client, kind, object, key, value).await {
-                Err(error) if !error.is_not_found() => errors.push(error.to_string()),
-                _ => *count += 1,
-            }
-        }
+    let mut annotator = Annotator {
+        client,
+        errors: Vec::new(),
+    };
+
+    let namespaces = match &options.namespace {
+        Some(name) => client
+            .get(NAMESPACE, "", name)
+            .await
+            .map(|namespace| vec![namespace]),
+        None => list(client, NAMESPACE, &options).await,
+    };
+    let disabled = annotator
+        .annotate_all(NAMESPACE, namespaces, DISABLE_NAMESPACE)
+        .await;
+
+    let mut paused = 0;
+    for kind in trireme_chaos::experiment_kinds() {
+        let experiments = list(client, kind, &options).await;
+        paused += annotator
+            .annotate_all(kind, experiments, PAUSE_EXPERIMENT)
+            .await;
     }
 
     println!("Disabled {disabled} namespace(s) and paused {paused} experiment(s)");
-    ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    let messages: Vec<_> = annotator.errors.iter().map(Error::to_string).collect();
+    ensure!(messages.is_empty(), "{}", messages.join("\n"));
     Ok(())
+}
+
+async fn list(client: &Client, kind: &Kind, options: &ListOptions) -> Result<Vec<Value>, Error> {
+    Ok(client.list(kind, options).await?.items)
+}
+
+/// The desired state of an annotation.
+#[derive(Clone, Copy)]
+struct Annotation {
+    key: &'static str,
+    /// `None` removes the annotation.
+    value: Option<&'static str>,
+}
+
+const ENABLE_NAMESPACE: Annotation = Annotation {
+    key: ENABLE_ANNOTATION,
+    value: Some(ENABLED),
+};
+const DISABLE_NAMESPACE: Annotation = Annotation {
+    key: ENABLE_ANNOTATION,
+    value: None,
+};
+const PAUSE_EXPERIMENT: Annotation = Annotation {
+    key: PAUSE_ANNOTATION,
+    value: Some("true"),
+};
+
+impl Annotation {
+    fn patch(self) -> Value {
+        json!({"metadata": {"annotations": {self.key: self.value}}})
+    }
+}
+
+/// Annotates objects, and collects the errors instead of stopping at the first one.
+struct Annotator<'a> {
+    client: &'a Client,
+    errors: Vec<Error>,
+}
+
+impl Annotator<'_> {
+    /// Applies `annotation` to the objects that lack it, and returns their number. `objects` is the result of reading
+    /// them. An object that has been deleted since then counts as annotated.
+    async fn annotate_all(
+        &mut self,
+        kind: &Kind,
+        objects: Result<Vec<Value>, Error>,
+        annotation: Annotation,
+    ) -> usize {
+        let objects = match objects {
+            Ok(objects) => objects,
+            Err(error) => {
+                self.errors.push(error);
+                return 0;
+            }
+        };
+
+        let patch = annotation.patch();
+        let mut count = 0;
+        for object in &objects {
+            if meta::annotation(object, annotation.key) == annotation.value {
+                continue;
+            }
+
+            let namespace = meta::namespace(object);
+            let name = meta::name(object);
+            let patched = self
+                .client
+                .patch(kind, namespace, name, "", PatchType::Merge, &patch)
+                .await;
+            match patched {
+                Err(error) if !error.is_not_found() => self.errors.push(error),
+                _ => count += 1,
+            }
+        }
+        count
+    }
 }
 
 /// Describes the faults of a pod, for `trireme explain`.
 pub fn faults_of(pod: &Value) -> Vec<String> {
-    let describe =
-        |(id, fault): (String, Fault)| match meta::annotation(pod, &format!("{RESULT_PREFIX}{id}"))
-        {
-            Some(INJECTED) => format!("{fault} is active until {}", fault.until),
-            result => format!(
-                "{fault} is not injected: {}",
-                result.unwrap_or("waiting for the node").escape_debug()
-            ),
-        };
     Fault::active(Some(&meta::annotations(pod)), trireme_client::now())
-        .into_iter()
-        .map(describe)
+        .iter()
+        .map(|(experiment_uid, fault)| describe_fault(pod, experiment_uid, fault))
         .collect()
+}
+
+fn describe_fault(pod: &Value, experiment_uid: &str, fault: &Fault) -> String {
+    match meta::annotation(pod, &format!("{RESULT_PREFIX}{experiment_uid}")) {
+        Some(INJECTED) => format!("{fault} is active until {}", fault.until),
+        Some(error) => format!("{fault} is not injected: {}", error.escape_debug()),
+        None => format!("{fault} is not injected: waiting for the node"),
+    }
 }

@@ -1,7 +1,7 @@
 //! `trireme check`: verifies that a machine, or a running cluster, meets the requirements.
 
 mod cluster;
-pub mod host;
+mod host;
 mod pod_network;
 
 use anyhow::{Result, ensure};
@@ -33,38 +33,43 @@ struct Report {
 }
 
 impl Report {
-    fn add(&mut self, name: &str, severity: &str, result: Result<String>) {
-        let (verdict, detail) = result.map_or_else(
-            |error| (severity, format!("{error:#}")),
-            |found| ("ok", found),
-        );
+    /// Adds a check whose failure makes the command fail.
+    fn require(&mut self, name: &str, result: Result<String>) {
+        match result {
+            Ok(finding) => self.add_row(name, "ok", finding),
+            Err(error) => {
+                self.failures += 1;
+                self.add_row(name, "failed", format!("{error:#}"));
+            }
+        }
+    }
+
+    /// Adds a check whose failure is only a warning.
+    fn advise(&mut self, name: &str, result: Result<String>) {
+        match result {
+            Ok(finding) => self.add_row(name, "ok", finding),
+            Err(error) => self.add_row(name, "warning", format!("{error:#}")),
+        }
+    }
+
+    fn add_row(&mut self, name: &str, verdict: &str, detail: String) {
         self.rows
             .push(vec![name.to_owned(), verdict.to_owned(), detail]);
-    }
-
-    fn require(&mut self, name: &str, result: Result<String>) {
-        self.failures += usize::from(result.is_err());
-        self.add(name, "failed", result);
-    }
-
-    fn advise(&mut self, name: &str, result: Result<String>) {
-        self.add(name, "warning", result);
     }
 }
 
 pub async fn run(options: Options, interrupted: CancellationToken) -> Result<()> {
     let mut report = Report::default();
     let flags = &options.cluster;
-    match options.checks_cluster || flags.kubeconfig.is_some() || flags.context.is_some() {
-        true => cluster::check(&flags.connect()?, &mut report, &interrupted).await?,
-        false => host::check(&options.host, flags.data.as_deref(), &mut report).await,
+    let selects_cluster = flags.kubeconfig.is_some() || flags.context.is_some();
+    if options.checks_cluster || selects_cluster {
+        cluster::check(&flags.connect()?, &mut report, &interrupted).await?;
+    } else {
+        host::check(&options.host, flags.data.as_deref(), &mut report).await;
     }
-    print!(
-        "{}",
-        options
-            .output
-            .rows(&["CHECK", "RESULT", "DETAIL"], &report.rows)
-    );
+
+    let columns = ["CHECK", "RESULT", "DETAIL"];
+    print!("{}", options.output.rows(&columns, &report.rows));
     ensure!(
         report.failures == 0,
         "{} of {} checks failed",

@@ -14,52 +14,160 @@ use serde_yaml_ng::{Mapping, Value};
 
 pub const VARIABLE: &str = "TRIREME_CONFIG_FILE";
 const DEFAULT_PATH: &str = "/etc/trireme/config.yaml";
-const ROLES: [&str; 2] = ["server", "node"];
 const MAX_FILE_BYTES: u64 = 1 << 20;
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Adds `--config` to the commands that read the file.
 pub fn add_flag(program: Command) -> Command {
-    let flag = Arg::new("config").long("config").env(VARIABLE).global(true).value_name("FILE").value_parser(clap::value_parser!(PathBuf)).default_value(DEFAULT_PATH)
+    let flag = Arg::new("config")
+        .long("config")
+        .env(VARIABLE)
+        .global(true)
+        .value_name("FILE")
+        .value_parser(clap::value_parser!(PathBuf))
+        .default_value(DEFAULT_PATH)
         .help("Configuration file, whose keys are named like the flags. The files in FILE.d override it");
+
     program.mut_subcommands(|command| match command.get_name() {
         "server" | "node" | "check" | "backup" => command.arg(flag.clone()),
         _ => command,
     })
 }
 
-fn flag<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
-    command
-        .get_arguments()
-        .find(|it| it.get_long() == Some(key) && key != "config")
+/// Returns the arguments that the files add to a parsed command line.
+pub fn additional_arguments(program: &Command, matches: &ArgMatches) -> Result<Vec<OsString>> {
+    let invocation = Invocation::innermost(program, matches)?;
+    let Ok(Some(path)) = invocation.matches.try_get_one::<PathBuf>("config") else {
+        return Ok(Vec::new());
+    };
+
+    let load = || Settings::load(program, path);
+    let arguments_by_key = match invocation.command.get_name() {
+        "server" => load()?.of_role(Role::Server),
+        "node" => load()?.of_role(Role::Node),
+        "check" if invocation.matches.get_flag("checks_cluster") => return Ok(Vec::new()),
+        "check" => load()?.of_both_roles(|key| key != "data"),
+        // The remaining commands are those of `trireme backup`.
+        _ if invocation.uses_bucket() => load()?.of_both_roles(|key| key.starts_with("s3-")),
+        // A local backup must work even if the file is broken.
+        _ => {
+            ensure!(
+                !invocation.sets_key("s3-bucket"),
+                "add --s3 to use the bucket"
+            );
+            return Ok(Vec::new());
+        }
+    };
+
+    Ok(arguments_by_key
+        .into_iter()
+        .filter(|(key, _)| invocation.accepts_key(key))
+        .flat_map(|(_, arguments)| arguments)
+        .map(OsString::from)
+        .collect())
 }
 
-/// The values of each key, for each role.
+/// The subcommand that the user runs, with the flags from the command line and the environment.
+struct Invocation<'a> {
+    command: &'a Command,
+    matches: &'a ArgMatches,
+}
+
+impl<'a> Invocation<'a> {
+    fn innermost(mut command: &'a Command, mut matches: &'a ArgMatches) -> Result<Self> {
+        while let Some((name, inner_matches)) = matches.subcommand() {
+            command = command.find_subcommand(name).context("unknown command")?;
+            matches = inner_matches;
+        }
+        Ok(Invocation { command, matches })
+    }
+
+    /// Returns true if the command line or the environment sets `flag`.
+    fn sets(&self, flag: &Arg) -> bool {
+        let source = self.matches.value_source(flag.get_id().as_str());
+        source.is_some_and(|source| source != ValueSource::DefaultValue)
+    }
+
+    fn sets_key(&self, key: &str) -> bool {
+        find_flag(self.command, key).is_some_and(|flag| self.sets(flag))
+    }
+
+    /// Returns true if a backup command uses the S3 bucket. A command without the flag `--s3` always does.
+    fn uses_bucket(&self) -> bool {
+        find_flag(self.command, "s3").is_none_or(|flag| self.sets(flag))
+    }
+
+    /// Returns true if the command has the flag for `key`, and neither that flag nor a conflicting one is already set.
+    fn accepts_key(&self, key: &str) -> bool {
+        let Some(flag) = find_flag(self.command, key) else {
+            return false;
+        };
+        let mut set_flags = self
+            .command
+            .get_arguments()
+            .filter(|other| self.sets(other));
+        !set_flags.any(|other| other == flag || self.are_conflicting(flag, other))
+    }
+
+    fn are_conflicting(&self, one: &Arg, other: &Arg) -> bool {
+        self.command.get_arg_conflicts_with(one).contains(&other)
+            || self.command.get_arg_conflicts_with(other).contains(&one)
+    }
+}
+
+/// Returns the flag that a key of the file stands for.
+fn find_flag<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
+    if key == "config" {
+        return None;
+    }
+    command
+        .get_arguments()
+        .find(|flag| flag.get_long() == Some(key))
+}
+
+/// A daemon that the file configures.
+#[derive(Clone, Copy)]
+enum Role {
+    Server,
+    Node,
+}
+
+impl Role {
+    const ALL: [Role; 2] = [Role::Server, Role::Node];
+
+    /// Returns the name of the role's command, which is also that of its section in the file.
+    fn name(self) -> &'static str {
+        match self {
+            Role::Server => "server",
+            Role::Node => "node",
+        }
+    }
+}
+
+/// The command-line arguments that each key stands for, in the order of the keys.
+type KeyArguments = Vec<(String, Vec<String>)>;
+
+/// The merged content of the file and its drop-ins.
 #[derive(Default)]
-struct Settings([BTreeMap<String, Vec<String>>; 2]);
+struct Settings {
+    server: BTreeMap<String, Vec<String>>,
+    node: BTreeMap<String, Vec<String>>,
+}
 
 impl Settings {
     fn load(program: &Command, path: &Path) -> Result<Settings> {
         let directory = path.with_added_extension("d");
-        let mut files: Vec<PathBuf> = match std::fs::read_dir(&directory) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        let mut files = match list_drop_ins(&directory) {
+            Ok(files) => files,
             // The default directory configures root's services, not the commands of other users.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && path == DEFAULT_PATH => {
                 return Ok(Settings::default());
             }
-            entries => entries
-                .and_then(|all| all.map(|it| Ok(it?.path())).collect())
-                .with_context(|| format!("failed to read {}", directory.display()))?,
+            Err(error) => {
+                return Err(error).context(format!("failed to read {}", directory.display()));
+            }
         };
-        files.retain(|it| {
-            it.extension()
-                .is_some_and(|it| it.eq_ignore_ascii_case("yaml") || it.eq_ignore_ascii_case("yml"))
-                && !it
-                    .file_name()
-                    .unwrap_or_default()
-                    .as_encoded_bytes()
-                    .starts_with(b".")
-        });
-        files.sort();
+        // Only the default file is optional.
         if path != DEFAULT_PATH || path.exists() {
             files.insert(0, path.to_owned());
         }
@@ -73,66 +181,137 @@ impl Settings {
         Ok(settings)
     }
 
+    fn of_role(self, role: Role) -> KeyArguments {
+        match role {
+            Role::Server => self.server.into_iter().collect(),
+            Role::Node => self.node.into_iter().collect(),
+        }
+    }
+
+    /// Returns the selected keys of the server, followed by those of the node.
+    fn of_both_roles(self, is_selected: fn(&str) -> bool) -> KeyArguments {
+        let both = self.server.into_iter().chain(self.node);
+        both.filter(|(key, _)| is_selected(key)).collect()
+    }
+
+    /// Adds a file's top-level keys to both roles, and then the keys in each role's own section.
     fn add_file(&mut self, program: &Command, file: &Path) -> Result<()> {
-        let mut text = String::new();
-        std::fs::File::open(file)?
-            .take(MAX_FILE_BYTES + 1)
-            .read_to_string(&mut text)?;
-        ensure!(
-            text.len() as u64 <= MAX_FILE_BYTES,
-            "the file exceeds 1 MiB"
-        );
-        let mapping = |value| match value {
-            Value::Mapping(keys) => Ok(keys),
-            Value::Null => Ok(Mapping::new()),
-            _ => bail!("expected lines of the form `key: value`"),
-        };
-        let mut common = mapping(trireme_yaml::from_str_with_string_scalars(
-            text.trim_start_matches('\u{feff}'),
-        )?)?;
-        let sections = ROLES.map(|role| (role, common.remove(role).unwrap_or_default()));
-        self.add_keys(program, &ROLES, common)?;
+        let mut top_level = into_mapping(read_yaml(file)?)?;
+        let sections = Role::ALL.map(|role| (role, top_level.remove(role.name())));
+        self.add_keys(program, &Role::ALL, &top_level)?;
+
         for (role, section) in sections {
-            let keys = mapping(section).with_context(|| {
-                format!("{role:?} is a section; to name a server's address, use \"join\"")
+            let keys = into_mapping(section.unwrap_or_default()).with_context(|| {
+                let name = role.name();
+                format!("{name:?} is a section; to name a server's address, use \"join\"")
             })?;
-            self.add_keys(program, &[role], keys)?;
+            self.add_keys(program, &[role], &keys)?;
         }
         Ok(())
     }
 
-    fn add_keys(&mut self, program: &Command, roles: &[&str], keys: Mapping) -> Result<()> {
-        for (name, value) in &keys {
+    fn add_keys(&mut self, program: &Command, roles: &[Role], keys: &Mapping) -> Result<()> {
+        for (name, value) in keys {
             let name = name.as_str().context("a key is not a string")?;
-            let key = name.trim_end_matches('+');
-            let mut is_known = false;
-            for (role, settings) in ROLES
-                .iter()
-                .zip(&mut self.0)
-                .filter(|it| roles.contains(it.0))
-            {
-                let Some(flag) = program.find_subcommand(role).and_then(|it| flag(it, key)) else {
-                    continue;
-                };
-                let list = settings.entry(key.to_owned()).or_default();
-                if key == name {
-                    list.clear();
-                }
-                list.extend(arguments(flag, key, value).with_context(|| format!("key {key:?}"))?);
-                is_known = true;
-            }
-            ensure!(
-                is_known,
-                "unknown key {name:?}; the keys are the flags of `trireme {}`, without the leading dashes",
-                roles.join("` and `trireme ")
-            );
+            self.add_key(program, roles, name, value)?;
         }
+        Ok(())
+    }
+
+    /// Sets a key for those of `roles` that have its flag. A `name` that ends with `+` appends to the earlier values.
+    fn add_key(
+        &mut self,
+        program: &Command,
+        roles: &[Role],
+        name: &str,
+        value: &Value,
+    ) -> Result<()> {
+        let key = name.trim_end_matches('+');
+        let appends = key != name;
+
+        let mut is_known = false;
+        for role in roles {
+            let command = program.find_subcommand(role.name());
+            let Some(flag) = command.and_then(|command| find_flag(command, key)) else {
+                continue;
+            };
+            is_known = true;
+
+            let added = to_arguments(flag, key, value).with_context(|| format!("key {key:?}"))?;
+            let settings = match role {
+                Role::Server => &mut self.server,
+                Role::Node => &mut self.node,
+            };
+            let arguments = settings.entry(key.to_owned()).or_default();
+            if !appends {
+                arguments.clear();
+            }
+            arguments.extend(added);
+        }
+
+        let commands: Vec<_> = roles.iter().map(|role| role.name()).collect();
+        ensure!(
+            is_known,
+            "unknown key {name:?}; the keys are the flags of `trireme {}`, without the leading dashes",
+            commands.join("` and `trireme ")
+        );
         Ok(())
     }
 }
 
+/// Returns the drop-in files in `directory`, sorted by name. A directory that does not exist has none.
+fn list_drop_ins(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+
+    let mut files = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        if is_drop_in(&path) {
+            files.push(path);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Returns true for a YAML file that is not hidden.
+fn is_drop_in(path: &Path) -> bool {
+    let extension = path.extension().unwrap_or_default();
+    let is_yaml = extension.eq_ignore_ascii_case("yaml") || extension.eq_ignore_ascii_case("yml");
+
+    let name = path.file_name().unwrap_or_default();
+    let is_hidden = name.as_encoded_bytes().starts_with(b".");
+    is_yaml && !is_hidden
+}
+
+/// Reads a YAML file. Scalars stay strings, so that a value such as `007` reaches its flag unchanged.
+fn read_yaml(file: &Path) -> Result<Value> {
+    let mut text = String::new();
+    std::fs::File::open(file)?
+        .take(MAX_FILE_BYTES + 1)
+        .read_to_string(&mut text)?;
+    ensure!(
+        text.len() as u64 <= MAX_FILE_BYTES,
+        "the file exceeds 1 MiB"
+    );
+
+    let text = text.trim_start_matches(BYTE_ORDER_MARK);
+    Ok(trireme_yaml::from_str_with_string_scalars(text)?)
+}
+
+fn into_mapping(value: Value) -> Result<Mapping> {
+    match value {
+        Value::Mapping(keys) => Ok(keys),
+        Value::Null => Ok(Mapping::new()),
+        _ => bail!("expected lines of the form `key: value`"),
+    }
+}
+
 /// Converts a key's value to command-line arguments.
-fn arguments(flag: &Arg, key: &str, value: &Value) -> Result<Vec<String>> {
+fn to_arguments(flag: &Arg, key: &str, value: &Value) -> Result<Vec<String>> {
     let items = match value {
         Value::Null => return Ok(Vec::new()),
         Value::Sequence(items) => items,
@@ -143,75 +322,17 @@ fn arguments(flag: &Arg, key: &str, value: &Value) -> Result<Vec<String>> {
         .map(Value::as_str)
         .collect::<Option<_>>()
         .context("expected a value or a list of values")?;
-    Ok(match flag.get_action() {
+
+    let arguments = match flag.get_action() {
         ArgAction::SetTrue => match items.concat().to_lowercase().as_str() {
             "true" | "yes" | "on" => vec![format!("--{key}")],
             "false" | "no" | "off" => Vec::new(),
             _ => bail!("expected true or false"),
         },
-        ArgAction::Append => items.iter().map(|it| format!("--{key}={it}")).collect(),
+        ArgAction::Append => items.iter().map(|item| format!("--{key}={item}")).collect(),
         _ => vec![format!("--{key}={}", items.join(","))],
-    })
-}
-
-/// Returns the arguments that the files add to a parsed command line.
-pub fn additional_arguments(program: &Command, matches: &ArgMatches) -> Result<Vec<OsString>> {
-    let mut command = program;
-    let mut given = matches;
-    while let Some((name, inner)) = given.subcommand() {
-        (command, given) = (
-            command.find_subcommand(name).context("unknown command")?,
-            inner,
-        );
-    }
-
-    let Ok(Some(path)) = given.try_get_one::<PathBuf>("config") else {
-        return Ok(Vec::new());
     };
-    let load = || Settings::load(program, path).map(|it| it.0);
-    let is_given = |flag: &Arg| {
-        given
-            .value_source(flag.get_id().as_str())
-            .is_some_and(|it| it != ValueSource::DefaultValue)
-    };
-    let settings = match command.get_name() {
-        "server" => std::mem::take(&mut load()?[0]),
-        "node" => std::mem::take(&mut load()?[1]),
-        "check" if given.get_flag("checks_cluster") => return Ok(Vec::new()),
-        "check" => load()?
-            .into_iter()
-            .flatten()
-            .filter(|it| it.0 != "data")
-            .collect(),
-        _ if flag(command, "s3").is_none_or(is_given) => load()?
-            .into_iter()
-            .flatten()
-            .filter(|it| it.0.starts_with("s3-"))
-            .collect(),
-        // A local backup must work even if the file is broken.
-        _ => {
-            ensure!(
-                !flag(command, "s3-bucket").is_some_and(is_given),
-                "add --s3 to use the bucket"
-            );
-            return Ok(Vec::new());
-        }
-    };
-
-    let excludes = |one: &Arg, other: &Arg| {
-        one == other || command.get_arg_conflicts_with(one).contains(&other)
-    };
-    let applies = |flag: &Arg| {
-        !command
-            .get_arguments()
-            .any(|other| is_given(other) && (excludes(flag, other) || excludes(other, flag)))
-    };
-    Ok(settings
-        .into_iter()
-        .filter(|it| flag(command, &it.0).is_some_and(applies))
-        .flat_map(|it| it.1)
-        .map(OsString::from)
-        .collect())
+    Ok(arguments)
 }
 
 #[cfg(test)]

@@ -15,9 +15,9 @@ use trireme_client::kubeconfig::{self, ClusterAccess, Kubeconfig};
 use trireme_client::{Client, ClientConfig};
 use trireme_daemon::KUBECONFIG_CONTEXT;
 
+use crate::local_cluster::state::State;
+use crate::local_cluster::{self, API_PORT};
 use crate::local_path;
-use crate::up::state::State;
-use crate::up::{self, API_PORT};
 
 /// Default data directories of `trireme up` and of a server.
 const UP_DIRECTORY: &str = "/var/lib/trireme/up";
@@ -102,12 +102,17 @@ impl ClusterFlags {
             return Connection::new(config.select(context)?);
         }
 
-        let default = environment.home.iter().map(|it| it.join(".kube/config"));
+        let default = environment
+            .home
+            .iter()
+            .map(|home| home.join(".kube/config"));
         let config = Kubeconfig::merge(&default.collect::<Vec<_>>())?;
         let local = environment.local_directory();
         if !config.is_empty() {
             let access = config.select(context)?;
-            if let (Some(local), None) = (local, context) {
+            if let Some(local) = local
+                && context.is_none()
+            {
                 eprintln!(
                     "trireme: using {} from ~/.kube/config; for the cluster on this machine, add --data {}",
                     access.address(),
@@ -173,9 +178,9 @@ fn refresh(file: &Path) -> Result<()> {
     if file.ends_with("kubeconfig")
         && let Some(state) = up_state_for(file)?
     {
-        let mut sources = state.servers().map(|it| it.data.join("kubeconfig"));
+        let mut sources = state.servers().map(|server| server.data.join("kubeconfig"));
         if let Some(source) = sources.find(|source| source.exists()) {
-            up::kubeconfig::refresh(file, &source, state.api_port)?;
+            local_cluster::kubeconfig::refresh(file, &source, state.api_port)?;
         }
     }
     Ok(())
@@ -204,7 +209,8 @@ impl Connection {
         // The user may have edited the kubeconfig of `trireme up` to point to another cluster. Use the local cluster's
         // state only if the kubeconfig still has that cluster's API address.
         let up = up_state_for(access.cluster_file())?;
-        let up = up.filter(|state| access.address() == up::kubeconfig::address(state.api_port));
+        let up = up
+            .filter(|state| access.address() == local_cluster::kubeconfig::address(state.api_port));
         // Connect directly to the servers of `trireme up`, so that commands work while its load balancer is down. Skip
         // this if the user changed the kubeconfig's TLS settings.
         if let Some(state) = &up
@@ -213,7 +219,7 @@ impl Connection {
         {
             let addresses = state
                 .servers()
-                .map(|it| SocketAddr::new(it.address, API_PORT));
+                .map(|server| SocketAddr::new(server.address, API_PORT));
             config.servers = addresses.map(|address| address.to_string()).collect();
         }
         Ok(Connection { access, config, up })

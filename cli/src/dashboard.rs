@@ -26,6 +26,7 @@ use tokio::sync::Semaphore;
 use trireme_model::status::Status;
 
 use crate::connect::{ClusterFlags, Connection};
+use crate::rest;
 
 /// Maximum number of connections. A browser uses six connections, plus one for each open pod terminal.
 const MAX_CONNECTIONS: usize = 256;
@@ -140,7 +141,7 @@ impl Relay {
         let offered = headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
         let offered = offered
             .as_ref()
-            .and_then(|it| it.to_str().ok()?.split_once(TOKEN_PROTOCOL));
+            .and_then(|value| value.to_str().ok()?.split_once(TOKEN_PROTOCOL));
         let (protocols, presented) = offered.unwrap_or_default();
         if let Ok(protocols) = HeaderValue::from_str(protocols.trim_end_matches([',', ' '])) {
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocols);
@@ -204,7 +205,8 @@ impl Relay {
         for step in 0..servers.len() {
             let index = (first + step) % servers.len();
             let address = &servers[index];
-            match tokio::time::timeout(CONNECT_TIMEOUT, self.connection.open_http1(address)).await {
+            let connecting = rest::connect(&self.connection, address);
+            match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
                 Ok(Ok(sender)) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok(sender);

@@ -29,7 +29,7 @@ pub fn run(options: &Options) -> Result<()> {
         true => recover(&options.data, options.accept_data_loss)?,
         false => survivor(&options.data)?,
     };
-    let members: Vec<&str> = found.members.values().map(|it| &*it.name).collect();
+    let members: Vec<&str> = found.members.values().map(|member| &*member.name).collect();
     let unapplied = match found.unapplied {
         0 => String::new(),
         entries => {

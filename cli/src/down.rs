@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use nix::mount::{MntFlags, umount2};
 
-use crate::up::network;
-use crate::up::process::ProcessId;
-use crate::up::record;
-use crate::up::state::{State, lock};
+use crate::cleanup::{
+    CGROUP_PARENT, remove_empty_parents, remove_file, remove_tree, unmount, unshare,
+};
+use crate::local_cluster::network;
+use crate::local_cluster::process::ProcessId;
+use crate::local_cluster::record;
+use crate::local_cluster::state::{State, lock};
 
 /// Grace period for servers to transfer leadership and close their store. Nodes exit without stopping their containers;
 /// `trireme down` removes the containers itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// Maximum number of unmount passes. Mounts can be stacked, and each pass removes one layer.
-const UNMOUNT_PASSES: usize = 10;
 /// Parent of the default data directories.
 const HOME: &str = "/var/lib/trireme";
 
@@ -72,7 +72,9 @@ fn real_path(data: &Path) -> Result<PathBuf> {
     let absolute = std::path::absolute(data)
         .with_context(|| format!("failed to resolve {}", data.display()))?;
     for ancestor in absolute.ancestors() {
-        if let (Ok(real), Ok(rest)) = (ancestor.canonicalize(), absolute.strip_prefix(ancestor)) {
+        if let Ok(real) = ancestor.canonicalize()
+            && let Ok(rest) = absolute.strip_prefix(ancestor)
+        {
             return Ok(real.components().chain(rest.components()).collect());
         }
     }
@@ -96,7 +98,10 @@ pub fn remove(data: &Path) -> Result<()> {
     if owns_network {
         stop_machines(&state)?;
     }
-    let machines = state.machines.iter().filter_map(|it| it.data.file_name());
+    let machines = state
+        .machines
+        .iter()
+        .filter_map(|machine| machine.data.file_name());
     let machines: Vec<PathBuf> = machines.map(|name| data.join(name)).collect();
     for machine in &machines {
         unmount(machine)?;
@@ -116,7 +121,10 @@ pub fn remove(data: &Path) -> Result<()> {
 
     remove_empty_parents();
     crate::image::remove_store(&data.join("images"))?;
-    let logs = state.machines.iter().filter_map(|it| it.log.file_name());
+    let logs = state
+        .machines
+        .iter()
+        .filter_map(|machine| machine.log.file_name());
     for log in logs.chain(["balance.log".as_ref()]) {
         remove_file(&data.join("logs").join(log))?;
     }
@@ -149,7 +157,10 @@ fn is_copy(state: &State, data: &Path) -> bool {
         let metadata = std::fs::metadata(directory).ok()?;
         Some((metadata.dev(), metadata.ino()))
     };
-    let home = state.machines.first().and_then(|it| it.data.parent());
+    let home = state
+        .machines
+        .first()
+        .and_then(|machine| machine.data.parent());
     home.is_some_and(|home| home.join("up.json").exists() && file(home) != file(data))
 }
 
@@ -170,10 +181,10 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
         // If the user mounted a disk at the machine's directory, the directory contains `lost+found` even though it is
         // unused.
         let is_unused = std::fs::read_dir(&path)
-            .is_ok_and(|files| files.flatten().all(|it| it.file_name() == "lost+found"));
+            .is_ok_and(|files| files.flatten().all(|file| file.file_name() == "lost+found"));
         if ["server.json", "node.json"]
             .iter()
-            .any(|it| path.join(it).exists())
+            .any(|file| path.join(file).exists())
         {
             has_state = true;
         } else if !is_unused {
@@ -181,7 +192,7 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
         }
     }
 
-    let kubeconfig = Some(data.join("kubeconfig")).filter(|it| !has_state && it.exists());
+    let kubeconfig = Some(data.join("kubeconfig")).filter(|path| !has_state && path.exists());
     if let Some(path) = foreign.or(kubeconfig) {
         bail!(
             "{} exists but was not created by `trireme up`, and would be overwritten or deleted: move it \
@@ -209,27 +220,10 @@ fn stop_machines(state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Parent cgroup of all Trireme nodes.
-const CGROUP_PARENT: &str = "/trireme";
-
 /// Returns the path of a node's root cgroup. The path includes the cluster ID, so that clusters on the same host do not
 /// collide.
 pub fn cgroup_root(state: &State, node: &str) -> String {
     format!("{CGROUP_PARENT}/{}-{node}", state.id)
-}
-
-/// Removes the parent cgroup of all nodes (`/trireme`) from every cgroup hierarchy, unless another cluster's nodes
-/// still use it.
-pub fn remove_empty_parents() {
-    let Ok(hierarchies) = std::fs::read_dir("/sys/fs/cgroup") else {
-        return;
-    };
-    let name = CGROUP_PARENT.trim_start_matches('/');
-    // On cgroup v2 there is a single hierarchy, whose root is `/sys/fs/cgroup` itself.
-    let _ = std::fs::remove_dir(Path::new("/sys/fs/cgroup").join(name));
-    for hierarchy in hierarchies.flatten() {
-        let _ = std::fs::remove_dir(hierarchy.path().join(name));
-    }
 }
 
 /// Sends SIGTERM to all processes, then kills those that outlive the grace period.
@@ -262,63 +256,6 @@ fn processes_in_namespace(namespace: &Path) -> Vec<ProcessId> {
         })
         .filter_map(ProcessId::of)
         .collect()
-}
-
-/// Unmounts everything at and below `directory`, newest first.
-pub fn unmount(directory: &Path) -> Result<()> {
-    for _ in 0..UNMOUNT_PASSES {
-        let points = mounts_in(directory)?;
-        if points.is_empty() {
-            return Ok(());
-        }
-        for point in points.iter().rev() {
-            // Ignore errors. Either the mount was already detached together with its parent mount, or the next pass
-            // retries the unmount.
-            let _ = umount2(point.as_path(), MntFlags::MNT_DETACH);
-        }
-    }
-    let remaining = mounts_in(directory)?;
-    if let Some(point) = remaining.first() {
-        bail!(
-            "failed to remove {} mounts below {}, including {}; check whether a process is using them",
-            remaining.len(),
-            directory.display(),
-            point.display()
-        );
-    }
-    Ok(())
-}
-
-/// Removes the bind mount that shared `data` with containers. Does nothing if the user has mounts below `data`, because
-/// they would be detached too.
-pub fn unshare(data: &Path) -> Result<()> {
-    if mounts_in(data)?.iter().any(|point| point != data) {
-        return Ok(());
-    }
-    trireme_container::unshare(data)
-        .with_context(|| format!("failed to unmount {}", data.display()))
-}
-
-fn mounts_in(directory: &Path) -> Result<Vec<PathBuf>> {
-    let mounts = trireme_container::mount_points().context("failed to read the mount table")?;
-    let points = mounts.into_iter().map(|mount| mount.path);
-    Ok(points.filter(|it| it.starts_with(directory)).collect())
-}
-
-/// Deletes a directory tree if it exists. Files in a file system that is mounted inside the tree are not deleted.
-pub fn remove_tree(directory: &Path) -> Result<()> {
-    let removed = trireme_container::remove_tree(directory);
-    removed.with_context(|| format!("failed to remove {}", directory.display()))
-}
-
-/// Deletes a file if it exists.
-pub fn remove_file(path: &Path) -> Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).context(format!("failed to remove {}", path.display()))
-        }
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

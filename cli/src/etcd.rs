@@ -22,8 +22,9 @@ pub struct EtcdFlags {
 }
 
 impl EtcdFlags {
+    /// Returns `None` if the etcd API is not enabled.
     pub fn into_options(self) -> Option<EtcdOptions> {
-        let seconds = |it: u32| Duration::from_secs(it.into());
+        let seconds = |count: u32| Duration::from_secs(count.into());
         Some(EtcdOptions {
             port: self.etcd_port?,
             quota_bytes: u64::from(self.etcd_quota_mib) << 20,

@@ -183,7 +183,9 @@ fn remove(stores: &LocalStores, names: &[String], force: bool) -> Result<()> {
         if store::is_builtin(name) {
             bail!("cannot remove {name}: it is built in, and nodes restore it on every start");
         }
-        if let (Some(user), false) = (stores.user_of(name)?, force) {
+        if let Some(user) = stores.user_of(name)?
+            && !force
+        {
             bail!("{name} is used by {user}: delete the pod first, or add --force");
         }
         let mut found = false;

@@ -1,20 +1,23 @@
 //! `trireme import`: copies the objects of a Kubernetes cluster into this one. `trireme-import` decides what is copied.
 
-mod api;
+mod discovery;
+mod results;
 mod source;
 mod target;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use serde_json::{Value, json};
-use trireme_model::meta;
+use serde_json::Value;
 
-use crate::connect::ClusterFlags;
+use crate::connect::{ClusterFlags, Connection};
 use crate::output::Format;
-use api::Api;
+use crate::rest::RestClient;
+use results::{Outcome, Results};
+
+/// Enough for a page of the largest objects.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -49,98 +52,72 @@ pub struct Options {
     output: Format,
 }
 
-const IMPORTED: &str = "imported";
-const EXISTS: &str = "exists";
-const SKIPPED: &str = "skipped";
-const REJECTED: &str = "rejected";
-
-/// Prints each result at once, so that an interrupted run has reported what it did.
-struct Results {
-    format: Format,
-    counts: BTreeMap<&'static str, usize>,
-}
-
-impl Results {
-    fn add(&mut self, result: &'static str, object: &str, reason: &str) {
-        *self.counts.entry(result).or_default() += 1;
-        match self.format {
-            Format::Json => println!(
-                "{}",
-                json!({"result": result, "object": object, "reason": reason})
-            ),
-            Format::Text => {
-                let line = format!(
-                    "{result:<8}  {object}{}{reason}",
-                    if reason.is_empty() { "" } else { ": " }
-                );
-                println!("{}", line.replace(char::is_control, " "));
-            }
-        }
-    }
-}
-
-/// Returns a name such as `Deployment.apps shop/web`.
-fn describe(object: &Value) -> String {
-    let kind = format!("{}.{}", meta::kind(object), trireme_import::group(object));
-    let name = format!("{}/{}", meta::namespace(object), meta::name(object));
-    format!(
-        "{} {}",
-        kind.trim_end_matches('.'),
-        name.trim_start_matches('/')
-    )
-}
-
 pub async fn run(options: Options) -> Result<()> {
-    let connection = ClusterFlags {
-        data: options.data,
-        kubeconfig: options.target_kubeconfig,
-        context: None,
-    }
-    .connect()?;
+    let target = connect_to_target(&options).await?;
+    let mut results = Results::new(options.output);
 
-    // The default kubeconfig may well be that of the source.
-    let address = connection.access.address();
-    connection.client()?.server_status().await.with_context(|| {
-        format!("the target {address} is not a Trireme cluster that you administer; set --target-kubeconfig")
-    })?;
+    let objects = read_source(&options, &target, &mut results).await?;
+    target::import(rest_client(&target), objects, options.dry_run, &mut results)
+        .await
+        .context("the import was interrupted; run the same command again to continue")?;
 
-    let mut results = Results {
-        format: options.output,
-        counts: BTreeMap::new(),
-    };
-    let objects = match &options.etcd_snapshot {
-        Some(file) => source::snapshot(file, options.encryption_config.as_deref(), &mut results)?,
-        None => {
-            let source = ClusterFlags {
-                data: None,
-                kubeconfig: options.kubeconfig,
-                context: options.context,
-            }
-            .connect()?;
-            ensure!(
-                source.access.address() != address,
-                "the source and the target are both {address}; set --target-kubeconfig"
-            );
-            source::cluster(&mut Api::new(source), &mut results).await?
-        }
-    };
-
-    let imported =
-        target::import(Api::new(connection), objects, options.dry_run, &mut results).await;
-    imported.context("the import was interrupted; run the same command again to continue")?;
-    let [imported, existing, skipped, rejected] = [IMPORTED, EXISTS, SKIPPED, REJECTED]
-        .map(|it| results.counts.get(it).copied().unwrap_or(0));
     let mode = if options.dry_run {
         " (dry run: nothing was changed)"
     } else {
         ""
     };
-    eprintln!(
-        "{imported} imported, {existing} already present, {skipped} skipped, {rejected} rejected{mode}"
-    );
+    eprintln!("{}{mode}", results.summary());
+
+    let rejected = results.count(Outcome::Rejected);
     ensure!(
         rejected == 0,
         "{rejected} object(s) were rejected; fix the causes and run the command again"
     );
     Ok(())
+}
+
+/// Selects the target, and verifies that it is a Trireme cluster. The default kubeconfig may well be that of the
+/// source.
+async fn connect_to_target(options: &Options) -> Result<Connection> {
+    let flags = ClusterFlags {
+        data: options.data.clone(),
+        kubeconfig: options.target_kubeconfig.clone(),
+        context: None,
+    };
+    let target = flags.connect()?;
+
+    let address = target.access.address();
+    target.client()?.server_status().await.with_context(|| {
+        format!("the target {address} is not a Trireme cluster that you administer; set --target-kubeconfig")
+    })?;
+    Ok(target)
+}
+
+/// Returns the objects to import, from the snapshot or from the running source cluster.
+async fn read_source(
+    options: &Options,
+    target: &Connection,
+    results: &mut Results,
+) -> Result<Vec<Value>> {
+    if let Some(snapshot) = &options.etcd_snapshot {
+        return source::read_snapshot(snapshot, options.encryption_config.as_deref(), results);
+    }
+
+    let flags = ClusterFlags {
+        data: None,
+        kubeconfig: options.kubeconfig.clone(),
+        context: options.context.clone(),
+    };
+    let source = flags.connect()?;
+    let address = target.access.address();
+    ensure!(
+        source.access.address() != address,
+        "the source and the target are both {address}; set --target-kubeconfig"
+    );
+    source::read_cluster(&mut rest_client(&source), results).await
+}
+
+fn rest_client(connection: &Connection) -> RestClient<'_> {
+    RestClient::new(connection, &connection.config.servers, MAX_RESPONSE_BYTES)
+        .with_user_agent("trireme-import")
 }

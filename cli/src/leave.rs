@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
-use crate::down::{remove_empty_parents, remove_file, remove_tree, unmount, unshare};
-use crate::node;
-use crate::up::state::lock;
+use crate::cleanup::{remove_empty_parents, remove_file, remove_tree, unmount, unshare};
+use crate::local_cluster::state::lock;
+use crate::node_record;
 
 /// The file that identifies a node's data directory. The file is deleted last, so that `trireme leave` can be run again
 /// after an interruption.
@@ -66,7 +66,7 @@ pub fn run(options: Options) -> Result<()> {
 
     let data = &options.data;
     let name = match data.join(IDENTITY).exists() {
-        true => node::name_in(data)?,
+        true => node_record::name_in(data)?,
         false => None,
     };
     if name.is_none() {
@@ -283,7 +283,7 @@ mod tests {
         let data = root.join("a\\b\tc d");
         let disk = root.join("disk");
         write(&disk, &["rows"]);
-        let points = ["pods/u/volumes/kubernetes.io~nfs/v", VOLUMES].map(|it| data.join(it));
+        let points = ["pods/u/volumes/kubernetes.io~nfs/v", VOLUMES].map(|path| data.join(path));
         for point in &points {
             std::fs::create_dir_all(point).expect("directory");
             let none = None::<&str>;

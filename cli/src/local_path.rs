@@ -48,7 +48,7 @@ pub fn reject_urls(command: Command) -> Command {
 /// Applies [`check`] to the environment variables that set the path arguments of `command`. Call this before starting a
 /// child process that inherits those variables.
 pub fn check_environment(command: &Command) -> Result<()> {
-    let paths = command.get_arguments().filter(|it| is_path(it));
+    let paths = command.get_arguments().filter(|argument| is_path(argument));
     for name in paths.filter_map(Arg::get_env) {
         if let Some(value) = std::env::var_os(name) {
             check(&value).with_context(|| format!("invalid {} {value:?}", name.display()))?;

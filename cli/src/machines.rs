@@ -3,37 +3,34 @@
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
+use http::{Method, StatusCode};
 use http_body_util::Full;
 use serde_json::Value;
 
 use crate::connect::Connection;
-use crate::rest;
+use crate::rest::RestClient;
 use crate::status::Status;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// The number of machines that a command queries at once.
 pub const CONCURRENCY: usize = 16;
 
-/// A server, which is reached at its own address, or a node, which is reached through the API.
-pub struct Machine {
-    pub name: String,
-    pub server_address: Option<String>,
+/// A server or a node. `Display` prints `server/NAME` or `node/NAME`.
+pub enum Machine {
+    /// A server, which is reached at its own API address.
+    Server { name: String, address: String },
+    /// A node, which is reached through the API's node proxy.
+    Node { name: String },
 }
 
 impl fmt::Display for Machine {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            out,
-            "{}/{}",
-            if self.server_address.is_some() {
-                "server"
-            } else {
-                "node"
-            },
-            self.name
-        )
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Machine::Server { name, .. } => write!(formatter, "server/{name}"),
+            Machine::Node { name } => write!(formatter, "node/{name}"),
+        }
     }
 }
 
@@ -41,85 +38,91 @@ impl Machine {
     /// Returns the followers, the leader and the nodes, in that order.
     pub fn all(status: &Status) -> Vec<Machine> {
         let mut servers: Vec<_> = status.servers.iter().collect();
-        servers.sort_by_key(|it| it.role == "leader");
-        let servers = servers.into_iter().map(|it| Machine {
-            name: it.name.clone(),
-            server_address: Some(it.address.clone()),
+        servers.sort_by_key(|server| server.role == "leader");
+
+        let servers = servers.into_iter().map(|server| Machine::Server {
+            name: server.name.clone(),
+            address: server.address.clone(),
         });
-        servers
-            .chain(status.nodes.iter().map(|it| Machine {
-                name: it.name.clone(),
-                server_address: None,
-            }))
-            .collect()
+        let nodes = status.nodes.iter().map(|node| Machine::Node {
+            name: node.name.clone(),
+        });
+        servers.chain(nodes).collect()
     }
 
+    pub fn is_server(&self) -> bool {
+        matches!(self, Machine::Server { .. })
+    }
+
+    /// Sends a request for one of the machine's own paths, such as `/metrics`, and returns the response's body.
     pub async fn request(
         &self,
         connection: &Connection,
-        method: &str,
+        method: Method,
         path: &str,
     ) -> Result<String> {
-        match &self.server_address {
-            Some(address) => request(connection, std::slice::from_ref(address), method, path).await,
-            None => {
-                request(
-                    connection,
-                    &connection.config.servers,
-                    method,
-                    &format!("/api/v1/nodes/{}/proxy{path}", self.name),
-                )
-                .await
+        match self {
+            Machine::Server { address, .. } => {
+                request(connection, std::slice::from_ref(address), method, path).await
+            }
+            Machine::Node { name } => {
+                let path = format!("/api/v1/nodes/{name}/proxy{path}");
+                request(connection, &connection.config.servers, method, &path).await
             }
         }
     }
 
     /// Returns the machine's `/maintenance/status`.
-    pub async fn status(&self, connection: &Connection) -> Result<Value> {
-        Ok(serde_json::from_str(
-            &self
-                .request(connection, "GET", "/maintenance/status")
-                .await?,
-        )?)
+    pub async fn status(&self, connection: &Connection) -> Result<ProcessStatus> {
+        let body = self
+            .request(connection, Method::GET, "/maintenance/status")
+            .await?;
+        let status: Value = serde_json::from_str(&body)?;
+
+        let text = |field: &str| status[field].as_str().map(str::to_owned);
+        Ok(ProcessStatus {
+            running_version: text("version").unwrap_or_default(),
+            installed_version: text("installed"),
+            start_time: text("started").unwrap_or_default(),
+            current_time: text("time").unwrap_or_default(),
+        })
     }
+}
+
+/// The status that a server or a node agent reports about its own process.
+pub struct ProcessStatus {
+    pub running_version: String,
+    /// The version of the binary on disk, if that has replaced the running one.
+    pub installed_version: Option<String>,
+    /// The time at which the process started, in RFC 3339 format.
+    pub start_time: String,
+    /// The time of the machine's clock, in RFC 3339 format.
+    pub current_time: String,
 }
 
 /// Sends a request to the first of `servers` that accepts a connection, and returns the response's body.
 pub async fn request(
     connection: &Connection,
     servers: &[String],
-    method: &str,
+    method: Method,
     path: &str,
 ) -> Result<String> {
-    let request = connection
-        .request(method, path)
-        .await?
-        .body(Full::default())?;
-    let exchange = async {
-        let response = connection
-            .open_any(servers)
-            .await?
-            .send_request(request)
-            .await?;
-        let status = response.status();
-        let body = rest::read_body(response, MAX_RESPONSE_BYTES).await?;
-        let text = String::from_utf8_lossy(&body).into_owned();
-        ensure!(
-            status != 404 || !path.contains("/maintenance/"),
-            "its release does not support this command; upgrade it manually"
-        );
-        ensure!(
-            status.is_success(),
-            "{}: {:.300}",
-            status,
-            rest::status_message(&body)
-                .as_deref()
-                .unwrap_or(text.trim())
-        );
-        Ok(text)
-    };
-    tokio::time::timeout(TIMEOUT, exchange)
+    let mut client = RestClient::new(connection, servers, MAX_RESPONSE_BYTES);
+    // A credential plugin can wait for the user, so the timeout starts after it.
+    let request = client.request(method, path).await?.body(Full::default())?;
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, client.send(request))
         .await
         .ok()
-        .with_context(|| format!("no response within {} s", TIMEOUT.as_secs()))?
+        .with_context(|| format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))??;
+
+    let text = String::from_utf8_lossy(&response.body).into_owned();
+    if response.status == StatusCode::NOT_FOUND && path.contains("/maintenance/") {
+        bail!("its release does not support this command; upgrade it manually");
+    }
+    if !response.status.is_success() {
+        let message = response.status_message();
+        let message = message.as_deref().unwrap_or(text.trim());
+        bail!("{}: {message:.300}", response.status);
+    }
+    Ok(text)
 }

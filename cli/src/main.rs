@@ -2,15 +2,15 @@
 
 /// Replaces `print!` so that a command continues if stdout is closed, for example by `| head`.
 macro_rules! print {
-    ($($words:tt)*) => {{
+    ($($arguments:tt)*) => {{
         use std::io::Write as _;
-        let _ = write!(std::io::stdout(), $($words)*);
+        let _ = write!(std::io::stdout(), $($arguments)*);
     }};
 }
 macro_rules! println {
-    ($($words:tt)*) => {{
+    ($($arguments:tt)*) => {{
         use std::io::Write as _;
-        let _ = writeln!(std::io::stdout(), $($words)*);
+        let _ = writeln!(std::io::stdout(), $($arguments)*);
     }};
 }
 
@@ -21,6 +21,7 @@ mod balance;
 mod certificates;
 mod chaos;
 mod check;
+mod cleanup;
 mod completions;
 mod config_file;
 mod connect;
@@ -31,9 +32,12 @@ mod etcd;
 mod examples;
 mod explain;
 mod hello;
+mod host;
 mod image;
 mod import;
+mod join;
 mod leave;
+mod local_cluster;
 mod local_path;
 mod log_filter;
 mod machines;
@@ -42,6 +46,7 @@ mod member;
 mod memory;
 mod mesh;
 mod node;
+mod node_record;
 mod notify;
 mod output;
 #[cfg(test)]
@@ -59,10 +64,11 @@ mod up;
 mod upgrade;
 mod version;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
@@ -143,16 +149,9 @@ fn parse() -> Result<Arguments> {
     let mut matches = command().get_matches();
     let added = config_file::additional_arguments(&program, &matches)?;
     if !added.is_empty() {
-        let mut line: Vec<_> = std::env::args_os().collect();
-        let end = line.iter().position(|it| it == "--").unwrap_or(line.len());
-        line.splice(end..end, added);
-        matches = command().try_get_matches_from(line).map_err(|error| {
-            anyhow::anyhow!(
-                "configuration file {}",
-                error.to_string().split("\n\n").next().unwrap_or_default()
-            )
-        })?;
+        matches = parse_with_added_arguments(added)?;
     }
+
     if let Some((name @ ("server" | "node"), flags)) = matches.subcommand()
         && let Some(daemon) = program.find_subcommand(name)
     {
@@ -160,6 +159,21 @@ fn parse() -> Result<Arguments> {
     }
     Ok(Arguments::from_arg_matches(&matches)
         .unwrap_or_else(|error| error.format(&mut command()).exit()))
+}
+
+/// Parses the command line again, with the arguments from the configuration file inserted before any `--`.
+fn parse_with_added_arguments(added: Vec<OsString>) -> Result<ArgMatches> {
+    let mut line: Vec<_> = std::env::args_os().collect();
+    let separator = line.iter().position(|word| word == "--");
+    let end_of_flags = separator.unwrap_or(line.len());
+    line.splice(end_of_flags..end_of_flags, added);
+
+    command().try_get_matches_from(line).map_err(|error| {
+        // The later paragraphs of clap's message show the command's usage, which does not apply to the file.
+        let message = error.to_string();
+        let first_paragraph = message.split("\n\n").next().unwrap_or_default();
+        anyhow::anyhow!("configuration file {first_paragraph}")
+    })
 }
 
 fn main() -> ExitCode {
@@ -180,7 +194,7 @@ fn main() -> ExitCode {
     // A node runs `trireme stress` for a StressChaos.
     let result = match std::env::args().nth(1).as_deref() {
         Some("stress") => trireme_agent::stress_main().map_err(Into::into),
-        _ => parse().and_then(|it| run(it.command)),
+        _ => parse().and_then(|arguments| run(arguments.command)),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -224,16 +238,7 @@ fn run(command: Command) -> Result<()> {
         command,
         Command::Server(_) | Command::Node(_) | Command::Balance(_)
     ));
-
-    // The usual soft limit is only 1,024 files. Shims and containers inherit the raised one.
-    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
-        setrlimit(
-            Resource::RLIMIT_NOFILE,
-            soft.max(hard.min(MAX_OPEN_FILES)),
-            hard,
-        )
-    });
-    if let Err(error) = raised {
+    if let Err(error) = raise_open_file_limit() {
         tracing::warn!(%error, "failed to raise the limit of open files");
     }
 
@@ -258,75 +263,89 @@ fn run(command: Command) -> Result<()> {
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_threshold);
     }
 
+    let runtime = build_runtime(workers(&command))?;
+    let result = runtime.block_on(run_with_background_tasks(command));
+    runtime.shutdown_background();
+
+    maintenance::restart_if_requested()?;
+    result
+}
+
+/// Raises the soft limit of open files, which is usually only 1,024. Shims and containers inherit the raised limit.
+fn raise_open_file_limit() -> nix::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let raised = soft.max(hard.min(MAX_OPEN_FILES));
+    setrlimit(Resource::RLIMIT_NOFILE, raised, hard)
+}
+
+fn build_runtime(workers: usize) -> std::io::Result<tokio::runtime::Runtime> {
     // With a single worker, use Tokio's current-thread runtime. It needs no shared queue and runs tasks in the order in
     // which they were woken. A task that writes to a connection therefore runs after all tasks that were woken before
     // it, and can send their output in one batch.
-    let mut builder = match workers(&command) {
+    let mut builder = match workers {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    let runtime = builder
-        .worker_threads(workers(&command))
-        .enable_all()
-        .build()?;
-    let result = runtime.block_on(async {
-        let shutdown = CancellationToken::new();
-        // Only the commands listed here shut down gracefully on a signal. All other commands keep the default signal
-        // handling.
-        let handles_signals = matches!(
-            command,
-            Command::Server(_)
-                | Command::Node(_)
-                | Command::Up(_)
-                | Command::Balance(_)
-                | Command::Image(_)
-                | Command::Check(_)
-        );
-        let signals = handles_signals
-            .then(|| output::cancel_on_signal(shutdown.clone()))
-            .transpose()?;
-        let is_daemon = matches!(command, Command::Server(_) | Command::Node(_));
-        let memory_release = is_daemon.then(|| tokio::spawn(memory::manage()));
-        let result = match command {
-            Command::Server(options) => server::run(*options, shutdown).await,
-            Command::Node(options) => node::run(options, shutdown).await,
-            Command::Check(options) => check::run(options, shutdown).await,
-            Command::Upgrade(options) => upgrade::run(options).await,
-            Command::SupportBundle(options) => support_bundle::run(options).await,
-            Command::Leave(options) => leave::run(options),
-            Command::Up(options) => up::run(options, shutdown).await,
-            Command::Down(options) => down::run(options),
-            Command::Status(options) => status::run(options).await,
-            Command::Dashboard(options) => dashboard::run(options).await,
-            Command::Token(options) => token::run(options).await,
-            Command::Member(options) => member::run(options).await,
-            Command::Certificates(options) => certificates::run(options).await,
-            Command::Secrets(options) => secrets::run(options).await,
-            Command::Backup(options) => backup::run(options).await,
-            Command::Apply(options) => apply::run(options).await,
-            Command::Import(options) => import::run(options).await,
-            Command::Recover(options) => disaster_recovery::run(&options),
-            Command::Mesh(options) => mesh::run(options).await,
-            Command::Image(options) => image::run(options, shutdown).await,
-            Command::Explain(options) => explain::run(options).await,
-            Command::Simulate(_) => simulator::exec(),
-            Command::Chaos(options) => chaos::run(options).await,
-            Command::Balance(options) => balance::run(options, shutdown).await,
-            Command::Completions(options) => {
-                completions::print_completions(
-                    &options,
-                    config_file::add_flag(Arguments::command()),
-                );
-                Ok(())
-            }
-            Command::Manual(options) => completions::write_manual_pages(&options, crate::command()),
-        };
-        for task in [signals, memory_release].into_iter().flatten() {
-            task.abort();
-        }
-        result
-    });
-    runtime.shutdown_background();
-    maintenance::restart_if_requested()?;
+    builder.worker_threads(workers).enable_all().build()
+}
+
+/// Runs a command together with its signal handler and, for a server or a node, its memory management.
+async fn run_with_background_tasks(command: Command) -> Result<()> {
+    let shutdown = CancellationToken::new();
+    // Only the commands listed here shut down gracefully on a signal. All other commands keep the default signal
+    // handling.
+    let handles_signals = matches!(
+        command,
+        Command::Server(_)
+            | Command::Node(_)
+            | Command::Up(_)
+            | Command::Balance(_)
+            | Command::Image(_)
+            | Command::Check(_)
+    );
+    let signals = handles_signals
+        .then(|| output::cancel_on_signal(shutdown.clone()))
+        .transpose()?;
+    let is_daemon = matches!(command, Command::Server(_) | Command::Node(_));
+    let memory_release = is_daemon.then(|| tokio::spawn(memory::manage()));
+
+    let result = dispatch(command, shutdown).await;
+    for task in [signals, memory_release].into_iter().flatten() {
+        task.abort();
+    }
     result
+}
+
+async fn dispatch(command: Command, shutdown: CancellationToken) -> Result<()> {
+    match command {
+        Command::Server(options) => server::run(*options, shutdown).await,
+        Command::Node(options) => node::run(options, shutdown).await,
+        Command::Check(options) => check::run(options, shutdown).await,
+        Command::Upgrade(options) => upgrade::run(options).await,
+        Command::SupportBundle(options) => support_bundle::run(options).await,
+        Command::Leave(options) => leave::run(options),
+        Command::Up(options) => up::run(options, shutdown).await,
+        Command::Down(options) => down::run(options),
+        Command::Status(options) => status::run(options).await,
+        Command::Dashboard(options) => dashboard::run(options).await,
+        Command::Token(options) => token::run(options).await,
+        Command::Member(options) => member::run(options).await,
+        Command::Certificates(options) => certificates::run(options).await,
+        Command::Secrets(options) => secrets::run(options).await,
+        Command::Backup(options) => backup::run(options).await,
+        Command::Apply(options) => apply::run(options).await,
+        Command::Import(options) => import::run(options).await,
+        Command::Recover(options) => disaster_recovery::run(&options),
+        Command::Mesh(options) => mesh::run(options).await,
+        Command::Image(options) => image::run(options, shutdown).await,
+        Command::Explain(options) => explain::run(options).await,
+        Command::Simulate(_) => simulator::exec(),
+        Command::Chaos(options) => chaos::run(options).await,
+        Command::Balance(options) => balance::run(options, shutdown).await,
+        Command::Completions(options) => {
+            completions::print_completions(&options, config_file::add_flag(Arguments::command()));
+            Ok(())
+        }
+        Command::Manual(options) => completions::write_manual_pages(&options, self::command()),
+    }
 }

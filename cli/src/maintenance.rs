@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use clap::ArgMatches;
+use clap::{Arg, ArgMatches};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Map, Value, json};
@@ -22,7 +22,9 @@ const RESTART_DELAY: Duration = Duration::from_millis(200);
 /// `EX_TEMPFAIL`, on which systemd restarts the service.
 const RESTART_EXIT_CODE: i32 = 75;
 
+/// How this process was started.
 struct Process {
+    /// The path of the binary at the start. An upgrade replaces the file at that path.
     program: PathBuf,
     started: jiff::Timestamp,
     flags: Map<String, Value>,
@@ -34,21 +36,31 @@ static RESTART_REQUESTED: AtomicBool = AtomicBool::new(false);
 
 /// Records how the process was started. The values of secret flags are not kept.
 pub fn initialize(command: &clap::Command, matches: &ArgMatches) {
-    let flags = command.get_arguments().filter_map(|flag| {
-        let values = matches.get_raw(flag.get_id().as_str())?.map(|it| {
-            if flag.is_hide_env_values_set() {
-                "REDACTED".into()
-            } else {
-                it.to_string_lossy()
-            }
-        });
-        Some((flag.get_long()?.to_owned(), values.collect()))
-    });
+    let mut flags = Map::new();
+    for flag in command.get_arguments() {
+        if let Some(values) = reported_values(flag, matches)
+            && let Some(name) = flag.get_long()
+        {
+            flags.insert(name.to_owned(), values);
+        }
+    }
+
     PROCESS.get_or_init(|| Process {
         program: std::env::current_exe().unwrap_or_default(),
         started: jiff::Timestamp::now(),
-        flags: flags.collect(),
+        flags,
     });
+}
+
+/// Returns the values of a flag as a JSON array, or `None` if it has none.
+fn reported_values(flag: &Arg, matches: &ArgMatches) -> Option<Value> {
+    let values = matches.get_raw(flag.get_id().as_str())?;
+    let is_secret = flag.is_hide_env_values_set();
+    if is_secret {
+        Some(values.map(|_| "REDACTED").collect())
+    } else {
+        Some(values.map(|value| value.to_string_lossy()).collect())
+    }
 }
 
 /// Writes to standard error, and keeps the most recent lines.
@@ -56,13 +68,9 @@ pub struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut log = LOG.lock().unwrap_or_else(PoisonError::into_inner);
-        while log.len() + bytes.len() > MAX_LOG_BYTES
-            && io::BufRead::skip_until(&mut *log, b'\n')? > 0
-        {}
-        log.extend(bytes.iter().take(MAX_LOG_BYTES));
-        drop(log);
-        io::stderr().write_all(bytes).map(|()| bytes.len())
+        append_to_recent_log(bytes)?;
+        io::stderr().write_all(bytes)?;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -70,71 +78,95 @@ impl Write for LogWriter {
     }
 }
 
-impl Process {
-    /// Returns the version of the installed program, if it has replaced the running one. Fails if it cannot start.
-    fn installed_version(&self) -> io::Result<Option<String>> {
-        if self.program.metadata()?.ino() == std::fs::metadata("/proc/self/exe")?.ino() {
-            return Ok(None);
-        }
-        let output = Command::new(&self.program).arg("--version").output()?;
-        match String::from_utf8_lossy(&output.stdout)
-            .trim()
-            .strip_prefix("trireme ")
-        {
-            Some(version) => Ok(Some(version.to_owned())),
-            None => Err(io::Error::other(format!(
-                "{}: {}",
-                output.status,
-                String::from_utf8_lossy(&output.stderr).trim()
-            ))),
+fn recent_log() -> MutexGuard<'static, VecDeque<u8>> {
+    LOG.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Appends `bytes`, after removing as many of the oldest lines as needed to stay within [`MAX_LOG_BYTES`].
+fn append_to_recent_log(bytes: &[u8]) -> io::Result<()> {
+    let mut log = recent_log();
+    while !log.is_empty() && log.len() + bytes.len() > MAX_LOG_BYTES {
+        io::BufRead::skip_until(&mut *log, b'\n')?;
+    }
+    log.extend(bytes.iter().take(MAX_LOG_BYTES));
+    Ok(())
+}
+
+/// Handles a request for `/maintenance/`, and returns the response's body.
+pub fn serve(request: Maintenance) -> io::Result<Value> {
+    let process = PROCESS.get().ok_or(io::ErrorKind::Unsupported)?;
+    match request {
+        Maintenance::Status => process.status(),
+        Maintenance::Logs => Ok(String::from_utf8_lossy(recent_log().make_contiguous()).into()),
+        Maintenance::Restart => {
+            process.request_restart()?;
+            Ok(json!({}))
         }
     }
 }
 
-pub fn serve(request: Maintenance) -> io::Result<Value> {
-    let process = PROCESS.get().ok_or(io::ErrorKind::Unsupported)?;
-    let installed = || {
-        process.installed_version().map_err(|error| {
-            io::Error::other(format!(
-                "{} does not start: {error}",
-                process.program.display()
-            ))
-        })
-    };
-    Ok(match request {
-        Maintenance::Status => json!({
-            "version": crate::version::display(), "installed": installed()?, "flags": process.flags,
-            "started": process.started.to_string(), "time": jiff::Timestamp::now().to_string(),
-        }),
-        Maintenance::Logs => String::from_utf8_lossy(
-            LOG.lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .make_contiguous(),
-        )
-        .into(),
-        Maintenance::Restart => {
-            installed()?
-                .ok_or_else(|| io::Error::other("the installed program is already running"))?;
-            if !RESTART_REQUESTED.swap(true, Ordering::SeqCst) {
-                tracing::info!("restarting for an upgrade");
-                std::thread::spawn(|| {
-                    std::thread::sleep(RESTART_DELAY);
-                    kill(Pid::this(), Signal::SIGTERM)
-                });
-            }
-            json!({})
+impl Process {
+    fn status(&self) -> io::Result<Value> {
+        Ok(json!({
+            "version": crate::version::display(),
+            "installed": self.installed_version()?,
+            "flags": self.flags,
+            "started": self.started.to_string(),
+            "time": jiff::Timestamp::now().to_string(),
+        }))
+    }
+
+    /// Starts a graceful shutdown, after which [`restart_if_requested`] runs the installed binary.
+    fn request_restart(&self) -> io::Result<()> {
+        if self.installed_version()?.is_none() {
+            return Err(io::Error::other("the installed program is already running"));
         }
-    })
+
+        let was_requested = RESTART_REQUESTED.swap(true, Ordering::SeqCst);
+        if !was_requested {
+            tracing::info!("restarting for an upgrade");
+            std::thread::spawn(|| {
+                std::thread::sleep(RESTART_DELAY);
+                kill(Pid::this(), Signal::SIGTERM)
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the version of the installed binary, if it has replaced the running one. Fails if it cannot start.
+    fn installed_version(&self) -> io::Result<Option<String>> {
+        version_if_replaced(&self.program).map_err(|error| {
+            let program = self.program.display();
+            io::Error::other(format!("{program} does not start: {error}"))
+        })
+    }
 }
 
-/// Starts the installed program, if the process has shut down because of a restart request.
+/// Runs `program --version`, unless `program` is the file that this process runs.
+fn version_if_replaced(program: &Path) -> io::Result<Option<String>> {
+    if program.metadata()?.ino() == std::fs::metadata("/proc/self/exe")?.ino() {
+        return Ok(None);
+    }
+
+    let output = Command::new(program).arg("--version").output()?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let Some(version) = stdout.trim().strip_prefix("trireme ") else {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let message = format!("{}: {}", output.status, stderr.trim());
+        return Err(io::Error::other(message));
+    };
+    Ok(Some(version.to_owned()))
+}
+
+/// Starts the installed binary, if the process has shut down because of a restart request.
 pub fn restart_if_requested() -> io::Result<()> {
-    let Some(process) = PROCESS
-        .get()
-        .filter(|_| RESTART_REQUESTED.load(Ordering::SeqCst))
-    else {
+    let Some(process) = PROCESS.get() else {
         return Ok(());
     };
+    if !RESTART_REQUESTED.load(Ordering::SeqCst) {
+        return Ok(());
+    }
+
     // Let systemd do it, so that changes to the unit take effect too.
     if std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == Pid::this().to_string()) {
         std::process::exit(RESTART_EXIT_CODE);

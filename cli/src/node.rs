@@ -2,16 +2,14 @@
 
 mod local_server;
 mod renewal;
-mod servers;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -22,14 +20,14 @@ use trireme_identity::{Credential, certificate_request};
 use trireme_image::{CredentialProviders, Registries};
 use trireme_proto::v1::{JoinRequest, join_request};
 
-use crate::check::host;
 use crate::hello;
+use crate::host::{self, ClusterCidrs, check_address, host_name};
+use crate::join::{read_token, server_address};
+use crate::local_cluster::state::lock;
+use crate::node_record::{self, NodeRecord, SavedServers};
 use crate::notify;
-use crate::server::{host_name, read_token, server_address};
 use crate::shim;
-use crate::up::state::lock;
 use renewal::Renewal;
-use servers::SavedServers;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
@@ -108,24 +106,6 @@ pub struct Options {
     cgroup_root: Option<String>,
 }
 
-/// The contents of `node.json`, which stores the result of joining the cluster. The join token is therefore only needed
-/// on the first start.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Joined {
-    name: String,
-    address: IpAddr,
-    #[serde(flatten)]
-    servers: SavedServers,
-    service_cidr: String,
-    cluster_cidr: String,
-    cluster_domain: String,
-    cluster_dns: String,
-    /// The node's address in the secondary IP family of a dual-stack cluster. Unlike the primary address, it can change
-    /// after the node has joined.
-    #[serde(default, rename = "ipv6")]
-    second: Option<IpAddr>,
-}
-
 impl Options {
     fn registries(&self) -> Result<Registries> {
         let mut registries = self
@@ -142,27 +122,37 @@ impl Options {
         Ok(registries)
     }
 
+    /// Returns `default` with the amounts of `--system-reserved`.
     fn reserved(&self, default: Reserved) -> Result<Reserved> {
-        self.system_reserved.iter().try_fold(default, |all, it| all.with(it).with_context(|| format!("invalid --system-reserved {it:?}: expected cpu, memory or ephemeral-storage, with an amount below the machine's capacity")))
+        let mut reserved = default;
+        for setting in &self.system_reserved {
+            reserved = reserved.with(setting).with_context(|| {
+                format!("invalid --system-reserved {setting:?}: expected cpu, memory or ephemeral-storage, with an amount below the machine's capacity")
+            })?;
+        }
+        Ok(reserved)
+    }
+
+    fn parse_labels(&self) -> Result<BTreeMap<String, String>> {
+        let mut labels = BTreeMap::new();
+        for label in &self.labels {
+            let (key, value) = label
+                .split_once('=')
+                .with_context(|| format!("invalid --label {label:?}: expected KEY=VALUE"))?;
+            labels.insert(key.to_owned(), value.to_owned());
+        }
+        Ok(labels)
     }
 }
 
 pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()> {
     // Ignore the error, which only means that this rustls crypto provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let labels = options
-        .labels
-        .iter()
-        .map(|label| {
-            label
-                .split_once('=')
-                .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                .with_context(|| format!("invalid --label {label:?}: expected KEY=VALUE"))
-        })
-        .collect::<Result<BTreeMap<_, _>>>()?;
-    host::root()?;
-    host::cgroups()?;
-    host::nftables()?;
+
+    let labels = options.parse_labels()?;
+    host::check_root()?;
+    host::check_cgroups()?;
+    host::check_nftables()?;
 
     let registries = options.registries()?;
     options.reserved(Reserved::default())?;
@@ -178,81 +168,20 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
             options.data.display()
         );
     };
-    let saved: Option<Joined> = directory
-        .read("node.json")?
-        .map(|text| {
-            serde_json::from_str(&text).context("failed to parse node.json in the data directory")
-        })
-        .transpose()?;
 
-    let joined = match saved {
-        Some(mut joined) => {
-            if options
-                .name
-                .as_ref()
-                .is_some_and(|name| *name != joined.name)
-            {
-                bail!(
-                    "{} belongs to node {:?} (use another --data)",
-                    options.data.display(),
-                    joined.name
-                );
+    let joined = match NodeRecord::load(&directory)? {
+        Some(mut record) => {
+            check_same_node(&record, &options, address)?;
+            if address.is_some() && record.second != secondary {
+                record.second = secondary;
+                record.save(&directory)?;
             }
-            if address.is_some_and(|it| it != joined.address) {
-                bail!(
-                    "{} belongs to node {:?} at {}, and its certificate is only valid for that address: to change \
-                     the address, join again with another --data",
-                    options.data.display(),
-                    joined.name,
-                    joined.address
-                );
-            }
-            if address.is_some() && joined.second != secondary {
-                joined.second = secondary;
-                directory.write("node.json", &serde_json::to_string_pretty(&joined)?)?;
-            }
-            joined
+            record
         }
-        None => {
-            let name = match options.name.clone() {
-                Some(name) => name,
-                None => host_name()?,
-            };
-            let address = address.context(
-                "--address is required: the IP address at which other machines reach this node",
-            )?;
-            check_address(address)?;
-            if options.join.is_empty()
-                && let Some(server) = local_server::address(address)
-            {
-                (options.join, options.token) =
-                    (vec![server], Some(local_server::create_token().await?));
-            }
-            if options.join.is_empty() {
-                bail!("--join HOST:PORT is required: the address of any server of the cluster");
-            }
-            let token = read_token(options.token.take(), options.token_file.take(), false)?
-                .context("a join token is required: set --token or --token-file")?;
-            if let Err(error) = crate::image::share_with_node(&name, &options.data).await {
-                tracing::warn!(
-                    error = format!("{error:#}"),
-                    "failed to import locally built images"
-                );
-            }
-            let address = (address, secondary);
-            let servers = &options.join;
-            join(&directory, &name, address, servers, &token, &shutdown).await?
-        }
+        None => first_start(&mut options, &directory, address, secondary, &shutdown).await?,
     };
 
-    let shares_machine = local_server::address(joined.address).is_some()
-        || joined
-            .servers
-            .servers
-            .iter()
-            .flat_map(|it| it.parse::<std::net::SocketAddr>())
-            .any(|it| it.ip() == joined.address);
-    let reserved = options.reserved(if shares_machine {
+    let reserved = options.reserved(if shares_machine_with_server(&joined) {
         Reserved::for_server()
     } else {
         Reserved::default()
@@ -331,10 +260,82 @@ pub async fn run(mut options: Options, shutdown: CancellationToken) -> Result<()
         .context("the node agent failed")
 }
 
+/// Fails if the flags describe another node than the one that has joined with this data directory.
+fn check_same_node(record: &NodeRecord, options: &Options, address: Option<IpAddr>) -> Result<()> {
+    if let Some(name) = &options.name
+        && *name != record.name
+    {
+        bail!(
+            "{} belongs to node {:?} (use another --data)",
+            options.data.display(),
+            record.name
+        );
+    }
+    if address.is_some_and(|address| address != record.address) {
+        bail!(
+            "{} belongs to node {:?} at {}, and its certificate is only valid for that address: to change \
+             the address, join again with another --data",
+            options.data.display(),
+            record.name,
+            record.address
+        );
+    }
+    Ok(())
+}
+
+/// Joins the cluster. Without `--join`, the node joins through the server on this machine, and `options.join` is set to
+/// that server.
+async fn first_start(
+    options: &mut Options,
+    directory: &Directory,
+    address: Option<IpAddr>,
+    secondary: Option<IpAddr>,
+    shutdown: &CancellationToken,
+) -> Result<NodeRecord> {
+    let name = match options.name.clone() {
+        Some(name) => name,
+        None => host_name()?,
+    };
+    let address = address
+        .context("--address is required: the IP address at which other machines reach this node")?;
+    check_address(address)?;
+
+    if options.join.is_empty() {
+        let Some(server) = local_server::address(address) else {
+            bail!("--join HOST:PORT is required: the address of any server of the cluster");
+        };
+        options.token = Some(local_server::create_token().await?);
+        options.join = vec![server];
+    }
+    let token = read_token(options.token.take(), options.token_file.take(), false)?
+        .context("a join token is required: set --token or --token-file")?;
+
+    if let Err(error) = crate::image::share_with_node(&name, &options.data).await {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to import locally built images"
+        );
+    }
+    let servers = &options.join;
+    join(
+        directory, &name, address, secondary, servers, &token, shutdown,
+    )
+    .await
+}
+
+fn shares_machine_with_server(node: &NodeRecord) -> bool {
+    let has_node_address = |server: &String| {
+        let address = server.parse::<SocketAddr>();
+        address.is_ok_and(|address| address.ip() == node.address)
+    };
+    local_server::address(node.address).is_some()
+        || node.servers.servers.iter().any(has_node_address)
+}
+
 /// Rewrites `node.json` whenever the cluster's set of servers changes, until the returned handle is dropped.
 fn keep_servers_saved(
     directory: &Directory,
-    joined: &Joined,
+    joined: &NodeRecord,
     saved: watch::Receiver<KnownServers>,
 ) -> AbortOnDropHandle<()> {
     let directory = directory.clone();
@@ -344,24 +345,10 @@ fn keep_servers_saved(
         joined.servers.update(saved);
         tracing::info!(servers = %joined.servers.servers.join(","), "updated the server list");
         let text = serde_json::to_string_pretty(&joined)?;
-        let written = directory.write("node.json", &text);
+        let written = directory.write(node_record::FILE, &text);
         written.map_err(std::io::Error::other)
     };
     AbortOnDropHandle::new(tokio::spawn(persist_servers(saved, save)))
-}
-
-/// Returns the name of the node whose data directory is `data`, if there is one.
-pub fn name_in(data: &std::path::Path) -> Result<Option<String>> {
-    if !data.exists() {
-        return Ok(None);
-    }
-    let text = Directory::open(data)?.read("node.json")?;
-    let joined: Option<Joined> = text
-        .map(|text| {
-            serde_json::from_str(&text).context("failed to parse node.json in the data directory")
-        })
-        .transpose()?;
-    Ok(joined.map(|joined| joined.name))
 }
 
 /// Splits `--address` into the primary and secondary address: at most one per IP family.
@@ -378,39 +365,15 @@ fn addresses(input: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
     }
 }
 
-/// Checks that `address` is assigned to an interface of this machine. Routes and Services only work with such an
-/// address.
-pub fn check_address(address: IpAddr) -> Result<()> {
-    let interfaces =
-        nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
-    let local = interfaces.filter_map(|interface| match address {
-        IpAddr::V4(_) => Some(interface.address?.as_sockaddr_in()?.ip().into()),
-        IpAddr::V6(_) => {
-            let local = interface.address?.as_sockaddr_in6()?.ip();
-            // Skip link-local IPv6 addresses, because other machines cannot reach one without also specifying an
-            // interface.
-            (!local.is_unicast_link_local()).then_some(local.into())
-        }
-    });
-    let local: Vec<IpAddr> = local.filter(|it: &IpAddr| !it.is_loopback()).collect();
-    if local.contains(&address) {
-        return Ok(());
-    }
-    let local: Vec<String> = local.iter().map(IpAddr::to_string).collect();
-    bail!(
-        "--address {address} is not one of this machine's addresses ({})",
-        local.join(", ")
-    )
-}
-
 async fn join(
     directory: &Directory,
     name: &str,
-    (address, secondary): (IpAddr, Option<IpAddr>),
+    address: IpAddr,
+    secondary: Option<IpAddr>,
     servers: &[String],
     token: &JoinToken,
     shutdown: &CancellationToken,
-) -> Result<Joined> {
+) -> Result<NodeRecord> {
     let (key_pem, request_pem) = certificate_request()?;
     let mut backoff = INITIAL_BACKOFF;
     let reply = loop {
@@ -438,7 +401,12 @@ async fn join(
         }
         backoff = (backoff * 2).min(MAX_BACKOFF);
     };
-    host::outside_cidrs(address, None, [&reply.cluster_cidr, &reply.service_cidr])?;
+
+    let cidrs = ClusterCidrs {
+        pods: &reply.cluster_cidr,
+        services: &reply.service_cidr,
+    };
+    cidrs.check_excludes_address(address)?;
 
     let members = reply.servers.into_iter().map(|server| server.api_address);
     let mut saved = KnownServers::configured(servers);
@@ -457,7 +425,7 @@ async fn join(
         },
     )?;
 
-    let joined = Joined {
+    let joined = NodeRecord {
         name: name.to_owned(),
         address,
         servers: all,
@@ -467,7 +435,7 @@ async fn join(
         cluster_dns: reply.cluster_dns,
         second: secondary,
     };
-    directory.write("node.json", &serde_json::to_string_pretty(&joined)?)?;
+    joined.save(directory)?;
     Ok(joined)
 }
 
@@ -481,8 +449,8 @@ mod tests {
             let parts = text.split(',').filter(|part| !part.is_empty());
             parts.map(|part| part.parse().unwrap()).collect()
         };
-        let (ipv4, ipv6): (IpAddr, IpAddr) =
-            ("10.0.0.5".parse().unwrap(), "fd00::5".parse().unwrap());
+        let ipv4: IpAddr = "10.0.0.5".parse().unwrap();
+        let ipv6: IpAddr = "fd00::5".parse().unwrap();
         assert_eq!(addresses(&input("")).unwrap(), (None, None));
         assert_eq!(addresses(&input("10.0.0.5")).unwrap(), (Some(ipv4), None));
         assert_eq!(
@@ -501,15 +469,5 @@ mod tests {
         ] {
             assert!(addresses(&input(invalid)).is_err(), "{invalid}");
         }
-    }
-
-    #[test]
-    fn reads_node_json_of_first_release() {
-        let written = r#"{"name": "n1", "address": "10.0.0.5", "servers": ["10.0.0.1:6443"],
-            "service_cidr": "10.43.0.0/16", "cluster_cidr": "10.42.0.0/16",
-            "cluster_domain": "cluster.local", "cluster_dns": "169.254.20.10"}"#;
-        let joined: Joined = serde_json::from_str(written).unwrap();
-        assert_eq!(joined.second, None);
-        assert_eq!(joined.servers.known().others, ["10.0.0.1:6443"]);
     }
 }

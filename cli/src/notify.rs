@@ -12,7 +12,7 @@ pub fn ready() -> Arc<Notify> {
     let is_ready = Arc::new(Notify::new());
     if let Some(socket) = std::env::var("NOTIFY_SOCKET")
         .ok()
-        .filter(|it| !it.is_empty())
+        .filter(|path| !path.is_empty())
     {
         let is_ready = is_ready.clone();
         tokio::spawn(async move {

@@ -1,6 +1,6 @@
 //! The flags that select an S3 bucket for backups.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -55,6 +55,7 @@ pub struct S3Flags {
 }
 
 impl S3Flags {
+    /// Returns the bucket that the flags select, or `None` if `--s3-bucket` is not set.
     pub fn bucket(self) -> Result<Option<Bucket>> {
         let Some(name) = self.s3_bucket else {
             return Ok(None);
@@ -63,21 +64,25 @@ impl S3Flags {
             .s3_access_key
             .zip(self.s3_secret_key)
             .context("--s3-bucket requires --s3-access-key and --s3-secret-key")?;
-        let ca = self.s3_ca_file.map(|it| {
-            std::fs::read(&it).with_context(|| format!("failed to read {}", it.display()))
-        });
-        Bucket::new(BucketOptions {
-            endpoint: self
-                .s3_endpoint
-                .unwrap_or_else(|| format!("s3.{}.amazonaws.com", self.s3_region)),
+        let endpoint = match self.s3_endpoint {
+            Some(endpoint) => endpoint,
+            None => format!("s3.{}.amazonaws.com", self.s3_region),
+        };
+
+        let bucket = Bucket::new(BucketOptions {
+            endpoint,
             region: self.s3_region,
             name,
             folder: self.s3_folder.unwrap_or_default(),
             access_key,
             secret_key,
-            session_token: self.s3_session_token.filter(|it| !it.is_empty()),
-            ca: ca.transpose()?,
-        })
-        .map(Some)
+            session_token: self.s3_session_token.filter(|token| !token.is_empty()),
+            ca: self.s3_ca_file.as_deref().map(read_file).transpose()?,
+        })?;
+        Ok(Some(bucket))
     }
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>> {
+    std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))
 }

@@ -102,7 +102,7 @@ async fn rotate(client: &Client) -> Result<()> {
 /// release return this gRPC status code.
 fn explain_unimplemented(error: Error) -> anyhow::Error {
     match error {
-        Error::Protocol { code, .. } if code as i32 == crate::backup::UNIMPLEMENTED => {
+        error if error.is_unknown_call() => {
             anyhow!("the server runs a release that does not encrypt Secrets; upgrade it first")
         }
         other => other.into(),

@@ -1,8 +1,8 @@
 //! `trireme server`: flags and startup of a server.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -21,11 +21,14 @@ use trireme_model::heartbeat::GRACE_PERIOD;
 use trireme_model::pod_network::{BACKEND_ANNOTATION, MTU_ANNOTATION};
 
 use crate::audit::Audit;
-use crate::check::host;
+use crate::host::{self, ClusterCidrs, host_name};
+use crate::join::{read_token, server_address};
 use crate::notify;
 
 /// Pause before a server restarts because its disk is full. It limits the rate of restarts and of their log messages.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// IPv6's minimum MTU.
+const MIN_POD_MTU: u16 = 1280;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -148,60 +151,21 @@ pub struct Options {
 }
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
-    let name = match options.name {
-        Some(name) => name,
+    let name = match &options.name {
+        Some(name) => name.clone(),
         None => host_name()?,
     };
     let identity_file = options.data.join("server.json");
     let has_joined = identity_file.exists();
-    let start = if options.bootstrap {
-        Start::Bootstrap
-    } else if !options.join.is_empty() {
-        let token = read_token(options.token, options.token_file, has_joined)?;
-        match token {
-            Some(token) => Start::Join {
-                servers: options.join,
-                token,
-            },
-            None => Start::Resume {
-                servers: options.join,
-            },
-        }
-    } else {
-        Start::Resume {
-            servers: Vec::new(),
-        }
-    };
+    let start = options.start(has_joined)?;
     if options.address.is_none() && !has_joined {
         bail!("--address is required: the IP address at which other machines reach this server");
     }
 
-    let election_ms = options
-        .election_ms
-        .unwrap_or(Timing::default().election_min_ms);
-    if election_ms < 2 * options.heartbeat_ms {
-        bail!(
-            "--election-ms {election_ms} must be at least twice --heartbeat-ms {}",
-            options.heartbeat_ms
-        );
-    }
-
-    if options.pod_mtu.is_some_and(|it| (1..1280).contains(&it)) {
-        bail!("--pod-mtu must be at least 1280");
-    }
+    let timing = options.timing()?;
+    let nodes = options.node_options()?;
     if options.bootstrap && !has_joined {
-        let [pods, services] = host::DEFAULT_CIDRS;
-        let cidrs = [
-            options.cluster_cidr.as_deref().unwrap_or(pods),
-            options.service_cidr.as_deref().unwrap_or(services),
-        ];
-        for address in options
-            .address
-            .into_iter()
-            .chain(options.virtual_ip.map(IpAddr::V4))
-        {
-            host::outside_cidrs(address, None, cidrs)?;
-        }
+        options.check_cidrs_of_new_cluster()?;
     }
 
     let endpoint = StableEndpoint {
@@ -209,23 +173,28 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         tls_sans: options.tls_san,
         ..StableEndpoint::default()
     };
-    let virtual_ip = options
-        .virtual_ip
-        .map(|it| open_virtual_ip(it, options.address))
-        .transpose()?;
-    let health = endpoint.health.subscribe();
-    let stop = shutdown.child_token();
-    let announcing = virtual_ip
-        .map(|it| tokio::spawn(stop.clone().run_until_cancelled_owned(it.announce(health))));
+    let stop_announcing = shutdown.child_token();
+    let mut announcing = None;
+    if let Some(address) = options.virtual_ip {
+        let virtual_ip = open_virtual_ip(address, options.address)?;
+        let task = virtual_ip.announce(endpoint.health.subscribe());
+        let task = stop_announcing.clone().run_until_cancelled_owned(task);
+        announcing = Some(tokio::spawn(task));
+    }
+
+    // Backups are uploaded from the local disk, so a bucket needs a directory too.
     let bucket = options.s3.bucket()?;
-    let backup_directory = options
-        .backup_directory
-        .or(bucket.as_ref().map(|_| options.data.join("backups")));
-    let network = [
-        (BACKEND_ANNOTATION, options.pod_network),
-        (MTU_ANNOTATION, options.pod_mtu.map(|it| it.to_string())),
-    ];
-    let options = ServerOptions {
+    let default_backup_directory = bucket.is_some().then(|| options.data.join("backups"));
+    let backup_directory = options.backup_directory.or(default_backup_directory);
+    let backups = backup_directory.map(|directory| Schedule {
+        bucket,
+        directory,
+        interval: Duration::from_secs(60 * options.backup_minutes),
+        keep: options.backup_keep.into(),
+        without_key: options.backup_without_key,
+    });
+
+    let server = ServerOptions {
         endpoint,
         maintenance: crate::maintenance::serve,
         data: options.data,
@@ -238,48 +207,110 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         service_cidr: options.service_cidr,
         cluster_domain: options.cluster_domain,
         disabled: options.disable,
-        nodes: NodeOptions {
-            grace_period: Duration::from_secs(options.node_monitor_grace_seconds),
-            cidr_mask_size: options.node_cidr_mask_size,
-            additional_cidrs: options.additional_cluster_cidrs,
-            annotations: network
-                .into_iter()
-                .filter_map(|(name, value)| Some((name, value?)))
-                .collect(),
-        },
-        timing: Timing {
-            heartbeat_ms: options.heartbeat_ms,
-            election_min_ms: election_ms,
-            election_max_ms: election_ms * 5 / 3,
-            adaptive_election: options.election_ms.is_none(),
-            finalize_ms: options.upgrade_finalize_seconds.saturating_mul(1000),
-            quota_bytes: options.store_quota_mib.saturating_mul(1 << 20),
-            ..Timing::default()
-        },
+        nodes,
+        timing,
         history: Duration::from_secs(options.history_retention_seconds),
         certificate_lifetime: Duration::from_secs(options.certificate_ttl_seconds),
-        backups: backup_directory.map(|directory| Schedule {
-            bucket,
-            directory,
-            interval: Duration::from_secs(60 * options.backup_minutes),
-            keep: options.backup_keep.into(),
-            without_key: options.backup_without_key,
-        }),
+        backups,
         authentication: options.authentication_config,
         audit: options.audit.into_options(),
         etcd: options.etcd.into_options(),
         version: crate::version::semver(),
     };
+    let result = trireme_daemon::run(server, notify::ready(), shutdown.clone()).await;
 
-    let result = trireme_daemon::run(options, notify::ready(), shutdown.clone()).await;
-    stop.cancel();
+    stop_announcing.cancel();
     if let Some(task) = announcing {
         task.await?;
     }
+    match result {
+        Ok(()) => Ok(()),
+        Err(error) => Err(restart_if_recoverable(error, &identity_file, &shutdown).await),
+    }
+}
 
-    let Err(error) = result else {
-        return Ok(());
-    };
+impl Options {
+    /// Returns how the server starts: as the first of a new cluster, by joining one, or with its existing state.
+    fn start(&self, has_joined: bool) -> Result<Start> {
+        if self.bootstrap {
+            return Ok(Start::Bootstrap);
+        }
+        let servers = self.join.clone();
+        if servers.is_empty() {
+            return Ok(Start::Resume { servers });
+        }
+
+        match read_token(self.token.clone(), self.token_file.clone(), has_joined)? {
+            Some(token) => Ok(Start::Join { servers, token }),
+            None => Ok(Start::Resume { servers }),
+        }
+    }
+
+    fn timing(&self) -> Result<Timing> {
+        let defaults = Timing::default();
+        let election_ms = self.election_ms.unwrap_or(defaults.election_min_ms);
+        if election_ms < 2 * self.heartbeat_ms {
+            bail!(
+                "--election-ms {election_ms} must be at least twice --heartbeat-ms {}",
+                self.heartbeat_ms
+            );
+        }
+
+        Ok(Timing {
+            heartbeat_ms: self.heartbeat_ms,
+            election_min_ms: election_ms,
+            election_max_ms: election_ms * 5 / 3,
+            adaptive_election: self.election_ms.is_none(),
+            finalize_ms: self.upgrade_finalize_seconds.saturating_mul(1000),
+            quota_bytes: self.store_quota_mib.saturating_mul(1 << 20),
+            ..defaults
+        })
+    }
+
+    fn node_options(&self) -> Result<NodeOptions> {
+        let mut annotations = Vec::new();
+        if let Some(backend) = &self.pod_network {
+            annotations.push((BACKEND_ANNOTATION, backend.clone()));
+        }
+        if let Some(mtu) = self.pod_mtu {
+            if (1..MIN_POD_MTU).contains(&mtu) {
+                bail!("--pod-mtu must be at least {MIN_POD_MTU}");
+            }
+            annotations.push((MTU_ANNOTATION, mtu.to_string()));
+        }
+
+        Ok(NodeOptions {
+            grace_period: Duration::from_secs(self.node_monitor_grace_seconds),
+            cidr_mask_size: self.node_cidr_mask_size,
+            additional_cidrs: self.additional_cluster_cidrs.clone(),
+            annotations,
+        })
+    }
+
+    /// Fails if the pod or the Service CIDRs contain the server's address or the virtual IP.
+    fn check_cidrs_of_new_cluster(&self) -> Result<()> {
+        let pods = self.cluster_cidr.as_deref();
+        let services = self.service_cidr.as_deref();
+        let cidrs = ClusterCidrs {
+            pods: pods.unwrap_or(host::DEFAULT_CLUSTER_CIDR),
+            services: services.unwrap_or(host::DEFAULT_SERVICE_CIDR),
+        };
+
+        let addresses = [self.address, self.virtual_ip.map(IpAddr::V4)];
+        for address in addresses.into_iter().flatten() {
+            cidrs.check_excludes_address(address)?;
+        }
+        Ok(())
+    }
+}
+
+/// Restarts the process if the server stopped to repair its store, or because its disk is full. Returns the error to
+/// exit with if it does not restart.
+async fn restart_if_recoverable(
+    error: anyhow::Error,
+    identity_file: &Path,
+    shutdown: &CancellationToken,
+) -> anyhow::Error {
     if error.is::<RestartToRepair>() {
         tracing::error!(%error, "restarting");
     } else if is_disk_full(&error) && identity_file.exists() {
@@ -287,12 +318,12 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         tracing::error!(cause, "disk full: restarting until space is available");
         let pause = tokio::time::sleep(DISK_FULL_RETRY_INTERVAL);
         if shutdown.run_until_cancelled(pause).await.is_none() {
-            return Err(error);
+            return error;
         }
     } else {
-        return Err(error);
+        return error;
     }
-    Err(error.context(format!("failed to restart the server: {}", restart())))
+    error.context(format!("failed to restart the server: {}", restart()))
 }
 
 /// Replaces this process with a new run of the same command. The process ID stays the same, so the restart works with
@@ -307,7 +338,7 @@ fn restart() -> std::io::Error {
 }
 
 fn open_virtual_ip(address: Ipv4Addr, own: Option<IpAddr>) -> Result<trireme_agent::VirtualIp> {
-    if own.is_some_and(|it| it.is_ipv6()) {
+    if own.is_some_and(|own| own.is_ipv6()) {
         bail!(
             "--virtual-ip requires an IPv4 --address; with IPv6, use an external load balancer and --tls-san"
         );
@@ -315,7 +346,7 @@ fn open_virtual_ip(address: Ipv4Addr, own: Option<IpAddr>) -> Result<trireme_age
     if address.is_loopback()
         || address.is_unspecified()
         || address.is_multicast()
-        || crate::node::check_address(address.into()).is_ok()
+        || host::check_address(address.into()).is_ok()
     {
         bail!("--virtual-ip {address} must be a unicast address that no machine has");
     }
@@ -330,76 +361,4 @@ fn subject_name(text: &str) -> Result<String> {
         .ok()
         .context("expected a DNS name or an IP address, without a scheme or a port")?;
     Ok(name)
-}
-
-/// Parses `HOST:PORT`, `HOST` or an IP address, optionally after `https://`. The port defaults to 6443.
-pub fn server_address(text: &str) -> Result<String, String> {
-    const PORT: u16 = 6443;
-    let text = text
-        .trim()
-        .trim_start_matches("https://")
-        .trim_end_matches('/');
-    if text.contains(['/', '@', ' ']) {
-        return Err("expected HOST:PORT or https://HOST:PORT".to_owned());
-    }
-    if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return Ok(SocketAddr::new(ip, PORT).to_string());
-    }
-    match text.rsplit_once(':') {
-        None if !text.is_empty() => Ok(format!("{text}:{PORT}")),
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|it| it > 0) => {
-            Ok(text.to_owned())
-        }
-        _ => Err("expected HOST:PORT".to_owned()),
-    }
-}
-
-pub fn host_name() -> Result<String> {
-    let name = nix::unistd::gethostname().context("failed to get this machine's hostname")?;
-    Ok(name.to_string_lossy().to_lowercase())
-}
-
-/// Reads the join token from its flag or file. Returns `None` if this machine has already joined: the token is then no
-/// longer needed, and the token file may have been removed.
-pub fn read_token(
-    text: Option<String>,
-    file: Option<PathBuf>,
-    has_joined: bool,
-) -> Result<Option<trireme_client::JoinToken>> {
-    if has_joined {
-        return Ok(None);
-    }
-    let text = match (text, file) {
-        (Some(text), _) => text,
-        (None, Some(file)) => std::fs::read_to_string(&file)
-            .with_context(|| format!("failed to read the join token from {}", file.display()))?,
-        (None, None) => {
-            bail!(
-                "joining requires --token or --token-file; `trireme token` on a server prints the token"
-            )
-        }
-    };
-    Ok(Some(text.parse().context("invalid join token")?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::server_address;
-
-    #[test]
-    fn server_address_defaults_to_api_port() {
-        for (text, address) in [
-            ("10.0.0.1:7000", "10.0.0.1:7000"),
-            ("10.0.0.1", "10.0.0.1:6443"),
-            ("s1.example", "s1.example:6443"),
-            ("https://s1:6443/", "s1:6443"),
-            ("fd00::1", "[fd00::1]:6443"),
-            ("[fd00::1]:7000", "[fd00::1]:7000"),
-        ] {
-            assert_eq!(server_address(text).as_deref(), Ok(address));
-        }
-        for invalid in ["", ":6443", "s1:", "s1:x", "s1:0", "http://s1:6443"] {
-            assert!(server_address(invalid).is_err(), "{invalid}");
-        }
-    }
 }

@@ -6,17 +6,18 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 /// The binary's name in the package, and in a build directory.
-const NAMES: [&str; 2] = ["trireme-simulate", "simulation"];
+const BINARY_NAMES: [&str; 2] = ["trireme-simulate", "simulation"];
 
 /// Replaces this process with the simulator, which parses the same command line.
 pub fn exec() -> Result<()> {
     let executable =
         std::env::current_exe().context("failed to get the path of the current executable")?;
-    let program = NAMES
+    let program = BINARY_NAMES
         .iter()
-        .map(|it| executable.with_file_name(it))
-        .find(|it| it.is_file());
-    let program = program.context("the simulator is not installed; install the Debian package, or run `make simulator` in a checkout")?;
+        .map(|name| executable.with_file_name(name))
+        .find(|path| path.is_file())
+        .context("the simulator is not installed; install the Debian package, or run `make simulator` in a checkout")?;
+
     let error = Command::new(&program)
         .args(std::env::args_os().skip(1))
         .exec();

@@ -15,9 +15,9 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
 use crate::connect::ClusterFlags;
+use crate::local_cluster::process::ProcessId;
+use crate::local_cluster::state::State;
 use crate::output::{Format, format_megabytes, table};
-use crate::up::process::ProcessId;
-use crate::up::state::State;
 use cluster_version::ClusterVersion;
 use failure_tolerance::FailureTolerance;
 
@@ -193,7 +193,12 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
     };
     status.led = read.is_some();
     (status.nodes, status.workloads, status.forbidden) = read.unwrap_or_default();
-    if status.led && !status.forbidden.iter().any(|it| it == kinds::NODE.plural()) {
+    if status.led
+        && !status
+            .forbidden
+            .iter()
+            .any(|resource| resource == kinds::NODE.plural())
+    {
         status.failure_tolerance = FailureTolerance::of(&status.servers, Some(&status.nodes));
     }
     Ok(status)
@@ -224,7 +229,9 @@ async fn nodes(
             pod["status"]["phase"].as_str(),
             Some("Succeeded" | "Failed")
         );
-        if let (Some(node), false) = (pod["spec"]["nodeName"].as_str(), finished) {
+        if let Some(node) = pod["spec"]["nodeName"].as_str()
+            && !finished
+        {
             *pods_on.entry(node.to_owned()).or_default() += 1;
         }
     }
@@ -279,7 +286,9 @@ async fn workloads(client: &Client, forbidden: &mut Vec<String>) -> Result<Vec<W
         let listed = list(client, kind, forbidden).await?;
         // Skip objects that have a controller owner reference, such as a Deployment's ReplicaSets. The controller is
         // listed instead.
-        let top_level = listed.iter().filter(|it| meta::controller_of(it).is_none());
+        let top_level = listed
+            .iter()
+            .filter(|object| meta::controller_of(object).is_none());
         workloads.extend(top_level.map(|object| workload(kind, object)));
     }
     Ok(workloads)
@@ -310,7 +319,7 @@ async fn measure(servers: &mut [Server], state: Option<&State>) {
     let before: Vec<_> = servers.iter().map(&usage).collect();
     tokio::time::sleep(USAGE_WINDOW).await;
     for (server, before) in servers.iter_mut().zip(before) {
-        let (Some(before), Some(after)) = (before, usage(server)) else {
+        let Some((before, after)) = before.zip(usage(server)) else {
             continue;
         };
         let used = after.cpu.saturating_sub(before.cpu);

@@ -11,8 +11,8 @@ use trireme_daemon::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions};
 use trireme_model::{kinds, meta};
 
 use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
+use crate::local_cluster::state::State;
 use crate::output::Format;
-use crate::up::state::State;
 
 #[derive(Args, Debug)]
 pub struct Options {

@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use futures_util::{StreamExt, stream};
-use serde_json::Value;
+use http::Method;
 use tokio::time::Instant;
 use trireme_client::Client;
 
 use crate::connect::{ClusterFlags, Connection};
-use crate::machines::{CONCURRENCY, Machine};
+use crate::machines::{CONCURRENCY, Machine, ProcessStatus};
 use crate::status::{Status, collect_status};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,41 +41,136 @@ struct Upgrade {
     client: Client,
 }
 
+/// A machine that has to restart.
+struct Step {
+    machine: Machine,
+    old_version: String,
+    new_version: String,
+}
+
+/// The version that all machines are upgraded to, which is the one that is installed on the first server.
+struct TargetVersion {
+    version: String,
+    first_server: String,
+}
+
 pub async fn run(options: Options) -> Result<()> {
     let connection = options.cluster.connect()?;
+    let is_dry_run = options.dry_run;
     let upgrade = Upgrade {
         client: connection.client()?,
         connection,
         options,
     };
+
     let steps = upgrade.plan().await.context("nothing was restarted")?;
-    for (index, (machine, before)) in steps.iter().enumerate() {
-        let [old, new] = ["version", "installed"].map(|it| before[it].as_str().unwrap_or_default());
-        println!("[{}/{}] {machine}: {old} -> {new}", index + 1, steps.len());
-        if !upgrade.options.dry_run {
-            upgrade.restart(machine).await.with_context(|| format!("the upgrade stopped at {machine} (fix the cause, and run the command again to resume)"))?;
+    for (index, step) in steps.iter().enumerate() {
+        let machine = &step.machine;
+        println!(
+            "[{}/{}] {machine}: {} -> {}",
+            index + 1,
+            steps.len(),
+            step.old_version,
+            step.new_version
+        );
+        if !is_dry_run {
+            upgrade.restart(machine).await.with_context(|| {
+                format!("the upgrade stopped at {machine} (fix the cause, and run the command again to resume)")
+            })?;
         }
     }
-    if steps.is_empty() || !upgrade.options.dry_run {
+
+    if steps.is_empty() || !is_dry_run {
         println!("All machines run their installed program.");
     }
     Ok(())
 }
 
 impl Upgrade {
-    async fn require_health(&self) -> Result<Status> {
+    /// Returns the machines that have to restart, in order. Fails if the installed versions are inconsistent.
+    async fn plan(&self) -> Result<Vec<Step>> {
+        let machines = Machine::all(&self.require_healthy_cluster().await?);
+        let mut statuses = stream::iter(machines)
+            .map(async |machine| (machine.status(&self.connection).await, machine))
+            .buffered(CONCURRENCY);
+
+        let mut steps = Vec::new();
+        let mut target = None;
+        while let Some((status, machine)) = statuses.next().await {
+            let status = status.with_context(|| machine.to_string())?;
+            let target = target.get_or_insert_with(|| TargetVersion {
+                version: version_after_restart(&status).to_owned(),
+                first_server: machine.to_string(),
+            });
+            check_version(&machine, &status, target)?;
+
+            if let Some(new_version) = status.installed_version {
+                steps.push(Step {
+                    machine,
+                    old_version: status.running_version,
+                    new_version,
+                });
+            }
+        }
+        Ok(steps)
+    }
+
+    /// Restarts a machine, and waits until the cluster has been healthy for `--settle-seconds`.
+    async fn restart(&self, machine: &Machine) -> Result<()> {
+        machine
+            .request(&self.connection, Method::POST, "/maintenance/restart")
+            .await?;
+
+        let settle_time = Duration::from_secs(self.options.settle_seconds.into());
+        let deadline = Instant::now() + Duration::from_secs(self.options.timeout_seconds.into());
+        let mut last_start_time = None;
+        let mut healthy_since = Instant::now();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            match self.check_restarted(machine, &mut last_start_time).await {
+                Ok(()) if healthy_since.elapsed() >= settle_time => return Ok(()),
+                Ok(()) => {}
+                Err(error) if Instant::now() >= deadline => return Err(error),
+                Err(_) => healthy_since = Instant::now(),
+            }
+        }
+    }
+
+    /// Verifies that a machine runs its installed binary, in the same process as at the previous check, and that the
+    /// cluster is healthy. `last_start_time` identifies that process, so the first check always fails.
+    async fn check_restarted(
+        &self,
+        machine: &Machine,
+        last_start_time: &mut Option<String>,
+    ) -> Result<()> {
+        let status = machine.status(&self.connection).await?;
+        ensure!(
+            status.installed_version.is_none(),
+            "it still runs the old program"
+        );
+
+        let is_same_process = last_start_time.as_ref() == Some(&status.start_time);
+        *last_start_time = Some(status.start_time);
+        ensure!(is_same_process, "it keeps restarting");
+
+        self.require_healthy_cluster().await?;
+        Ok(())
+    }
+
+    /// Returns the cluster's status without the skipped nodes. Fails if a server or another node is unhealthy.
+    async fn require_healthy_cluster(&self) -> Result<Status> {
         let mut status = collect_status(&self.client, None).await?;
-        status
-            .nodes
-            .retain(|it| !self.options.skip_nodes.contains(&it.name));
-        if let Some(server) = status.servers.iter().find(|it| !it.healthy) {
+        let skipped = &self.options.skip_nodes;
+        status.nodes.retain(|node| !skipped.contains(&node.name));
+
+        if let Some(server) = status.servers.iter().find(|server| !server.healthy) {
             bail!("server {} is unhealthy: {}", server.name, server.message);
         }
         ensure!(
             status.led && status.list_error.is_none() && status.forbidden.is_empty(),
             "failed to list the nodes and workloads; see `trireme status`"
         );
-        if let Some(node) = status.nodes.iter().find(|it| !it.ready) {
+        if let Some(node) = status.nodes.iter().find(|node| !node.ready) {
             bail!(
                 "node {} is not ready; repair it, or name it in --skip-nodes",
                 node.name
@@ -83,64 +178,28 @@ impl Upgrade {
         }
         Ok(status)
     }
+}
 
-    async fn plan(&self) -> Result<Vec<(Machine, Value)>> {
-        let machines = Machine::all(&self.require_health().await?);
-        let mut queries = stream::iter(machines)
-            .map(async |it| (it.status(&self.connection).await, it))
-            .buffered(CONCURRENCY);
-        let mut steps = Vec::new();
-        let mut target = None;
-        while let Some((status, machine)) = queries.next().await {
-            let status = status.with_context(|| machine.to_string())?;
-            let version = status["installed"]
-                .as_str()
-                .or(status["version"].as_str())
-                .unwrap_or_default();
-            let (first, expected) =
-                target.get_or_insert_with(|| (machine.to_string(), version.to_owned()));
-            let needs_restart = !status["installed"].is_null();
-            // Nodes can stay behind, but none may get ahead of the servers.
-            ensure!(
-                version == expected || !(needs_restart || machine.server_address.is_some()),
-                "{machine} has {version} installed, but {first} has {expected}; install the same package"
-            );
-            if version != expected {
-                println!("{machine} stays at {version}: the new package is not installed there");
-            }
-            steps.extend(needs_restart.then_some((machine, status)));
-        }
-        Ok(steps)
+fn version_after_restart(status: &ProcessStatus) -> &str {
+    let installed = status.installed_version.as_deref();
+    installed.unwrap_or(&status.running_version)
+}
+
+/// Fails if a machine would not run the target version after the upgrade. The exception is a node without a new
+/// package, which is only reported: nodes can stay behind, but none may get ahead of the servers.
+fn check_version(machine: &Machine, status: &ProcessStatus, target: &TargetVersion) -> Result<()> {
+    let version = version_after_restart(status);
+    if version == target.version {
+        return Ok(());
     }
 
-    async fn restart(&self, machine: &Machine) -> Result<()> {
-        machine
-            .request(&self.connection, "POST", "/maintenance/restart")
-            .await?;
-        let settle = Duration::from_secs(self.options.settle_seconds.into());
-        let deadline = Instant::now() + Duration::from_secs(self.options.timeout_seconds.into());
-        let mut started = None;
-        let mut healthy_since = Instant::now();
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let check = async {
-                let status = machine.status(&self.connection).await?;
-                ensure!(
-                    status["installed"].is_null(),
-                    "it still runs the old program"
-                );
-                ensure!(
-                    started.replace(status["started"].clone()) == started,
-                    "it keeps restarting"
-                );
-                self.require_health().await
-            };
-            match check.await {
-                Ok(_) if healthy_since.elapsed() >= settle => return Ok(()),
-                Ok(_) => {}
-                Err(error) if Instant::now() >= deadline => return Err(error),
-                Err(_) => healthy_since = Instant::now(),
-            }
-        }
-    }
+    let stays_behind = !machine.is_server() && status.installed_version.is_none();
+    ensure!(
+        stays_behind,
+        "{machine} has {version} installed, but {} has {}; install the same package",
+        target.first_server,
+        target.version
+    );
+    println!("{machine} stays at {version}: the new package is not installed there");
+    Ok(())
 }

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty};
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http1::SendRequest;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
+
+use crate::rest;
 
 /// Interval between health checks of a server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -84,7 +85,7 @@ pub async fn is_ready(api_address: &str) -> bool {
     matches!(tokio::time::timeout(CHECK_TIMEOUT, check).await, Ok(Ok(_)))
 }
 
-type Connection = SendRequest<Empty<Bytes>>;
+type Connection = SendRequest<Full<Bytes>>;
 
 /// Requests `/readyz`. Returns the connection for reuse, or an error if the server is unreachable or not ready.
 async fn check_ready(
@@ -96,17 +97,14 @@ async fn check_ready(
         Some(cached) => cached,
         None => {
             let stream = TcpStream::connect(address).await?;
-            let stream = tls.connect(ServerName::from(address.ip()), stream).await?;
-            let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-            // The spawned task drives the HTTP connection. It exits when `sender`, the handle for sending requests, is
-            // dropped.
-            tokio::spawn(async move { connection.await.ok() });
-            sender
+            rest::handshake(tls, ServerName::from(address.ip()), stream).await?
         }
     };
     connection.ready().await?;
     let request = http::Request::get("/readyz").header("host", address.to_string());
-    let response = connection.send_request(request.body(Empty::new())?).await?;
+    let response = connection
+        .send_request(request.body(Full::default())?)
+        .await?;
     // If anonymous requests are disabled, a 401 response is the only available evidence that the server is up.
     let code = response.status();
     let rejects_anonymous = code == http::StatusCode::UNAUTHORIZED;

@@ -34,7 +34,9 @@ fn ranked(
     // If any configured address belongs to a cluster member, the user probably listed the addresses of servers. In that
     // case, a configured address that is not a member is more likely a server that is still joining than a load
     // balancer.
-    let includes_member = configured.iter().any(|it| known.members.contains(it));
+    let includes_member = configured
+        .iter()
+        .any(|address| known.members.contains(address));
     let candidates = known.candidates(configured).into_iter();
     let ranked = candidates.filter_map(|text| {
         let address = text.parse().ok().filter(|address| !is_own(*address))?;
@@ -104,7 +106,10 @@ mod tests {
             others: configured[1..].to_vec(),
         };
         let ranked = ranked(&known, &configured, "127.0.0.1:6443".parse().unwrap());
-        assert_eq!(ranked.iter().map(|it| it.1).collect::<Vec<_>>(), [1, 1]);
+        assert_eq!(
+            ranked.iter().map(|(_, rank)| *rank).collect::<Vec<_>>(),
+            [1, 1]
+        );
     }
 
     #[test]

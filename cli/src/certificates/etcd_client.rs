@@ -7,7 +7,7 @@ use clap::Args;
 use trireme_daemon::ETCD_USER_PREFIX;
 use trireme_identity::{CertificateAuthority, Subject};
 
-use crate::up::state::State;
+use crate::local_cluster::state::State;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -21,55 +21,68 @@ pub struct Options {
     days: u32,
 }
 
-pub fn run(
-    Options {
+/// Issues the certificate with the CA in `data`, and prints the paths of the files that it writes.
+pub fn run(options: Options, data: &Path) -> Result<()> {
+    let Options {
         user,
         directory,
         days,
-    }: Options,
-    data: &Path,
-) -> Result<()> {
-    let is_plain = user.starts_with(char::is_alphanumeric)
-        && user
-            .chars()
-            .all(|it| it.is_alphanumeric() || "-_.@:".contains(it));
-    ensure!(
-        is_plain && user != "ca" && !user.ends_with("-key"),
-        "invalid user {user:?}: use letters, digits and -_.@:, but neither \"ca\" nor the suffix \"-key\""
-    );
+    } = options;
+    validate_user(&user)?;
 
-    let first = State::load(data)?.and_then(|it| it.machines.into_iter().next());
-    let tls = first.as_ref().map_or(data, |it| &it.data).join("tls");
-    let read = |name| {
-        std::fs::read_to_string(tls.join(name)).with_context(|| {
-            format!(
-                "failed to read {name} in {}; set --data to the data directory of a server",
-                tls.display()
-            )
-        })
-    };
-    let ca = CertificateAuthority::from_pem(&read("ca.pem")?, &read("ca-key.pem")?)?
-        .with_lifetime(super::DAY * days);
+    let ca = load_ca(data)?.with_lifetime(super::DAY * days);
     ensure!(
         !directory.join("ca-key.pem").exists(),
         "{} holds a CA; choose another --directory",
         directory.display()
     );
-
     let issued = ca.issue(&Subject {
         common_name: format!("{ETCD_USER_PREFIX}{user}"),
         ..Subject::default()
     })?;
-    for (name, text) in [
-        ("ca", ca.certificate_pem()),
-        (&user, &issued.certificate_pem),
-        (&format!("{user}-key"), &issued.key_pem),
-    ] {
-        let file = directory.join(format!("{name}.pem"));
-        std::fs::create_dir_all(&directory)
-            .and_then(|()| trireme_atomic_file::replace(&file, text.as_bytes()))
-            .with_context(|| format!("failed to write {}", file.display()))?;
-        println!("{}", file.display());
-    }
+
+    write_pem(&directory, "ca", ca.certificate_pem())?;
+    write_pem(&directory, &user, &issued.certificate_pem)?;
+    write_pem(&directory, &format!("{user}-key"), &issued.key_pem)
+}
+
+/// The user becomes part of file names, so it must be safe in a path and must not collide with the other files.
+fn validate_user(user: &str) -> Result<()> {
+    let is_allowed = |character: char| character.is_alphanumeric() || "-_.@:".contains(character);
+    let is_plain = user.starts_with(char::is_alphanumeric) && user.chars().all(is_allowed);
+    ensure!(
+        is_plain && user != "ca" && !user.ends_with("-key"),
+        "invalid user {user:?}: use letters, digits and -_.@:, but neither \"ca\" nor the suffix \"-key\""
+    );
+    Ok(())
+}
+
+/// Loads the cluster CA from the data directory of a server, or from the first server of a `trireme up` cluster.
+fn load_ca(data: &Path) -> Result<CertificateAuthority> {
+    let first_server = State::load(data)?.and_then(|state| state.machines.into_iter().next());
+    let tls_directory = match first_server {
+        Some(server) => server.data.join("tls"),
+        None => data.join("tls"),
+    };
+
+    let read = |name| {
+        std::fs::read_to_string(tls_directory.join(name)).with_context(|| {
+            format!(
+                "failed to read {name} in {}; set --data to the data directory of a server",
+                tls_directory.display()
+            )
+        })
+    };
+    let certificate = read("ca.pem")?;
+    let key = read("ca-key.pem")?;
+    Ok(CertificateAuthority::from_pem(&certificate, &key)?)
+}
+
+fn write_pem(directory: &Path, name: &str, pem: &str) -> Result<()> {
+    let file = directory.join(format!("{name}.pem"));
+    std::fs::create_dir_all(directory)
+        .and_then(|()| trireme_atomic_file::replace(&file, pem.as_bytes()))
+        .with_context(|| format!("failed to write {}", file.display()))?;
+    println!("{}", file.display());
     Ok(())
 }

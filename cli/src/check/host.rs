@@ -1,26 +1,35 @@
-//! Checks of this machine. Servers and nodes run the fatal ones when they start.
+//! Checks of this machine. Each check returns what it found, or an error that names the fix.
 
 use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr, TcpListener};
-use std::path::Path;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use nix::ifaddrs::InterfaceAddress;
+use tokio::net::{TcpStream, UdpSocket};
 use trireme_model::cidr::IpRange;
 
 use super::Report;
-use crate::server::server_address;
+use crate::host::{self, ClusterCidrs};
+use crate::join::server_address;
 
-pub const DEFAULT_CIDRS: [&str; 2] = ["10.42.0.0/16", "10.43.0.0/16"];
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(3);
+const KUBELET_PORT: u16 = 10250;
+const NODE_HEALTH_PORT: u16 = 10256;
+/// The directory whose disk is tested if `--data` is not set.
+const DEFAULT_DATA_DIRECTORY: &str = "/var/lib/trireme";
 /// etcd's recommendation, which also suits this Raft log.
 const MAX_SYNC_LATENCY: Duration = Duration::from_millis(10);
 const SYNC_SAMPLES: usize = 100;
+/// On a slow disk, the test ends after this time with fewer samples.
 const DISK_TEST_TIME: Duration = Duration::from_secs(5);
 /// IPv6's minimum MTU, plus the overhead of any tunnel.
 const MIN_MTU: u32 = 1360;
-const MODULES: [&str; 6] = [
+/// The major and minor version of the first Linux release with openat2.
+const MIN_KERNEL_VERSION: [u32; 2] = [5, 6];
+const KERNEL_MODULES: [&str; 6] = [
     "overlay",
     "veth",
     "vxlan",
@@ -38,10 +47,10 @@ pub struct HostFlags {
     #[arg(long, value_delimiter = ',', value_parser = server_address)]
     join: Vec<String>,
     /// Pod CIDR of the cluster
-    #[arg(long, default_value = DEFAULT_CIDRS[0])]
+    #[arg(long, default_value = host::DEFAULT_CLUSTER_CIDR)]
     cluster_cidr: String,
     /// Service CIDR of the cluster
-    #[arg(long, default_value = DEFAULT_CIDRS[1])]
+    #[arg(long, default_value = host::DEFAULT_SERVICE_CIDR)]
     service_cidr: String,
     /// Port for the Kubernetes and gRPC APIs
     #[arg(long, default_value_t = 6443)]
@@ -52,97 +61,72 @@ pub struct HostFlags {
 }
 
 pub(super) async fn check(flags: &HostFlags, data: Option<&Path>, report: &mut Report) {
-    report.require("root", root());
-    report.require("cgroups", cgroups());
-    report.require("nftables", nftables());
-    report.advise("kernel", kernel());
-    report.require(
-        "ports",
-        ports([flags.api_port, flags.peer_port, 10250, 10256]),
-    );
-    report.advise("firewall", firewall());
-    report.advise("clock", clock());
-    report.advise("dns", dns().await);
-    report.advise("disk", disk(data.unwrap_or(Path::new("/var/lib/trireme"))));
-    report.advise("mtu", mtu());
-    report.require("cidrs", cidrs([&flags.cluster_cidr, &flags.service_cidr]));
-    for address in &flags.address {
-        report.require(
-            "address",
-            crate::node::check_address(*address).map(|()| address.to_string()),
-        );
-    }
+    let data = data.unwrap_or(Path::new(DEFAULT_DATA_DIRECTORY));
+    let ports = [
+        flags.api_port,
+        flags.peer_port,
+        KUBELET_PORT,
+        NODE_HEALTH_PORT,
+    ];
+    let cidrs = ClusterCidrs {
+        pods: &flags.cluster_cidr,
+        services: &flags.service_cidr,
+    };
 
+    report.require("root", described(host::check_root(), "running as root"));
+    report.require(
+        "cgroups",
+        described(
+            host::check_cgroups(),
+            "all required controllers are available",
+        ),
+    );
+    report.require("nftables", described(host::check_nftables(), "nft works"));
+    report.advise("kernel", check_kernel());
+    report.require("ports", check_ports(&ports));
+    report.advise("firewall", check_firewall());
+    report.advise("clock", check_clock());
+    report.advise("dns", check_dns().await);
+    report.advise("disk", check_disk(data));
+    report.advise("mtu", check_mtu());
+    report.require("cidrs", check_cidrs(cidrs));
+
+    for address in &flags.address {
+        let result = host::check_address(*address);
+        report.require("address", described(result, &address.to_string()));
+    }
     for server in &flags.join {
-        let connected =
-            tokio::time::timeout(NETWORK_TIMEOUT, tokio::net::TcpStream::connect(server))
-                .await
-                .unwrap_or_else(|it| Err(it.into()));
-        report.require(
-            "server",
-            connected
-                .map(|_| format!("{server} accepts connections"))
-                .with_context(|| {
-                    format!(
-                        "cannot reach {server} (check the address, the routes and its firewall)"
-                    )
-                }),
-        );
+        report.require("server", check_server(server).await);
     }
 }
 
-fn read(path: impl AsRef<Path>) -> String {
+/// Adds the text to report on success to the result of a check that has none of its own.
+fn described(result: Result<()>, finding: &str) -> Result<String> {
+    result.map(|()| finding.to_owned())
+}
+
+fn read_or_empty(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-pub fn root() -> Result<String> {
-    ensure!(
-        nix::unistd::geteuid().is_root(),
-        "a node must run as root, to create containers and networks; use sudo"
-    );
-    Ok("running as root".to_owned())
+/// Returns the paths in a directory. Errors are ignored, because processes and their files come and go.
+fn list_or_empty(directory: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return Vec::new();
+    };
+    entries.flatten().map(|entry| entry.path()).collect()
 }
 
-pub fn cgroups() -> Result<String> {
-    let missing = trireme_container::missing_controllers();
-    ensure!(
-        missing.is_empty(),
-        "cgroup controllers that containers require are not available: no mounted hierarchy has {}; mount \
-         cgroup v2 at /sys/fs/cgroup (as systemd does) and start the node again",
-        missing.join(", ")
-    );
-    Ok("all required controllers are available".to_owned())
-}
-
-pub fn nftables() -> Result<String> {
-    let output = std::process::Command::new("nft")
-        .args(["list", "tables"])
-        .output()
-        .context("failed to run nft (install the package nftables)")?;
-    ensure!(
-        output.status.success(),
-        "nft failed (it needs root, and a kernel with CONFIG_NF_TABLES): {}",
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    Ok("nft works".to_owned())
-}
-
-fn kernel() -> Result<String> {
-    let release = read("/proc/sys/kernel/osrelease").trim().to_owned();
+fn check_kernel() -> Result<String> {
+    let release = read_or_empty("/proc/sys/kernel/osrelease");
+    let release = release.trim();
     let version: Vec<u32> = release.split('.').take(2).flat_map(str::parse).collect();
     ensure!(
-        version[..] >= [5, 6][..],
+        version[..] >= MIN_KERNEL_VERSION[..],
         "Linux {release} has no openat2, which unpacking images needs; upgrade the kernel"
     );
-    let index = ["builtin", "dep"]
-        .map(|it| read(format!("/lib/modules/{release}/modules.{it}")))
-        .concat();
-    let missing: Vec<_> = MODULES
-        .into_iter()
-        .filter(|it| {
-            !index.contains(&format!("/{it}.ko")) && !Path::new("/sys/module").join(it).exists()
-        })
-        .collect();
+
+    let missing = missing_kernel_modules(release);
     ensure!(
         missing.is_empty(),
         "found no kernel modules {}; unless they are built in, install the modules of Linux {release}",
@@ -151,46 +135,64 @@ fn kernel() -> Result<String> {
     Ok(format!("Linux {release}"))
 }
 
-/// Returns true if a `trireme` process listens on a TCP port.
-fn is_own_port(port: u16) -> bool {
-    let table = read("/proc/net/tcp") + &read("/proc/net/tcp6");
-    let rows = table
-        .lines()
-        .map(|it| it.split_whitespace().collect::<Vec<_>>());
-    let sockets: Vec<_> = rows
-        .filter_map(|it| match it[..] {
-            [_, local, _, "0A", _, _, _, _, _, inode, ..]
-                if local.ends_with(&format!(":{port:04X}")) =>
-            {
-                Some(format!("socket:[{inode}]"))
-            }
-            _ => None,
-        })
-        .collect();
-    let entries = |path: &Path| {
-        std::fs::read_dir(path)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|it| it.path())
+/// Returns the required modules that are neither built in, installed nor loaded.
+fn missing_kernel_modules(release: &str) -> Vec<&'static str> {
+    let built_in = read_or_empty(format!("/lib/modules/{release}/modules.builtin"));
+    let installed = read_or_empty(format!("/lib/modules/{release}/modules.dep"));
+    let is_available = |module: &str| {
+        let file = format!("/{module}.ko");
+        built_in.contains(&file)
+            || installed.contains(&file)
+            || Path::new("/sys/module").join(module).exists()
     };
-    let own = entries("/proc".as_ref()).filter(|it| read(it.join("comm")) == "trireme\n");
-    own.flat_map(|it| entries(&it.join("fd")))
-        .flat_map(std::fs::read_link)
-        .any(|link| sockets.iter().any(|it| link == Path::new(it)))
+
+    KERNEL_MODULES
+        .into_iter()
+        .filter(|module| !is_available(module))
+        .collect()
 }
 
-fn ports(ports: [u16; 4]) -> Result<String> {
-    for port in ports {
+fn check_ports(ports: &[u16]) -> Result<String> {
+    for &port in ports {
+        let is_free = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok();
         ensure!(
-            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok() || is_own_port(port),
+            is_free || is_used_by_trireme(port),
             "TCP port {port} is in use; stop the program that `ss -ltnp sport {port}` shows"
         );
     }
     Ok("free, or used by Trireme".to_owned())
 }
 
-fn firewall() -> Result<String> {
+/// Returns true if a `trireme` process listens on a TCP port.
+fn is_used_by_trireme(port: u16) -> bool {
+    let sockets = listening_sockets(port);
+    list_or_empty(Path::new("/proc"))
+        .into_iter()
+        .filter(|process| read_or_empty(process.join("comm")) == "trireme\n")
+        .flat_map(|process| list_or_empty(&process.join("fd")))
+        .flat_map(std::fs::read_link)
+        .any(|open_file| sockets.contains(&open_file))
+}
+
+/// Returns the sockets that listen on a TCP port, as the links in `/proc/PID/fd` name them.
+fn listening_sockets(port: u16) -> Vec<PathBuf> {
+    const STATE_LISTEN: &str = "0A";
+
+    let table = read_or_empty("/proc/net/tcp") + &read_or_empty("/proc/net/tcp6");
+    let port_suffix = format!(":{port:04X}");
+    let mut sockets = Vec::new();
+    for line in table.lines() {
+        let columns: Vec<_> = line.split_whitespace().collect();
+        if let [_, local_address, _, STATE_LISTEN, _, _, _, _, _, inode, ..] = columns[..]
+            && local_address.ends_with(&port_suffix)
+        {
+            sockets.push(PathBuf::from(format!("socket:[{inode}]")));
+        }
+    }
+    sockets
+}
+
+fn check_firewall() -> Result<String> {
     let chains = trireme_network::firewall::input_filters()?;
     ensure!(
         chains.is_empty(),
@@ -200,75 +202,91 @@ fn firewall() -> Result<String> {
     Ok("no chain drops incoming traffic by default".to_owned())
 }
 
-fn clock() -> Result<String> {
+fn check_clock() -> Result<String> {
     // SAFETY: `timex` consists of integers, and with `modes` set to zero the call only fills it in.
     let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
     ensure!(
-        ![-1, libc::TIME_ERROR].contains(&state),
+        state != -1 && state != libc::TIME_ERROR,
         "the clock is not synchronized; enable systemd-timesyncd or chrony"
     );
     Ok("synchronized".to_owned())
 }
 
-async fn dns() -> Result<String> {
-    // A recursive query for the root zone's name servers. Any response shows that the resolver is reachable.
-    const QUERY: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
-    for resolver in
-        trireme_network::dns::upstreams(&read("/etc/resolv.conf"), Ipv4Addr::UNSPECIFIED)
-    {
-        let ask = async {
-            let socket = tokio::net::UdpSocket::bind(if resolver.is_ipv4() {
-                "0.0.0.0:0"
-            } else {
-                "[::]:0"
-            })
-            .await?;
-            socket.connect(resolver).await?;
-            socket.send(&QUERY).await?;
-            socket.recv(&mut [0; 512]).await
-        };
-        if let Ok(Ok(_)) = tokio::time::timeout(NETWORK_TIMEOUT, ask).await {
+async fn check_dns() -> Result<String> {
+    let configuration = read_or_empty("/etc/resolv.conf");
+    for resolver in trireme_network::dns::upstreams(&configuration, Ipv4Addr::UNSPECIFIED) {
+        if let Ok(Ok(())) = tokio::time::timeout(NETWORK_TIMEOUT, query_resolver(resolver)).await {
             return Ok(format!("{} responds", resolver.ip()));
         }
     }
     bail!("no resolver responds, so pods can resolve only cluster names; correct /etc/resolv.conf")
 }
 
-fn disk(data: &Path) -> Result<String> {
+/// Sends a DNS query and waits for a response. Any response shows that the resolver is reachable.
+async fn query_resolver(resolver: SocketAddr) -> std::io::Result<()> {
+    /// A recursive query for the root zone's name servers.
+    const QUERY: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+
+    let local_address = match resolver {
+        SocketAddr::V4(_) => "0.0.0.0:0",
+        SocketAddr::V6(_) => "[::]:0",
+    };
+    let socket = UdpSocket::bind(local_address).await?;
+    socket.connect(resolver).await?;
+    socket.send(&QUERY).await?;
+    socket.recv(&mut [0; 512]).await?;
+    Ok(())
+}
+
+fn check_disk(data: &Path) -> Result<String> {
+    // The data directory may not exist yet.
     let directory = data
         .ancestors()
-        .find(|it| it.is_dir())
+        .find(|ancestor| ancestor.is_dir())
         .unwrap_or(Path::new("."));
-    let mut file = tempfile::tempfile_in(directory).with_context(|| {
-        format!(
-            "cannot write to {} (use sudo, or another --data)",
-            directory.display()
-        )
-    })?;
-    let start = Instant::now();
-    let mut samples = Vec::new();
-    while samples.is_empty() || (samples.len() < SYNC_SAMPLES && start.elapsed() < DISK_TEST_TIME) {
-        let before = Instant::now();
-        file.write_all(&[1; 4096]).and_then(|()| file.sync_data())?;
-        samples.push(before.elapsed());
-    }
 
-    samples.sort();
-    let latency = samples[(samples.len() - 1) * 99 / 100];
-    let found = format!(
+    let latency = measure_p99_sync_latency(directory)?;
+    let finding = format!(
         "the p99 fsync latency in {} is {:.1} ms",
         directory.display(),
         latency.as_secs_f64() * 1e3
     );
     ensure!(
         latency <= MAX_SYNC_LATENCY,
-        "{found}; put a server's data on an SSD"
+        "{finding}; put a server's data on an SSD"
     );
-    Ok(found)
+    Ok(finding)
 }
 
-fn mtu() -> Result<String> {
-    let mtu = trireme_network::pod::uplink_mtu()?.context("found no default route, so pods get an MTU of 1500; if the network's is smaller, set --pod-mtu on the servers")?;
+fn measure_p99_sync_latency(directory: &Path) -> Result<Duration> {
+    let mut file = tempfile::tempfile_in(directory).with_context(|| {
+        format!(
+            "cannot write to {} (use sudo, or another --data)",
+            directory.display()
+        )
+    })?;
+
+    let test_start = Instant::now();
+    let mut samples = Vec::new();
+    loop {
+        let write_start = Instant::now();
+        file.write_all(&[1; 4096])?;
+        file.sync_data()?;
+        samples.push(write_start.elapsed());
+
+        if samples.len() >= SYNC_SAMPLES || test_start.elapsed() >= DISK_TEST_TIME {
+            break;
+        }
+    }
+
+    samples.sort();
+    Ok(samples[(samples.len() - 1) * 99 / 100])
+}
+
+fn check_mtu() -> Result<String> {
+    let mtu = trireme_network::pod::uplink_mtu()?.context(
+        "found no default route, so pods get an MTU of 1500; if the network's is smaller, set --pod-mtu on the servers",
+    )?;
     ensure!(
         mtu >= MIN_MTU,
         "the MTU of {mtu} leaves no room for a tunnel; raise it to at least {MIN_MTU}"
@@ -276,60 +294,58 @@ fn mtu() -> Result<String> {
     Ok(mtu.to_string())
 }
 
-/// Fails if the pod or the Service CIDRs overlap a network of the site.
-pub fn outside_cidrs(address: IpAddr, prefix: Option<u32>, cidrs: [&str; 2]) -> Result<()> {
-    let text = format!(
-        "{address}/{}",
-        prefix.unwrap_or(if address.is_ipv4() { 32 } else { 128 })
-    );
-    let network: IpRange = text.parse().map_err(anyhow::Error::msg)?;
-    for (flag, list) in ["--cluster-cidr", "--service-cidr"].into_iter().zip(cidrs) {
-        if let Some(cidr) = list
-            .split(',')
-            .flat_map(str::parse::<IpRange>)
-            .find(|it| it.overlaps(&network))
-        {
-            bail!(
-                "{flag} {cidr} overlaps the address {text}; create the cluster with a range that the site does not use"
-            );
+fn check_cidrs(cidrs: ClusterCidrs) -> Result<String> {
+    let mut ranges: Vec<IpRange> = Vec::new();
+    for text in cidrs.pods.split(',').chain(cidrs.services.split(',')) {
+        let range = text.parse().ok();
+        ranges.push(range.with_context(|| format!("invalid CIDR {text:?}"))?);
+    }
+    for (index, range) in ranges.iter().enumerate() {
+        ensure!(
+            !ranges[..index].iter().any(|other| other.overlaps(range)),
+            "--cluster-cidr overlaps --service-cidr; change one of them"
+        );
+    }
+
+    for interface in nix::ifaddrs::getifaddrs()? {
+        // The interfaces of a running node have addresses in the cluster's CIDRs.
+        if interface.interface_name.starts_with("trireme-") {
+            continue;
+        }
+        if let Some((address, prefix_length)) = address_and_prefix_length(&interface) {
+            cidrs
+                .check_excludes_network(address, prefix_length)
+                .context(interface.interface_name)?;
         }
     }
-    Ok(())
+
+    Ok(format!(
+        "{} and {} overlap no local subnet",
+        cidrs.pods, cidrs.services
+    ))
 }
 
-fn cidrs(cidrs: [&str; 2]) -> Result<String> {
-    let ranges = cidrs
-        .iter()
-        .flat_map(|it| it.split(','))
-        .map(|it| {
-            it.parse()
-                .ok()
-                .with_context(|| format!("invalid CIDR {it:?}"))
-        })
-        .collect::<Result<Vec<IpRange>>>()?;
-    ensure!(
-        ranges
-            .iter()
-            .all(|one| ranges.iter().filter(|it| it.overlaps(one)).count() == 1),
-        "--cluster-cidr overlaps --service-cidr; change one of them"
-    );
-    for interface in
-        nix::ifaddrs::getifaddrs()?.filter(|it| !it.interface_name.starts_with("trireme-"))
-    {
-        let Some((address, mask)) = interface.address.zip(interface.netmask) else {
-            continue;
-        };
-        let ipv4 = address
-            .as_sockaddr_in()
-            .zip(mask.as_sockaddr_in())
-            .map(|(it, mask)| (it.ip().into(), mask.ip().to_bits().count_ones()));
-        let ipv6 = address
-            .as_sockaddr_in6()
-            .zip(mask.as_sockaddr_in6())
-            .map(|(it, mask)| (it.ip().into(), mask.ip().to_bits().count_ones()));
-        if let Some((address, prefix)) = ipv4.or(ipv6) {
-            outside_cidrs(address, Some(prefix), cidrs).context(interface.interface_name)?;
-        }
+/// Returns `None` if the interface address is not an IP address.
+fn address_and_prefix_length(interface: &InterfaceAddress) -> Option<(IpAddr, u32)> {
+    let address = interface.address?;
+    let netmask = interface.netmask?;
+    if let Some(ipv4) = address.as_sockaddr_in() {
+        let netmask = netmask.as_sockaddr_in()?.ip();
+        return Some((ipv4.ip().into(), netmask.to_bits().count_ones()));
     }
-    Ok(format!("{} overlap no local subnet", cidrs.join(" and ")))
+
+    let ipv6 = address.as_sockaddr_in6()?;
+    let netmask = netmask.as_sockaddr_in6()?.ip();
+    Some((ipv6.ip().into(), netmask.to_bits().count_ones()))
+}
+
+async fn check_server(server: &str) -> Result<String> {
+    let connected = match tokio::time::timeout(NETWORK_TIMEOUT, TcpStream::connect(server)).await {
+        Ok(connected) => connected,
+        Err(elapsed) => Err(elapsed.into()),
+    };
+    connected.with_context(|| {
+        format!("cannot reach {server} (check the address, the routes and its firewall)")
+    })?;
+    Ok(format!("{server} accepts connections"))
 }

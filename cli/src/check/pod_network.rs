@@ -3,8 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use futures_util::{StreamExt, stream};
+use http::Method;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use trireme_client::Client;
@@ -36,6 +37,7 @@ struct Pod {
     address: IpAddr,
 }
 
+/// Runs the test in a temporary namespace, which is deleted even if the command is interrupted.
 pub(super) async fn check(
     connection: &Connection,
     client: &Client,
@@ -50,6 +52,7 @@ pub(super) async fn check(
         client,
         namespace: meta::name(&namespace),
     };
+
     let result = interrupted
         .run_until_cancelled(test.run(nodes, report))
         .await;
@@ -59,7 +62,7 @@ pub(super) async fn check(
     result.context("interrupted")?
 }
 
-fn manifest(name: &str, node: &str) -> Value {
+fn pod_manifest(name: &str, node: &str) -> Value {
     let restricted = json!({
         "runAsNonRoot": true, "runAsUser": 65534, "allowPrivilegeEscalation": false,
         "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"},
@@ -75,6 +78,16 @@ fn manifest(name: &str, node: &str) -> Value {
     })
 }
 
+/// Returns the Service through which each pod calls itself.
+fn service_manifest() -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": {"name": "check"},
+        "spec": {"selector": {"app": "check"}, "ports": [{"port": PORT}], "internalTrafficPolicy": "Local"},
+    })
+}
+
+/// Repeats `attempt` until it succeeds. Returns its last error after [`STEP_TIMEOUT`].
 async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let deadline = tokio::time::Instant::now() + STEP_TIMEOUT;
     loop {
@@ -89,93 +102,112 @@ async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
 
 impl Test<'_> {
     async fn run(&self, nodes: Vec<String>, report: &mut Report) -> Result<()> {
-        let spec = json!({"selector": {"app": "check"}, "ports": [{"port": PORT}], "internalTrafficPolicy": "Local"});
-        self.client.create(kinds::SERVICE, self.namespace, &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "check"}, "spec": spec})).await?;
-        let mut pods = Vec::new();
-        let mut starts = stream::iter(nodes.iter().enumerate())
-            .map(async |(index, node)| (node, self.start(format!("check-{index}"), node).await))
-            .buffered(CONCURRENCY);
-        while let Some((node, started)) = starts.next().await {
-            match started {
-                Ok(pod) => pods.push(pod),
-                Err(error) => report.require(&format!("pods/{node}"), Err(error)),
-            }
-        }
+        self.client
+            .create(kinds::SERVICE, self.namespace, &service_manifest())
+            .await?;
+        let pods = self.start_pods(&nodes, report).await;
+
         let mut results = stream::iter(0..pods.len())
-            .map(async |index| (index, self.call_others(&pods, index).await))
+            .map(async |index| (&pods[index], self.call_others(&pods, index).await))
             .buffered(CONCURRENCY);
-        while let Some((index, result)) = results.next().await {
-            report.require(&format!("pods/{}", pods[index].node), result);
+        while let Some((pod, result)) = results.next().await {
+            report.require(&format!("pods/{}", pod.node), result);
         }
         Ok(())
     }
 
-    async fn start(&self, name: String, node: &str) -> Result<Pod> {
+    /// Starts a pod on each node. Returns the pods that work, and reports the others.
+    async fn start_pods(&self, nodes: &[String], report: &mut Report) -> Vec<Pod> {
+        let mut results = stream::iter(nodes.iter().enumerate())
+            .map(async |(index, node)| (node, self.start_pod(format!("check-{index}"), node).await))
+            .buffered(CONCURRENCY);
+
+        let mut pods = Vec::new();
+        while let Some((node, result)) = results.next().await {
+            match result {
+                Ok(pod) => pods.push(pod),
+                Err(error) => report.require(&format!("pods/{node}"), Err(error)),
+            }
+        }
+        pods
+    }
+
+    /// Creates a pod, and waits until it can call itself through the Service.
+    async fn start_pod(&self, name: String, node: &str) -> Result<Pod> {
         // A new namespace has no service account at first.
+        let manifest = pod_manifest(&name, node);
         retry(async || {
-            Ok(self
-                .client
-                .create(kinds::POD, self.namespace, &manifest(&name, node))
-                .await?)
+            let created = self.client.create(kinds::POD, self.namespace, &manifest);
+            Ok(created.await?)
         })
         .await?;
-        let address = retry(async || {
-            let pod = self.client.get(kinds::POD, self.namespace, &name).await?;
-            let address = pod["status"]["podIP"]
-                .as_str()
-                .filter(|_| pod["status"]["phase"] == "Running");
-            Ok(address
-                .ok_or_else(|| {
-                    anyhow!("a pod does not start; see `journalctl -u trireme-node` on the node")
-                })?
-                .parse()?)
-        })
-        .await?;
+
+        let address = retry(async || self.running_pod_address(&name).await).await?;
         let pod = Pod {
             node: node.to_owned(),
             name,
             address,
         };
-        retry(async || self.call(&pod, &format!("check:{PORT}"), 0).await).await.context("a pod cannot use cluster DNS or a Service (allow the pod CIDR in the node's firewall)")?;
+
+        let service = format!("check:{PORT}");
+        retry(async || self.call(&pod, &service, 0).await)
+            .await
+            .context(
+                "a pod cannot use cluster DNS or a Service (allow the pod CIDR in the node's firewall)",
+            )?;
         Ok(pod)
     }
 
-    async fn call(&self, from: &Pod, target: &str, padding: usize) -> Result<String> {
-        let path = format!(
-            "/api/v1/namespaces/{}/pods/{}:{PORT}/proxy/call/{target}/healthz?{}",
-            self.namespace,
-            from.name,
-            "x".repeat(padding)
-        );
-        request(
-            self.connection,
-            &self.connection.config.servers,
-            "GET",
-            &path,
-        )
-        .await
+    async fn running_pod_address(&self, name: &str) -> Result<IpAddr> {
+        let pod = self.client.get(kinds::POD, self.namespace, name).await?;
+        let status = &pod["status"];
+        let address = status["podIP"]
+            .as_str()
+            .filter(|_| status["phase"] == "Running")
+            .context("a pod does not start; see `journalctl -u trireme-node` on the node")?;
+        Ok(address.parse()?)
     }
 
+    /// Makes the pod at `index` call a sample of the other pods, with a small and a large request each.
     async fn call_others(&self, pods: &[Pod], index: usize) -> Result<String> {
-        let others = pods[index + 1..]
+        let caller = &pods[index];
+        // Each pod starts with its successor, so that every pod is called.
+        let others: Vec<_> = pods[index + 1..]
             .iter()
             .chain(&pods[..index])
-            .step_by(pods.len().div_ceil(MAX_TARGETS));
-        for other in others.clone() {
+            .step_by(pods.len().div_ceil(MAX_TARGETS))
+            .collect();
+
+        for other in &others {
+            let node = &other.node;
             let target = SocketAddr::new(other.address, PORT).to_string();
-            self.call(&pods[index], &target, 0).await.with_context(|| format!("cannot reach pods on {} (allow the pod CIDR and UDP port 8472 between the nodes, or change --pod-network)", other.node))?;
-            self.call(&pods[index], &target, LARGE_REQUEST_BYTES)
+            self.call(caller, &target, 0).await.with_context(|| {
+                format!("cannot reach pods on {node} (allow the pod CIDR and UDP port 8472 between the nodes, or change --pod-network)")
+            })?;
+            self.call(caller, &target, LARGE_REQUEST_BYTES)
                 .await
                 .with_context(|| {
                     format!(
-                        "large packets to pods on {} are lost (lower --pod-mtu on the servers)",
-                        other.node
+                        "large packets to pods on {node} are lost (lower --pod-mtu on the servers)"
                     )
                 })?;
         }
+
         Ok(format!(
             "reach DNS, a Service, and pods on {} other nodes",
-            others.count()
+            others.len()
         ))
+    }
+
+    /// Makes `caller` send a request to `target`, which is `HOST:PORT`. The request has a query of `padding_bytes`.
+    async fn call(&self, caller: &Pod, target: &str, padding_bytes: usize) -> Result<String> {
+        let path = format!(
+            "/api/v1/namespaces/{}/pods/{}:{PORT}/proxy/call/{target}/healthz?{}",
+            self.namespace,
+            caller.name,
+            "x".repeat(padding_bytes)
+        );
+        let servers = &self.connection.config.servers;
+        request(self.connection, servers, Method::GET, &path).await
     }
 }

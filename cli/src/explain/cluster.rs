@@ -38,7 +38,7 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
     if snapshot
         .unreadable
         .iter()
-        .any(|it| it == kinds::NODE.plural())
+        .any(|resource| resource == kinds::NODE.plural())
     {
         bail!(
             "failed to explain scheduling: you are not allowed to list nodes; request that permission from an \

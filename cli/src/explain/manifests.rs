@@ -95,8 +95,9 @@ impl Manifests {
 
         let kinds = Kinds::built_in();
         let found = kinds.find_kind(version, kind);
-        let known = found
-            .filter(|it| has_pods(it) || affects_placement(it) || **it == *kinds::PRIORITY_CLASS);
+        let known = found.filter(|kind| {
+            has_pods(kind) || affects_placement(kind) || **kind == *kinds::PRIORITY_CLASS
+        });
         let Some(kind) = known else {
             self.others.push(format!("{kind} {}", meta::name(&object)));
             return Ok(());

@@ -19,7 +19,10 @@ const MAX_LINES: usize = 12;
 /// assigned to, or would be assigned to next. The remaining columns are the other nodes with the highest scores.
 pub fn scores(explanation: &Explanation) -> String {
     let assigned = explanation.node.as_ref().or(explanation.next.as_ref());
-    let fitting = explanation.nodes.iter().filter(|it| it.reasons.is_empty());
+    let fitting = explanation
+        .nodes
+        .iter()
+        .filter(|node| node.reasons.is_empty());
     let (mut shown, others): (Vec<&NodeExplanation>, Vec<&NodeExplanation>) =
         fitting.partition(|node| Some(&node.node) == assigned);
     shown.extend(others);
@@ -32,7 +35,11 @@ pub fn scores(explanation: &Explanation) -> String {
     let mut rows = Vec::new();
     for (number, plugin) in first.scores.iter().enumerate() {
         let mut row = vec![plugin.plugin.to_owned(), plugin.weight.to_string()];
-        row.extend(shown.iter().map(|it| it.scores[number].score.to_string()));
+        row.extend(
+            shown
+                .iter()
+                .map(|node| node.scores[number].score.to_string()),
+        );
         rows.push(row);
     }
     let mut total = vec!["total".to_owned(), String::new()];
@@ -43,10 +50,10 @@ pub fn scores(explanation: &Explanation) -> String {
 
 /// Formats the reasons why a node was rejected, optionally with resource amounts.
 fn rejection_reasons(node: &NodeExplanation, with_amounts: bool) -> String {
-    let reasons = node.reasons.iter().map(|it| {
+    let reasons = node.reasons.iter().map(|rejection| {
         // Kubernetes messages have the form "3 node(s) ...". No count is shown here, so drop the "node(s)" as well.
-        let reason = it.reason.trim_start_matches("node(s) ");
-        match it.detail.as_str() {
+        let reason = rejection.reason.trim_start_matches("node(s) ");
+        match rejection.detail.as_str() {
             detail if with_amounts && !detail.is_empty() => format!("{reason}: {detail}"),
             _ => reason.to_owned(),
         }
@@ -59,7 +66,7 @@ pub fn rejections(explanation: &Explanation) -> String {
     let grouped = |with_amounts: bool| {
         let mut grouped: BTreeMap<String, Vec<&NodeExplanation>> = BTreeMap::new();
         let rejected = explanation.nodes.iter();
-        for node in rejected.filter(|it| !it.reasons.is_empty()) {
+        for node in rejected.filter(|node| !node.reasons.is_empty()) {
             let reasons = rejection_reasons(node, with_amounts);
             grouped.entry(reasons).or_default().push(node);
         }
@@ -71,7 +78,7 @@ pub fn rejections(explanation: &Explanation) -> String {
         groups = grouped(false);
     }
     let line = |(reasons_text, nodes): (&String, &Vec<&NodeExplanation>)| {
-        let names: Vec<&str> = nodes.iter().map(|it| it.node.as_str()).collect();
+        let names: Vec<&str> = nodes.iter().map(|node| node.node.as_str()).collect();
         let example = match is_brief {
             true => format!(" (on {}: {})", names[0], rejection_reasons(nodes[0], true)),
             false => String::new(),

@@ -44,7 +44,7 @@ pub async fn run(
 
     for (kind, object) in &manifests.objects {
         let class = priority_class_name(object);
-        let is_known = classes.iter().any(|it| meta::name(it) == class);
+        let is_known = classes.iter().any(|known| meta::name(known) == class);
         if !class.is_empty() && !is_known {
             let kind = kind.kind();
             let name = meta::name(object);
@@ -159,7 +159,7 @@ mod tests {
         let pod = |node: &str, in_place_of: &[&str]| PodOutcome {
             pod: "default/web-1".to_owned(),
             node: Some(node.to_owned()),
-            in_place_of: in_place_of.iter().map(|it| (*it).to_owned()).collect(),
+            in_place_of: in_place_of.iter().map(|name| (*name).to_owned()).collect(),
         };
         let outcome = Outcome {
             kind: "Deployment".to_owned(),

@@ -79,7 +79,9 @@ impl Options {
                 Some((name, value)) => drop(values.insert(name.to_owned(), value.to_owned())),
                 // `--build-arg NAME` takes its value from the environment variable NAME. If that variable is not set,
                 // the argument is ignored.
-                None => values.extend(std::env::var(argument).map(|it| (argument.clone(), it))),
+                None => {
+                    values.extend(std::env::var(argument).map(|value| (argument.clone(), value)))
+                }
             }
         }
         values
@@ -91,12 +93,15 @@ pub async fn run(
     stores: &LocalStores,
     shutdown: CancellationToken,
 ) -> Result<()> {
-    let secrets = options.secrets.iter().map(|it| build_secrets::secret(it));
+    let secrets = options
+        .secrets
+        .iter()
+        .map(|flag| build_secrets::secret(flag));
     let mut key_agents = Vec::new();
     let agents = options
         .ssh_agents
         .iter()
-        .map(|it| build_secrets::ssh_agent(it, &mut key_agents));
+        .map(|flag| build_secrets::ssh_agent(flag, &mut key_agents));
     let build_options = BuildOptions {
         arguments: options.arguments(),
         dockerfile: options.file.map(|file| match file == Path::new("-") {

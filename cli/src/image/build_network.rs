@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use trireme_network::dns::{Server, ServerConfig, Snapshot, upstreams};
 use trireme_network::{Cidr, firewall, topology};
 
-use crate::up::{network, record};
+use crate::local_cluster::{network, record};
 
 /// The values of N for the build subnets 10.89.N.0/24. They are higher than the values that `trireme up` uses for its
 /// subnets. Each build needs its own subnet, so the size of this range limits the number of concurrent builds.

@@ -24,7 +24,7 @@ use trireme_image::{
 };
 
 use super::build_network::{self, BuildNetwork};
-use crate::down::remove_empty_parents;
+use crate::cleanup::remove_empty_parents;
 use crate::shim;
 
 /// Pod UID and hostname of the single pod in which an image build runs its `RUN` steps.

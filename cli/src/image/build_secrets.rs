@@ -92,7 +92,7 @@ impl Drop for KeyAgent {
 /// Returns the ID and the socket of an SSH agent. For key files, starts an agent and adds it to `started`.
 pub fn ssh_agent(flag: &str, started: &mut Vec<KeyAgent>) -> Result<(String, PathBuf)> {
     let (id, socket) = match flag.split_once('=') {
-        Some((id, files)) if files.split(',').all(|it| PathBuf::from(it).is_file()) => {
+        Some((id, files)) if files.split(',').all(|file| PathBuf::from(file).is_file()) => {
             let (agent, socket) = KeyAgent::start(files)?;
             started.push(agent);
             (id, Some(socket))
@@ -103,7 +103,9 @@ pub fn ssh_agent(flag: &str, started: &mut Vec<KeyAgent>) -> Result<(String, Pat
     let socket = socket
         .with_context(|| format!("--ssh {id}: SSH_AUTH_SOCK is not set; use --ssh {id}=SOCKET"))?;
     ensure!(
-        socket.metadata().is_ok_and(|it| it.file_type().is_socket()),
+        socket
+            .metadata()
+            .is_ok_and(|metadata| metadata.file_type().is_socket()),
         "--ssh {id}: {} is neither a socket nor a key file; start ssh-agent, and load the key with ssh-add",
         socket.display()
     );

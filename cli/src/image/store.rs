@@ -12,10 +12,10 @@ use clap::Args;
 use trireme_container::{ContainerSpec, MountSource};
 use trireme_image::{Image, ImageStore, Registries};
 
+use crate::cleanup::{remove_file, remove_tree, unmount};
 use crate::connect::local_up;
-use crate::down::{remove_file, remove_tree, unmount};
-use crate::node;
-use crate::up::state::State;
+use crate::local_cluster::state::State;
+use crate::node_record;
 
 /// Default data directories of `trireme up` and of a node.
 const DEFAULT_UP_DIRECTORY: &str = "/var/lib/trireme/up";
@@ -69,7 +69,7 @@ impl LocalStores {
             let nodes = data_of_nodes(&state);
             (images_of(&state)?, nodes, state.registries)
         } else if node.join("node.json").is_file() {
-            let name = node::name_in(node)?.unwrap_or_default();
+            let name = node_record::name_in(node)?.unwrap_or_default();
             (node.join("built"), vec![(name, node.to_path_buf())], None)
         } else {
             // This machine has no cluster yet, so use the image directory of `trireme up`. When `trireme up` creates a

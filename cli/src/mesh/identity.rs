@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
-use http_body_util::Full;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -13,7 +12,7 @@ use trireme_model::{ambient, kinds};
 
 use crate::connect::{ClusterFlags, Connection};
 use crate::output::Format;
-use crate::rest;
+use crate::rest::{RestClient, items};
 
 const CONTAINER: &str = "istio-proxy";
 /// Admin port of the proxy in the pod's network namespace.
@@ -53,15 +52,9 @@ pub async fn run(options: Options) -> Result<()> {
     let client = connection.client()?;
     let namespace = &connection.namespace(options.namespace.as_deref());
     let pod = client.get(kinds::POD, namespace, name).await?;
-    let mut containers = ["initContainers", "containers"]
-        .into_iter()
-        .filter_map(|it| pod["spec"][it].as_array())
-        .flatten();
-    let has_sidecar = containers.any(|it| it["name"] == CONTAINER);
-    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    let has_sidecar = has_sidecar(&pod);
     ensure!(
-        has_sidecar
-            || conditions.any(|it| it["type"] == ambient::CONDITION && it["status"] == "True"),
+        has_sidecar || is_in_ambient_mesh(&pod),
         "pod {namespace}/{name} has no proxy and therefore no mesh identity: label the namespace \
          istio-injection=enabled and restart the pod, or label the namespace istio.io/dataplane-mode=ambient"
     );
@@ -69,57 +62,76 @@ pub async fn run(options: Options) -> Result<()> {
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
     let server = client.preferred_server();
     let query = async {
-        match has_sidecar {
-            true => query_sidecar(&connection, server, &path).await,
-            false => query_node_proxy(&connection, server, &path).await,
+        if has_sidecar {
+            query_sidecar(&connection, server, &path).await
+        } else {
+            query_node_proxy(&connection, server, &path).await
         }
     };
-    let reply = tokio::time::timeout(QUERY_TIMEOUT, query).await;
-    let reply = reply
+    let reply = tokio::time::timeout(QUERY_TIMEOUT, query)
+        .await
         .context("timed out")
-        .and_then(|it| it)
+        .and_then(|reply| reply)
         .with_context(|| format!("failed to query the proxy of pod {namespace}/{name}"))?;
-    let certificates = |secret: &str, field: &str| -> Vec<Value> {
-        let all = reply["certificates"].as_array().into_iter().flatten();
-        all.filter_map(|it| it[field].as_array())
-            .flatten()
-            .filter(|it| it["path"] == secret)
-            .cloned()
-            .collect()
-    };
 
-    let chain = certificates("default", "cert_chain");
-    let roots = certificates("ROOTCA", "ca_cert");
+    let chain = certificates_of(&reply, "default", "cert_chain");
+    let roots = certificates_of(&reply, "ROOTCA", "ca_cert");
     let identity = chain
         .first()
-        .and_then(|it| it["subject_alt_names"][0]["uri"].as_str());
+        .and_then(|leaf| leaf["subject_alt_names"][0]["uri"].as_str());
     let identity = identity.with_context(|| {
         format!(
             "the proxy of pod {namespace}/{name} has no certificate yet; a gateway proxy requests a certificate \
              only after it receives its first route"
         )
     })?;
-    if matches!(options.output, Format::Json) {
-        println!(
-            "{:#}",
-            json!({"identity": identity, "chain": chain, "roots": roots})
-        );
-        return Ok(());
-    }
 
-    println!("identity     {identity}");
-    for (label, all) in [
-        ("certificate", &chain[..1]),
-        ("signed by", &chain[1..]),
-        ("trusts", &roots[..]),
-    ] {
-        for certificate in all {
-            let [serial, from, until] = ["serial_number", "valid_from", "expiration_time"]
-                .map(|it| certificate[it].as_str().unwrap_or("?"));
-            println!("{label:<12} {serial}, valid from {from} until {until}");
+    match options.output {
+        Format::Json => {
+            let output = json!({"identity": identity, "chain": chain, "roots": roots});
+            println!("{output:#}");
+        }
+        Format::Text => {
+            println!("identity     {identity}");
+            print_certificates("certificate", &chain[..1]);
+            print_certificates("signed by", &chain[1..]);
+            print_certificates("trusts", &roots);
         }
     }
     Ok(())
+}
+
+fn has_sidecar(pod: &Value) -> bool {
+    let spec = &pod["spec"];
+    items(&spec["initContainers"])
+        .iter()
+        .chain(items(&spec["containers"]))
+        .any(|container| container["name"] == CONTAINER)
+}
+
+fn is_in_ambient_mesh(pod: &Value) -> bool {
+    items(&pod["status"]["conditions"])
+        .iter()
+        .any(|condition| condition["type"] == ambient::CONDITION && condition["status"] == "True")
+}
+
+/// Returns the certificates of the SDS secret `secret` from the lists named `field` in a proxy's `/certs` response.
+fn certificates_of(reply: &Value, secret: &str, field: &str) -> Vec<Value> {
+    items(&reply["certificates"])
+        .iter()
+        .flat_map(|entry| items(&entry[field]))
+        .filter(|certificate| certificate["path"] == secret)
+        .cloned()
+        .collect()
+}
+
+fn print_certificates(label: &str, certificates: &[Value]) {
+    for certificate in certificates {
+        let serial = certificate["serial_number"].as_str().unwrap_or("?");
+        let from = certificate["valid_from"].as_str().unwrap_or("?");
+        let until = certificate["expiration_time"].as_str().unwrap_or("?");
+        println!("{label:<12} {serial}, valid from {from} until {until}");
+    }
 }
 
 async fn query_sidecar(connection: &Connection, server: &str, pod: &str) -> Result<Value> {
@@ -128,8 +140,11 @@ async fn query_sidecar(connection: &Connection, server: &str, pod: &str) -> Resu
         "{pod}/exec?container={CONTAINER}&stdout=true&stderr=true\
          &command=pilot-agent&command=request&command=GET&command=certs"
     );
-    let (output, errors) =
-        read_channels(open(connection, server, &path).await?, STANDARD_OUTPUT).await?;
+    let (output, errors) = read_channels(
+        open_websocket(connection, server, &path).await?,
+        STANDARD_OUTPUT,
+    )
+    .await?;
     parse_certificates(&output, &errors)
 }
 
@@ -137,7 +152,7 @@ async fn query_node_proxy(connection: &Connection, server: &str, pod: &str) -> R
     const DATA: u8 = 0;
     const REQUEST: &[u8] = b"GET /certs HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     const MASKED: u8 = 0x80;
-    let mut socket = open(
+    let mut socket = open_websocket(
         connection,
         server,
         &format!("{pod}/portforward?ports={ADMIN_PORT}"),
@@ -148,7 +163,7 @@ async fn query_node_proxy(connection: &Connection, server: &str, pod: &str) -> R
     socket.write_all(&[&head, REQUEST].concat()).await?;
     socket.flush().await?;
     let (response, errors) = read_channels(socket, DATA).await?;
-    let head_end = response.windows(4).position(|it| it == b"\r\n\r\n");
+    let head_end = response.windows(4).position(|window| window == b"\r\n\r\n");
     // In the port-forward protocol, the data of each channel starts with the two-byte port number.
     parse_certificates(
         &response[head_end.unwrap_or(response.len())..],
@@ -156,36 +171,15 @@ async fn query_node_proxy(connection: &Connection, server: &str, pod: &str) -> R
     )
 }
 
-/// Opens a WebSocket with the Kubernetes channel subprotocol.
-async fn open(
+async fn open_websocket(
     connection: &Connection,
     server: &str,
     path: &str,
 ) -> Result<TokioIo<hyper::upgrade::Upgraded>> {
-    let request = connection
-        .request("GET", path)
-        .await?
-        .header("connection", "Upgrade")
-        .header("upgrade", "websocket")
-        .header("sec-websocket-version", "13")
-        .header(
-            "sec-websocket-key",
-            format!("{:021x}A==", rand::random::<u64>()),
-        )
-        .header("sec-websocket-protocol", "v4.channel.k8s.io");
-    let mut sender = connection.open_http1(server).await?;
-    let response = sender.send_request(request.body(Full::default())?).await?;
-    let status = response.status();
-    if status != http::StatusCode::SWITCHING_PROTOCOLS {
-        let body = rest::read_body(response, MAX_RESPONSE_BYTES)
-            .await
-            .unwrap_or_default();
-        bail!(
-            "{status}: {}",
-            rest::status_message(&body).unwrap_or_default()
-        );
-    }
-    Ok(TokioIo::new(hyper::upgrade::on(response).await?))
+    let servers = [server.to_owned()];
+    RestClient::new(connection, &servers, MAX_RESPONSE_BYTES)
+        .open_websocket(path)
+        .await
 }
 
 /// Reads WebSocket messages until the server closes the connection. The first byte of each message is its channel

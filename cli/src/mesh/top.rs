@@ -39,7 +39,7 @@ pub struct Options {
 pub async fn run(options: Options) -> Result<()> {
     let target = options.target.as_ref();
     ensure!(
-        target.is_none_or(|it| it.kind != kinds::POD),
+        target.is_none_or(|target| target.kind != kinds::POD),
         "metrics are aggregated by workload, such as deploy/web; use `trireme mesh tap` for a single pod's requests"
     );
 
@@ -51,7 +51,7 @@ pub async fn run(options: Options) -> Result<()> {
         if let Some(target) = target {
             let involves_target = |way: &FlowKey| {
                 let mut ends = [&way.source, &way.destination].into_iter();
-                ends.any(|it| it.name == target.name && it.namespace == observer.namespace)
+                ends.any(|end| end.name == target.name && end.namespace == observer.namespace)
             };
             traffic.rows.retain(|row| involves_target(&row.way));
             traffic.ejected.retain(|host| involves_target(&host.way));

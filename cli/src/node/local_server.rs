@@ -9,12 +9,12 @@ use trireme_daemon::Identity;
 use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
 
 /// Returns the API address of the server in the default data directory, if it has the node's address.
-pub(super) fn address(node: IpAddr) -> Option<String> {
-    let identity: Identity = serde_json::from_slice(
-        &std::fs::read(Path::new(SERVER_DIRECTORY).join("server.json")).ok()?,
-    )
-    .ok()?;
-    Some(identity.api_address).filter(|it| it.parse().is_ok_and(|it: SocketAddr| it.ip() == node))
+pub(super) fn address(node_address: IpAddr) -> Option<String> {
+    let json = std::fs::read(Path::new(SERVER_DIRECTORY).join("server.json")).ok()?;
+    let identity: Identity = serde_json::from_slice(&json).ok()?;
+
+    let api_address: SocketAddr = identity.api_address.parse().ok()?;
+    (api_address.ip() == node_address).then_some(identity.api_address)
 }
 
 /// Creates a node token that is valid for an hour.

@@ -7,7 +7,7 @@ use trireme_model::components::Component;
 use trireme_model::kinds;
 
 use super::ready::{self, poll_until};
-use super::state::State;
+use crate::local_cluster::state::State;
 
 const NAMESPACE: &str = "istio-system";
 const NAME: &str = "istio-ingressgateway";
@@ -22,7 +22,7 @@ pub async fn wait(
 ) -> Result<Option<String>> {
     if [Component::IngressGateway, Component::LoadBalancer]
         .iter()
-        .any(|it| state.disabled.contains(&it.to_string()))
+        .any(|component| state.disabled.contains(&component.to_string()))
     {
         return Ok(None);
     }

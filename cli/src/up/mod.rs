@@ -4,14 +4,9 @@
 //! `trireme node`, and joins the cluster in the same way as on a real machine.
 
 mod gateway;
-pub mod kubeconfig;
-pub mod network;
 mod pending;
-pub mod process;
 pub mod ready;
-pub mod record;
 mod sample;
-pub mod state;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,11 +20,9 @@ use tokio_util::sync::CancellationToken;
 use trireme_model::components::Component;
 
 use crate::audit::Audit;
+use crate::local_cluster::state::{self, Machine, Role, State};
+use crate::local_cluster::{API_PORT, kubeconfig, network, process, record};
 use crate::{connect, down, status};
-use state::{Machine, Role, State};
-
-/// API port of every server, inside its own network namespace.
-pub const API_PORT: u16 = 6443;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -246,7 +239,9 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         if machine.role == Role::Server {
             arguments.extend(disabled.iter().map(|name| format!("--disable={name}")));
         }
-        if let (Role::Server, Some(audit)) = (machine.role, &audit) {
+        if machine.role == Role::Server
+            && let Some(audit) = &audit
+        {
             arguments.extend(audit.arguments(name));
         }
         if machine.role == Role::Node {
@@ -349,7 +344,9 @@ fn arguments(
         machine.data.display().to_string(),
     ];
     for (role, option, path) in files {
-        if let (true, Some(path)) = (machine.role == *role, path) {
+        if machine.role == *role
+            && let Some(path) = path
+        {
             arguments.extend([(*option).to_owned(), path.display().to_string()]);
         }
     }
@@ -378,7 +375,7 @@ fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     println!("\nThree things to try:\n");
     println!("  export KUBECONFIG={}", kubeconfig.display());
     println!("  kubectl get nodes,pods -o wide");
-    if let (Some(node), false) = (state.nodes().next(), no_sample) {
+    if !no_sample && let Some(node) = state.nodes().next() {
         println!(
             "  curl http://{}/",
             SocketAddr::new(node.address, sample::NODE_PORT)

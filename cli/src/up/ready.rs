@@ -12,9 +12,10 @@ use trireme_client::{Client, ListOptions};
 use trireme_model::kinds;
 
 use super::pending;
-use super::process::tail;
-use super::state::{Machine, State};
 use crate::balance::health;
+use crate::local_cluster::kubeconfig;
+use crate::local_cluster::process::tail;
+use crate::local_cluster::state::{Machine, State};
 use crate::status::is_ready;
 
 /// Interval at which `trireme up` checks a readiness condition that it is waiting for.
@@ -75,7 +76,7 @@ pub async fn kubeconfig(data: &Path, first: &Machine, state: &State) -> Result<(
         Ok((!source.exists()).then(|| format!("{} does not exist yet", source.display())))
     })
     .await?;
-    super::kubeconfig::ensure(&data.join("kubeconfig"), &source, state.api_port)
+    kubeconfig::ensure(&data.join("kubeconfig"), &source, state.api_port)
 }
 
 /// Waits until every server is a voter and is ready. A degraded server is ready.
@@ -181,7 +182,10 @@ pub async fn deployment(
                 reported.clone_from(&reasons);
             }
         }
-        let cause: String = reasons.iter().map(|it| format!("\n  {it}")).collect();
+        let cause: String = reasons
+            .iter()
+            .map(|reason| format!("\n  {reason}"))
+            .collect();
         Ok(Some(format!(
             "{available} of {expected} replicas of {namespace}/{name} are available{cause}"
         )))
@@ -206,12 +210,13 @@ async fn unready_reasons(client: &Client, state: &State, deployment: &Value) -> 
     };
 
     let node_options = ListOptions::default();
-    let (Ok(pods), Ok(nodes)) = (
-        client.list(kinds::POD, &pod_options).await,
-        client.list(kinds::NODE, &node_options).await,
-    ) else {
+    let Ok(pods) = client.list(kinds::POD, &pod_options).await else {
         return Vec::new();
     };
+    let Ok(nodes) = client.list(kinds::NODE, &node_options).await else {
+        return Vec::new();
+    };
+
     let data = state
         .nodes()
         .next()

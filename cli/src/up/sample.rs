@@ -6,7 +6,7 @@ use trireme_client::{ApplyOptions, Client};
 use trireme_model::kinds;
 
 use super::ready::{self, poll_until};
-use super::state::State;
+use crate::local_cluster::state::State;
 
 pub const NODE_PORT: u16 = 30080;
 const NAME: &str = "hello";

@@ -1,76 +1,116 @@
 //! Decodes an object as kube-apiserver stores it, and converts the storage versions that no server serves any more.
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use trireme_model::{meta, protobuf};
 
-use crate::{Error, Keys};
+use crate::encryption::Keys;
+use crate::error::{DecodeError, Error};
 
-/// Decodes the value of an etcd key.
+/// A setting that a v1beta1 CRD has once in its spec, and that a v1 CRD has in each of its versions.
+struct VersionSetting {
+    v1beta1_name: &'static str,
+    v1_name: &'static str,
+}
+
+const VERSION_SETTINGS: [VersionSetting; 4] = [
+    VersionSetting {
+        v1beta1_name: "validation",
+        v1_name: "schema",
+    },
+    VersionSetting {
+        v1beta1_name: "subresources",
+        v1_name: "subresources",
+    },
+    VersionSetting {
+        v1beta1_name: "additionalPrinterColumns",
+        v1_name: "additionalPrinterColumns",
+    },
+    VersionSetting {
+        v1beta1_name: "selectableFields",
+        v1_name: "selectableFields",
+    },
+];
+
+/// Decrypts and decodes the value of the etcd key `key`. CRDs and APIServices are converted from v1beta1 to v1.
+///
+/// If the value is protobuf of an unknown kind, the result has only `apiVersion`, `kind` and `metadata.name`. That is
+/// enough to skip or reject the object.
 pub fn decode(key: &str, value: Vec<u8>, keys: &Keys) -> Result<Value, Error> {
-    let bytes = keys.decrypt(key, value)?;
-    let decoded = match protobuf::is_envelope(&bytes) {
-        true => match protobuf::decode(&bytes) {
-            // The kind and the name are enough to skip or reject the object.
-            Err(protobuf::Error::UnknownKind { api_version, kind }) => Ok(
-                json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": key.splitn(4, '/').last()}}),
-            ),
-            other => other.map_err(|it| it.to_string()),
-        },
-        false => serde_json::from_slice(&bytes).map_err(|it| it.to_string()),
-    };
-    let mut object: Value = decoded.map_err(Error::Undecodable)?;
+    let plaintext = keys.decrypt(key, value)?;
+    let mut object = deserialize(key, &plaintext)?;
+    if meta::kind(&object).is_empty() || meta::name(&object).is_empty() {
+        return Err(DecodeError::Unidentified.into());
+    }
+
     match meta::api_version(&object) {
-        _ if meta::kind(&object).is_empty() || meta::name(&object).is_empty() => {
-            return Err(Error::Undecodable("it has no kind or no name".into()));
-        }
         "apiregistration.k8s.io/v1beta1" => {
-            object["apiVersion"] = "apiregistration.k8s.io/v1".into()
+            object["apiVersion"] = "apiregistration.k8s.io/v1".into();
         }
-        "apiextensions.k8s.io/v1beta1" => convert_crd(&mut object),
+        "apiextensions.k8s.io/v1beta1" => convert_crd_to_v1(&mut object),
         _ => {}
     }
     Ok(object)
 }
 
-/// In v1beta1, the settings that all versions share are at the top of the spec.
-fn convert_crd(crd: &mut Value) {
+fn deserialize(key: &str, bytes: &[u8]) -> Result<Value, DecodeError> {
+    if !protobuf::is_envelope(bytes) {
+        return serde_json::from_slice(bytes).map_err(DecodeError::Json);
+    }
+
+    match protobuf::decode(bytes) {
+        Ok(object) => Ok(object),
+        Err(protobuf::Error::UnknownKind { api_version, kind }) => {
+            // The key is `/registry/RESOURCE/[NAMESPACE/]NAME`.
+            let name = key.splitn(4, '/').last();
+            Ok(json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}}))
+        }
+        Err(error) => Err(DecodeError::Protobuf(error)),
+    }
+}
+
+fn convert_crd_to_v1(crd: &mut Value) {
     crd["apiVersion"] = "apiextensions.k8s.io/v1".into();
     let spec = meta::map_mut(&mut crd["spec"]);
     spec.remove("version");
-    let shared: Vec<_> = [
-        "validation",
-        "subresources",
-        "additionalPrinterColumns",
-        "selectableFields",
-    ]
-    .into_iter()
-    .filter_map(|field| Some((field.replace("validation", "schema"), spec.remove(field)?)))
-    .collect();
-    for version in spec
-        .get_mut("versions")
-        .and_then(Value::as_array_mut)
-        .into_iter()
-        .flatten()
-        .map(meta::map_mut)
-    {
-        version.extend(shared.clone());
-        for column in version
-            .get_mut("additionalPrinterColumns")
-            .and_then(Value::as_array_mut)
-            .into_iter()
-            .flatten()
-            .map(meta::map_mut)
-        {
-            let path = column.remove("JSONPath");
-            column.extend(path.map(|it| ("jsonPath".into(), it)));
+
+    let mut shared_settings = Vec::new();
+    for setting in VERSION_SETTINGS {
+        if let Some(value) = spec.remove(setting.v1beta1_name) {
+            shared_settings.push((setting.v1_name.to_owned(), value));
         }
     }
 
-    if let Some(conversion) = spec
-        .get_mut("conversion")
-        .filter(|it| it["strategy"] == "Webhook")
+    for version in items_mut(spec, "versions") {
+        let version = meta::map_mut(version);
+        version.extend(shared_settings.clone());
+        for column in items_mut(version, "additionalPrinterColumns") {
+            convert_printer_column(meta::map_mut(column));
+        }
+    }
+
+    if let Some(conversion) = spec.get_mut("conversion")
+        && conversion["strategy"] == "Webhook"
     {
-        let webhook = json!({"clientConfig": conversion["webhookClientConfig"], "conversionReviewVersions": conversion["conversionReviewVersions"]});
-        *conversion = json!({"strategy": "Webhook", "webhook": webhook});
+        *conversion = json!({
+            "strategy": "Webhook",
+            "webhook": {
+                "clientConfig": conversion["webhookClientConfig"],
+                "conversionReviewVersions": conversion["conversionReviewVersions"],
+            },
+        });
+    }
+}
+
+fn convert_printer_column(column: &mut Map<String, Value>) {
+    if let Some(path) = column.remove("JSONPath") {
+        column.insert("jsonPath".to_owned(), path);
+    }
+}
+
+/// Returns the items of the array `field`. A field that is absent or of another type has no items.
+fn items_mut<'a>(map: &'a mut Map<String, Value>, field: &str) -> &'a mut [Value] {
+    match map.get_mut(field) {
+        Some(Value::Array(items)) => items,
+        _ => &mut [],
     }
 }

@@ -60,3 +60,17 @@ fn an_add_on_is_skipped_and_a_namesake_is_not() {
         assert_eq!(skip_reason(&object).is_some(), is_skipped, "{object}");
     }
 }
+
+#[test]
+fn only_the_rejected_allocation_of_a_service_is_released() {
+    let ports = json!([{"nodePort": 30000}, {"nodePort": 30001}]);
+    let mut service = json!({"apiVersion": "v1", "kind": "Service", "spec": {"clusterIP": "10.0.0.1", "ports": ports}});
+    let mut release = |field: &str| release_allocations(&mut service, &[field.to_owned()]);
+
+    assert_eq!(release("spec.selector"), None);
+    assert_eq!(release("spec.ports[1].nodePort"), Some(Change::NewNodePort));
+    assert_eq!(release("spec.clusterIPs[0]"), Some(Change::NewClusterIp));
+    // Nothing is left to release, so the import does not try again.
+    assert_eq!(release("spec.ipFamilyPolicy"), None);
+    assert_eq!(service["spec"], json!({"ports": [{"nodePort": 30000}, {}]}));
+}

@@ -279,7 +279,10 @@ fn free_subnet() -> Result<u8> {
     // Skip the subnet numbers of all clusters that are registered in `/run/trireme`. A missing bridge does not mean
     // that a number is free. When a cluster is removed, its bridge is deleted first, and its number stays in use until
     // its registration is deleted.
-    let recorded: Vec<String> = record::all().into_iter().map(|it| it.state.id).collect();
+    let recorded: Vec<String> = record::all()
+        .into_iter()
+        .map(|record| record.state.id)
+        .collect();
     let local_addresses: Vec<Ipv4Addr> = nix::ifaddrs::getifaddrs()
         .context("failed to list this machine's addresses")?
         .filter_map(|interface| {

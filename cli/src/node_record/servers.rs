@@ -25,7 +25,7 @@ impl SavedServers {
     /// preferred server and the load stays spread across the servers.
     pub fn update(&mut self, known: &KnownServers) {
         let mut servers = known.candidates(&[]);
-        let position = |address: &String| self.servers.iter().position(|it| it == address);
+        let position = |address: &String| self.servers.iter().position(|saved| saved == address);
         servers.sort_by_key(|address| position(address).unwrap_or(usize::MAX));
         self.servers = servers;
         self.members.clone_from(&known.members);

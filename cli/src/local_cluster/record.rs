@@ -85,7 +85,7 @@ fn remove_in(records: &Path, state: &State) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::up::state::{Machine, Role};
+    use crate::local_cluster::state::{Machine, Role};
 
     #[test]
     fn cluster_is_found_without_its_data_directory() {
