@@ -53,6 +53,7 @@ pub(crate) async fn run(
         client,
         source,
     };
+
     let mut tasks: BTreeMap<(String, Duration), AbortOnDropHandle<()>> = BTreeMap::new();
     while shutdown
         .run_until_cancelled(tokio::time::sleep(SYNC_INTERVAL))
@@ -71,6 +72,7 @@ pub(crate) async fn run(
         let Some((needed, unused)) = snapshot.await else {
             continue;
         };
+
         tasks.retain(|(url, timeout), _| needed.get(url) == Some(timeout));
         for (url, timeout) in needed {
             let task_key = (url.clone(), timeout);
@@ -83,6 +85,7 @@ pub(crate) async fn run(
                 );
             }
         }
+
         for name in unused {
             let options = Default::default();
             let deleting = fetcher.client.delete(SECRET, NAMESPACE, &name, &options);

@@ -32,6 +32,7 @@ use crate::cluster::ClusterService;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity, port_of};
 use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
+use crate::etcd::EtcdOptions;
 use crate::heartbeats::{HeartbeatEndpoint, HeartbeatService};
 use crate::join::join;
 use crate::leader_tasks::{LeaderInputs, supervise_leader_tasks};
@@ -110,7 +111,7 @@ pub struct ServerOptions {
     /// Audit logging settings.
     pub audit: Option<AuditOptions>,
     /// If set, the server also serves the etcd API.
-    pub etcd: Option<crate::EtcdOptions>,
+    pub etcd: Option<EtcdOptions>,
     /// The binary's version and commit, for `trireme status`.
     pub version: String,
 }
@@ -125,48 +126,25 @@ pub async fn run(
     // Ignore the result: installation only fails if this crypto provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let stop = CancellationToken::new();
+
     // Start auditing first, so that an invalid policy is rejected before anything else happens.
     let audit_backend = options.audit.as_ref();
     let audit_backend = audit_backend.map(|audit| AuditBackend::start(audit, stop.clone()));
     let audit_backend = audit_backend.transpose()?;
+
     let cidrs = ClusterCidrs::read(
         options.cluster_cidr.as_deref(),
         options.service_cidr.as_deref(),
     )?;
     let directory = Directory::open(&options.data)?;
     let mut identity = load_or_create_identity(&directory, &options, &cidrs, &shutdown).await?;
-    cidrs.check_against(&identity)?;
-    options
-        .nodes
-        .check(&identity.cluster_cidr, &identity.service_cidr)?;
-    if let Some(address) = options.address {
-        dual_stack_cidr::check_address(&identity.cluster_cidr, address, true)?;
-    }
-    if enable_ipv6(&mut identity, cidrs.ipv6)? {
-        directory.write_identity(&identity)?;
-        tracing::info!(ranges = identity.ipv6, "enabled IPv6 for the cluster");
-    }
-    let address_changed = relocate(&mut identity, &options)?;
-    let credentials = Credentials::open(
-        &directory,
-        &identity,
-        options.certificate_lifetime,
-        address_changed,
-        &options.endpoint,
-    )?;
-    if address_changed {
-        tracing::info!(
-            api = identity.api_address,
-            peer = identity.peer_address,
-            "moved"
-        );
-        // Save the identity only after the certificates have been reissued for the new address.
-        directory.write_identity(&identity)?;
-    }
-    let credentials = Arc::new(credentials);
+    apply_network_options(&directory, &mut identity, &options, &cidrs)?;
+
+    let credentials = Arc::new(open_credentials(&directory, &mut identity, &options)?);
     let trust = credentials.trust.clone();
     let client_tls = trireme_client::live_config(trust.clone(), credentials.server.clone())?;
     let client_auth = OptionalClientAuth::new(trust);
+
     // The API port is reserved now, but refuses connections until this server can serve requests, so that clients move
     // on to another server.
     let api_socket = bind(port_of(&identity.api_address)?)?;
@@ -176,6 +154,7 @@ pub async fn run(
         .map(|etcd| bind(etcd.port))
         .transpose()?;
     let peer_listener = bind(port_of(&identity.peer_address)?)?.listen(LISTEN_BACKLOG)?;
+
     let transport = PeerTransport::start(
         &credentials,
         options.timing.clone(),
@@ -188,30 +167,19 @@ pub async fn run(
         directory.clone(),
         replica.clone(),
     ));
+
     // Nodes and proxies already know the address of a server that is being repaired, and must not read its empty store.
     if RepairRecord::read(&directory)?.is_refilling(&identity) {
-        let mut leadership = replica.leadership();
-        let failure = tokio::select! {
-            // The request to become a member is forwarded to the leader's API port, so a leader must open that port.
-            Ok(_) = leadership.wait_for(|now| now.is_leader), if !FaultPoint::RepairedLeaderWaits.fires() => None,
-            joined = become_member(&directory, &mut identity, &replica, &client_tls, &shutdown) => joined.map(|()| None)?,
-            failure = replica.failed() => Some(failure),
-        };
-        if let Some(failure) = failure {
-            return Err(store_error(&directory, &identity, &replica, failure, &shutdown).await);
-        }
-        replica.require_recipient(false);
-        tracing::info!(
-            id = identity.id,
-            "repaired the store; this server is a voter again"
-        );
+        finish_repair(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
     }
+
     let api_listener = api_socket.listen(LISTEN_BACKLOG)?;
     let keyring = Keyring::attach(&replica, &root::of(&directory)?)?;
     let service_account_key_pem = directory
         .read("tls/service-account-key.pem")?
         .context("tls/service-account-key.pem is missing from the data directory")?;
     let cluster_id = crate::backup::cluster_id(&service_account_key_pem);
+
     let cluster = ClusterService {
         directory: directory.clone(),
         identity: identity.clone(),
@@ -223,6 +191,7 @@ pub async fn run(
         peers: Peers::new(client_tls.clone()),
         version: options.version.clone(),
     };
+
     let mesh_source = MeshSource::new();
     let registry = Registry::new();
     let mesh_service = MeshService {
@@ -232,6 +201,7 @@ pub async fn run(
         source: mesh_source.clone(),
         peers: Peers::new(client_tls.clone()),
     };
+
     let shared_view = SharedView::default();
     let dashboard = Dashboard::new(
         replica.clone(),
@@ -240,11 +210,13 @@ pub async fn run(
         stop.clone(),
     );
     tokio::spawn(dashboard.clone().run_expiry());
+
     let heartbeats = Arc::new(HeartbeatService::new(
         replica.clone(),
         Peers::new(client_tls.clone()),
     ));
     let _heartbeat_relay = AbortOnDropHandle::new(tokio::spawn(heartbeats.clone().run_relay()));
+
     let services = GrpcServices::default()
         .with(HeartbeatsServer::new(HeartbeatEndpoint {
             service: heartbeats.clone(),
@@ -281,15 +253,16 @@ pub async fn run(
         mesh_informer: informer_task,
         compaction: compaction_task,
     } = assemble(inputs, stop.clone())?;
+
     if let Some(file) = options.authentication {
         let known = authentication::load(&api, &file)?;
-        let informer_task =
-            authentication::reload_on_change(api.clone(), file, known, stop.clone());
-        tokio::spawn(informer_task);
+        let reloading = authentication::reload_on_change(api.clone(), file, known, stop.clone());
+        tokio::spawn(reloading);
     }
     if let Some(audit_backend) = &audit_backend {
         api.enable_audit(audit_backend.audit.clone());
     }
+
     let last_backup = watch::Sender::new(None);
     let metrics = DaemonMetrics {
         repairs: RepairRecord::read(&directory)?.count,
@@ -300,6 +273,7 @@ pub async fn run(
     api.add_metrics(move |encoder| metrics.write(encoder));
     api.serve_maintenance(options.maintenance);
     api.offload_to(Arc::new(trireme_api::BlockingPool));
+
     let tls = serving_tls(credentials.server.clone(), client_auth);
     let api_server = tokio::spawn(trireme_api::serve(
         api_listener,
@@ -315,29 +289,17 @@ pub async fn run(
     );
 
     become_member(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
-    let etcd = options
-        .etcd
-        .as_ref()
-        .zip(etcd_socket)
-        .map(|(etcd, socket)| {
-            let listener = socket.listen(LISTEN_BACKLOG).with_context(|| {
-                format!("failed to listen on port {} (is it in use?)", etcd.port)
-            })?;
-            crate::etcd::start(
-                etcd,
-                listener.into_std()?,
-                &credentials,
-                replica.clone(),
-                stop.clone(),
-            )
-        })
-        .transpose()?;
+    let etcd_threads = match options.etcd.as_ref().zip(etcd_socket) {
+        Some((etcd, socket)) => start_etcd(etcd, socket, &credentials, &replica, &stop)?,
+        None => Vec::new(),
+    };
     credentials.write_kubeconfig()?;
     let _health = AbortOnDropHandle::new(tokio::spawn(
         options
             .endpoint
             .report_health(replica.clone(), identity.clone()),
     ));
+
     let started = replica.clone();
     let stopped = stop.clone();
     tokio::spawn(async move {
@@ -345,6 +307,7 @@ pub async fn run(
             ready.notify_one();
         }
     });
+
     tokio::spawn(credentials.clone().run_renewal(stop.clone()));
     if let Some(schedule) = options.backups {
         let root = keyring.root(schedule.without_key);
@@ -359,6 +322,7 @@ pub async fn run(
         tokio::spawn(backups);
     }
     tokio::spawn(keyring.run_reencryption(replica.clone(), stop.clone()));
+
     let ca_source = credentials.clone();
     let leader_inputs = LeaderInputs {
         identity: identity.clone(),
@@ -391,6 +355,7 @@ pub async fn run(
     if let Some(failure) = failure {
         return Err(failure);
     }
+
     // Shutdown order: the API keeps serving clients until leadership has been transferred. The Raft port keeps serving
     // peers until the last client request has completed, because completing a request may require communication with
     // the leader.
@@ -402,7 +367,7 @@ pub async fn run(
     let _ = informer_task.await;
     peer_server.stop().await;
     replica.shutdown().await;
-    for thread in etcd.into_iter().flatten() {
+    for thread in etcd_threads {
         crate::threads::blocking(|| thread.join()).await;
     }
     if let Some(audit_backend) = audit_backend {
@@ -410,6 +375,105 @@ pub async fn run(
     }
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Checks the network options against the cluster's CIDRs, and stores the IPv6 CIDRs if the options add them.
+fn apply_network_options(
+    directory: &Directory,
+    identity: &mut Identity,
+    options: &ServerOptions,
+    cidrs: &ClusterCidrs,
+) -> Result<()> {
+    cidrs.check_against(identity)?;
+    options
+        .nodes
+        .check(&identity.cluster_cidr, &identity.service_cidr)?;
+    if let Some(address) = options.address {
+        dual_stack_cidr::check_address(&identity.cluster_cidr, address, true)?;
+    }
+
+    if enable_ipv6(identity, cidrs.ipv6)? {
+        directory.write_identity(identity)?;
+        tracing::info!(ranges = identity.ipv6, "enabled IPv6 for the cluster");
+    }
+    Ok(())
+}
+
+/// Loads the server's credentials. If the options move the server to another address, `identity` is updated and the
+/// certificates are reissued.
+fn open_credentials(
+    directory: &Directory,
+    identity: &mut Identity,
+    options: &ServerOptions,
+) -> Result<Credentials> {
+    let address_changed = relocate(identity, options)?;
+    let credentials = Credentials::open(
+        directory,
+        identity,
+        options.certificate_lifetime,
+        address_changed,
+        &options.endpoint,
+    )?;
+
+    if address_changed {
+        tracing::info!(
+            api = identity.api_address,
+            peer = identity.peer_address,
+            "moved"
+        );
+        // Save the identity only after the certificates have been reissued for the new address.
+        directory.write_identity(identity)?;
+    }
+    Ok(credentials)
+}
+
+/// Waits until a server whose store is being refilled is a voter again.
+async fn finish_repair(
+    directory: &Directory,
+    identity: &mut Identity,
+    replica: &Arc<Replica>,
+    client_tls: &rustls::ClientConfig,
+    shutdown: &CancellationToken,
+) -> Result<()> {
+    let mut leadership = replica.leadership();
+    let failure = tokio::select! {
+        // The request to become a member is forwarded to the leader's API port, so a leader must open that port.
+        Ok(_) = leadership.wait_for(|now| now.is_leader), if !FaultPoint::RepairedLeaderWaits.fires() => None,
+        joined = become_member(directory, identity, replica, client_tls, shutdown) => joined.map(|()| None)?,
+        failure = replica.failed() => Some(failure),
+    };
+    if let Some(failure) = failure {
+        return Err(store_error(directory, identity, replica, failure, shutdown).await);
+    }
+
+    replica.require_recipient(false);
+    tracing::info!(
+        id = identity.id,
+        "repaired the store; this server is a voter again"
+    );
+    Ok(())
+}
+
+/// Starts serving the etcd API on its reserved port, and returns the threads that serve it.
+fn start_etcd(
+    options: &EtcdOptions,
+    socket: TcpSocket,
+    credentials: &Credentials,
+    replica: &Arc<Replica>,
+    stop: &CancellationToken,
+) -> Result<Vec<std::thread::JoinHandle<()>>> {
+    let port = options.port;
+    let listener = socket
+        .listen(LISTEN_BACKLOG)
+        .with_context(|| format!("failed to listen on port {port} (is it in use?)"))?;
+    let listener = listener.into_std()?;
+    crate::etcd::start(
+        options,
+        listener,
+        credentials,
+        replica.clone(),
+        stop.clone(),
+    )
 }
 
 /// Returns the error with which the server exits after its replica has stopped.
