@@ -23,7 +23,10 @@ pub fn secret(flag: &str) -> Result<(String, Vec<u8>)> {
         match field.split_once('=') {
             Some(("id", value)) => id = Some(value),
             Some(("src" | "source", value)) => source = Some(value),
-            Some(("env", value)) => (source, is_variable) = (Some(value), Some(true)),
+            Some(("env", value)) => {
+                source = Some(value);
+                is_variable = Some(true);
+            }
             Some(("type", value @ ("env" | "file"))) => is_variable = Some(value == "env"),
             // Do not repeat the field, because it may be the secret itself.
             _ => bail!(SECRET_USAGE),
@@ -69,17 +72,14 @@ impl KeyAgent {
             .spawn();
         let mut agent =
             KeyAgent(child.context("failed to start ssh-agent; install openssh-client")?);
-        let socket = agent
-            .0
-            .stdout
-            .as_mut()
-            .and_then(|output| BufReader::new(output).lines().next());
-        Ok((
-            agent,
-            socket
-                .with_context(|| format!("ssh-add failed to load {key_files}"))??
-                .into(),
-        ))
+
+        // The script prints the agent's socket once the keys are loaded.
+        let KeyAgent(process) = &mut agent;
+        let output = process.stdout.as_mut();
+        let first_line = output.and_then(|output| BufReader::new(output).lines().next());
+        let socket =
+            first_line.with_context(|| format!("ssh-add failed to load {key_files}"))??;
+        Ok((agent, socket.into()))
     }
 }
 

@@ -173,6 +173,7 @@ fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Resul
 async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> Result<()> {
     let start_time = Instant::now();
     let report = |text: String| println!("{:>5.1} s  {text}", start_time.elapsed().as_secs_f64());
+
     network::connect(state)?;
     let subnet = network::subnets(state)?;
     network::share_uplink(state)?;
@@ -191,11 +192,6 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     ));
 
     crate::image::share_with_cluster(state).await?;
-    let names: Vec<String> = state
-        .machines
-        .iter()
-        .map(|machine| machine.name.clone())
-        .collect();
     // Start with a server that still has its state. A server that lost its data directory must join the others; if it
     // were started first, it would bootstrap a second cluster.
     let existing = state
@@ -210,82 +206,19 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     // Truncate the start time to whole seconds, because it is compared with API timestamps, which have a resolution of
     // one second.
     let started_at = Timestamp::from_second(Timestamp::now().as_second())?;
-    let mut started = BTreeSet::new();
-    let mut cgroup_roots: std::collections::BTreeMap<String, String> = names
-        .iter()
-        .map(|name| (name.clone(), down::cgroup_root(state, name)))
-        .collect();
-    let authentication_config = state.authentication_config.clone();
-    let audit = state.audit.clone();
-    let disabled = state.disabled.clone();
-    let files = [
-        (Role::Node, "--registries", state.registries.clone()),
-        (Role::Node, "--resolv-conf", state.resolv_conf.clone()),
-        (
-            Role::Server,
-            "--authentication-config",
-            authentication_config,
-        ),
-    ];
-    for name in &names {
-        let machine = state
-            .machine_mut(name)
-            .context("a machine is missing from the cluster state")?;
-        if machine.process.is_some_and(process::ProcessId::is_alive) {
-            continue;
-        }
-        let cgroup_root = cgroup_roots.remove(name).unwrap_or_default();
-        let mut arguments = arguments(machine, &first, &servers, &cgroup_root, &files);
-        if machine.role == Role::Server {
-            arguments.extend(disabled.iter().map(|name| format!("--disable={name}")));
-        }
-        if machine.role == Role::Server
-            && let Some(audit) = &audit
-        {
-            arguments.extend(audit.arguments(name));
-        }
-        if machine.role == Role::Node {
-            let logs = machine.data.join(trireme_agent::PRIVATE_LOG_DIR);
-            trireme_daemon::Directory::open(&machine.data)?;
-            std::fs::create_dir_all(&logs)
-                .with_context(|| format!("failed to create {}", logs.display()))?;
-        }
-        machine.process = Some(process::start(
-            &arguments,
-            Some((name, &machine.namespace)),
-            &machine.log,
-        )?);
-        started.insert(name.clone());
-        let address = machine.address;
-        state.save(data)?;
-        if *name == first.name {
-            report(format!("{name} at {address}: starting"));
-            // The other machines need the token and CA that this server creates on its first start.
-            ready::token(&first, state).await?;
-            report(format!("{name}: created the cluster CA and join token"));
-        }
-    }
+
+    let started = start_machines(data, state, &first, &servers, &report).await?;
     report(format!(
         "{} machines are starting and joining the cluster",
-        names.len()
+        state.machines.len()
     ));
-    if !state.balancer.is_some_and(process::ProcessId::is_alive) {
-        let arguments = [
-            "balance".to_owned(),
-            "--listen".to_owned(),
-            kubeconfig::address(state.api_port),
-            "--servers".to_owned(),
-            servers.join(","),
-            "--state-file=none".to_owned(),
-        ];
-        let log = data.join("logs/balance.log");
-        state.balancer = Some(process::start(&arguments, None, &log)?);
-        state.save(data)?;
-    }
+    start_balancer(data, state, &servers)?;
+
     ready::kubeconfig(data, &first, state).await?;
     let client = connect::client(&first.data.join("kubeconfig"), servers)?;
     ready::servers(&client, state, &report).await?;
     ready::nodes(&client, state, &started, started_at, &report).await?;
+
     if !options.no_sample && state.nodes().next().is_some() {
         sample::apply(&client, state).await?;
         sample::wait(&client, state, &report).await?;
@@ -298,12 +231,14 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
             report(format!("gateway: istio-ingressgateway is serving at {url}"));
         }
     }
+
     let seconds = start_time.elapsed().as_secs_f64();
     let summary = status::collect_status(&client, Some(state)).await?;
     println!("\n{}", status::text(&summary));
     if let Some(error) = &summary.list_error {
         anyhow::bail!("failed to list the nodes and workloads: {error}");
     }
+
     if let Some(url) = gateway {
         println!(
             "ingress gateway: {url} (to expose a Service there, create a VirtualService and a Gateway with the \
@@ -316,6 +251,97 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     );
     print_next_steps(data, state, options.no_sample);
     Ok(())
+}
+
+/// Starts the servers and nodes that are not running, and returns their names. They join through `first`.
+async fn start_machines(
+    data: &std::path::Path,
+    state: &mut State,
+    first: &Machine,
+    servers: &[String],
+    report: &impl Fn(String),
+) -> Result<BTreeSet<String>> {
+    let mut started = BTreeSet::new();
+    for machine in state.machines.clone() {
+        if machine.process.is_some_and(process::ProcessId::is_alive) {
+            continue;
+        }
+
+        let name = &machine.name;
+        let process = start_machine(state, &machine, first, servers)?;
+        state
+            .machine_mut(name)
+            .context("a machine is missing from the cluster state")?
+            .process = Some(process);
+        state.save(data)?;
+        started.insert(name.clone());
+
+        if *name == first.name {
+            report(format!("{name} at {}: starting", machine.address));
+            // The other machines need the token and CA that this server creates on its first start.
+            ready::token(first, state).await?;
+            report(format!("{name}: created the cluster CA and join token"));
+        }
+    }
+    Ok(started)
+}
+
+fn start_machine(
+    state: &State,
+    machine: &Machine,
+    first: &Machine,
+    servers: &[String],
+) -> Result<process::ProcessId> {
+    let name = &machine.name;
+    let cgroup_root = down::cgroup_root(state, name);
+    let files = [
+        (Role::Node, "--registries", state.registries.clone()),
+        (Role::Node, "--resolv-conf", state.resolv_conf.clone()),
+        (
+            Role::Server,
+            "--authentication-config",
+            state.authentication_config.clone(),
+        ),
+    ];
+    let mut arguments = arguments(machine, first, servers, &cgroup_root, &files);
+
+    match machine.role {
+        Role::Server => {
+            for component in &state.disabled {
+                arguments.push(format!("--disable={component}"));
+            }
+            if let Some(audit) = &state.audit {
+                arguments.extend(audit.arguments(name));
+            }
+        }
+        Role::Node => {
+            let logs = machine.data.join(trireme_agent::PRIVATE_LOG_DIR);
+            trireme_daemon::Directory::open(&machine.data)?;
+            std::fs::create_dir_all(&logs)
+                .with_context(|| format!("failed to create {}", logs.display()))?;
+        }
+    }
+
+    process::start(&arguments, Some((name, &machine.namespace)), &machine.log)
+}
+
+/// Starts the local load balancer for the API, unless it is running.
+fn start_balancer(data: &std::path::Path, state: &mut State, servers: &[String]) -> Result<()> {
+    if state.balancer.is_some_and(process::ProcessId::is_alive) {
+        return Ok(());
+    }
+
+    let arguments = [
+        "balance".to_owned(),
+        "--listen".to_owned(),
+        kubeconfig::address(state.api_port),
+        "--servers".to_owned(),
+        servers.join(","),
+        "--state-file=none".to_owned(),
+    ];
+    let log = data.join("logs/balance.log");
+    state.balancer = Some(process::start(&arguments, None, &log)?);
+    state.save(data)
 }
 
 /// Returns the arguments of the `trireme server` or `trireme node` command for one simulated machine. An operator would
