@@ -58,9 +58,8 @@ use serde_json::Value;
 use trireme_model::cidr::{IpRange, Ipv6};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::typed::Written;
+use trireme_reconcile::{ObjectKey, Plan};
 
-use crate::intent::Plan;
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 pub(crate) use disruption::covers as budget_covers;

@@ -9,11 +9,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use serde_json::json;
 use trireme_model::dra::{FINALIZER, claims_of, results_of};
 use trireme_model::kinds;
+use trireme_reconcile::{Action, ObjectKey, Subresource};
 
 use crate::control::object_value;
 use crate::digest::{fnv1a, name_suffix};
-use crate::intent::{Action, Subresource};
-use crate::key::ObjectKey;
 use crate::view::View;
 
 /// Maximum length of the prefix of a generated claim name. With the dash and the five-character suffix appended, the

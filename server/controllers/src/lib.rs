@@ -22,8 +22,6 @@
 pub mod control;
 mod digest;
 mod dra;
-mod intent;
-mod key;
 mod labels;
 pub mod planted;
 mod pod;
@@ -32,11 +30,10 @@ mod storage;
 pub mod view;
 
 pub use control::{Configuration, Controller, controllers, metric_queries};
-pub use intent::{
-    Absent, Action, EventKind, EventRecord, Intent, Plan, Propagation, Regarding, Subresource,
+pub use trireme_reconcile::{
+    Absent, Action, Change, EventKind, EventRecord, Intent, ObjectKey, Plan, Propagation,
+    Regarding, Subresource,
 };
-pub use key::ObjectKey;
 pub use view::{
-    Change, MetricQuery, MetricResponse, Object, PartialObject, PodUsage, Transition, View,
-    ViewError,
+    MetricQuery, MetricResponse, Object, PartialObject, PodUsage, Transition, View, ViewError,
 };

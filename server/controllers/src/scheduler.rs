@@ -37,22 +37,21 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler;
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use crate::control::{object_value, truncate_to_seconds};
-use crate::intent::{Action, EventRecord, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::pod::condition;
 use crate::view::View;
 
 pub use explain::{Explanation, NodeExplanation, PluginScore, Reason, explain};
-use gang::QueueItem;
 pub(crate) use gang::placed as placed_in_group;
 pub(crate) use image_locality::normalize_name as whole_image_name;
-pub(crate) use nodeaffinity::allows as allows_node;
-pub(crate) use nodeaffinity::term_matches;
-use round::{Decision, Round};
+pub(crate) use nodeaffinity::{allows as allows_node, term_matches};
 pub(crate) use toleration::tolerates;
 pub use what_if::{Outcome, PodOutcome, WhatIfError, affects_placement, has_pods, simulate};
+
+use gang::QueueItem;
+use round::{Decision, Round};
 
 /// The default scheduler's name. An empty `spec.schedulerName` also selects it.
 pub const SCHEDULER_NAME: &str = scheduler::DEFAULT;

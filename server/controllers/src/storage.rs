@@ -13,9 +13,8 @@ use serde_json::json;
 use trireme_model::kinds::{self, DEFAULT_CLASS_ANNOTATIONS};
 use trireme_model::quantity::Quantity;
 use trireme_model::volumes::{DIRECTORY, LOCAL_PATH, SELECTED_NODE, claim_of};
+use trireme_reconcile::{Action, ObjectKey, Subresource};
 
-use crate::intent::{Action, Subresource};
-use crate::key::ObjectKey;
 use crate::labels::selects;
 use crate::planted::{self, Bug};
 use crate::scheduler::term_matches;

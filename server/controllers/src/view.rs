@@ -18,10 +18,8 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::Value;
 use trireme_model::kinds::{self, Kind, Kinds};
-
-use crate::key::ObjectKey;
+use trireme_reconcile::ObjectKey;
 
 pub use certificate::CsrSummary;
 pub use crd::CrdSummary;
@@ -30,30 +28,24 @@ pub use dra::Slice;
 pub(crate) use get::in_namespace;
 pub use group::PodGroup;
 pub(crate) use group::group_of;
-use index::Indexes;
 pub(crate) use index::{
     SERVICE_NAME_LABEL, cluster_ips, controller_of, is_finished, node_of, phase_of,
 };
-use node_heartbeat::Heartbeats;
 pub(crate) use node_heartbeat::NODE_LEASE_NAMESPACE;
 pub use node_heartbeat::Observation;
 pub(crate) use object::Objects;
 pub use object::{
     EventSummary, Object, PartialObject, ROOT_CA_CONFIG_MAP, SchedulerConfig, SecretSummary,
 };
-use pod_metrics::PodMetrics;
 pub(crate) use pod_metrics::ScalingHistory;
 pub use pod_metrics::{MetricQuery, MetricResponse, PodUsage};
-use usage::Usage;
+pub use trireme_reconcile::Change;
 pub use usage::{HostPort, NodeUsage, PodDemand, Resources};
 
-/// A change to one object, as delivered by a watch.
-#[derive(Clone, Debug)]
-pub enum Change {
-    /// The object was added or modified. Contains the whole object.
-    Upsert(Value),
-    Delete(ObjectKey),
-}
+use index::Indexes;
+use node_heartbeat::Heartbeats;
+use pod_metrics::PodMetrics;
+use usage::Usage;
 
 /// An object before and after a change, for [`crate::Controller::enqueue`].
 #[derive(Clone, Debug)]

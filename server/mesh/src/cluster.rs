@@ -6,11 +6,12 @@ mod policy;
 pub mod transport;
 
 use trireme_proxy_xds::metadata;
+use trireme_reconcile::ObjectKey;
 
 use crate::mesh_config::MeshConfig;
 use crate::proto::{cluster as pb, core, duration, upstream};
+use crate::reference;
 use crate::service::{Origin, Service};
-use crate::{ObjectKey, reference};
 
 pub use inbound::inbound;
 pub use outbound::{depends_on_locality, outbound, targets};

@@ -14,7 +14,7 @@ mod status;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use trireme_controllers::ObjectKey;
+use trireme_reconcile::ObjectKey;
 
 use crate::host;
 use crate::mesh::Mesh;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use trireme_model::istio::WorkloadEntrySpec;
 use trireme_proxy_xds::metadata;
+use trireme_reconcile::ObjectKey;
 
 use crate::locality::{LOCALITY_LABEL, Locality};
 use crate::mtls;
@@ -139,7 +140,7 @@ fn service_entry_endpoints(view: &View, service: &Service, port: &Port) -> Vec<E
     }
 
     if !service.selector.is_empty() {
-        let from = trireme_controllers::ObjectKey::new(service.namespace.clone(), String::new());
+        let from = ObjectKey::new(service.namespace.clone(), String::new());
         let in_namespace = view.pods.range(from..);
         let in_namespace = in_namespace.take_while(|(key, _)| key.namespace == service.namespace);
         let pods = in_namespace.map(|(_, pod)| pod);
@@ -162,7 +163,7 @@ fn service_entry_endpoints(view: &View, service: &Service, port: &Port) -> Vec<E
 }
 
 fn add_workload_entries(view: &View, service: &Service, port: &Port, found: &mut Vec<Endpoint>) {
-    let from = trireme_controllers::ObjectKey::new(service.namespace.clone(), String::new());
+    let from = ObjectKey::new(service.namespace.clone(), String::new());
     let in_namespace = view.workload_entries.range(from..);
     for (key, entry) in in_namespace.take_while(|(key, _)| key.namespace == service.namespace) {
         if !selects(&service.selector, &entry.spec.labels) {

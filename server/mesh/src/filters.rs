@@ -7,12 +7,13 @@ mod rate_limit;
 use trireme_model::istio::{
     ApplyTo, ConfigPatch, EnvoyFilter, HeaderLimits, Operation, PatchContext,
 };
+use trireme_reconcile::ObjectKey;
 
 use crate::proto::{hcm, route};
 use crate::resource::Resource;
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
-use crate::{ObjectKey, reference, validate};
+use crate::{reference, validate};
 
 /// The kind of listener that a patch is being applied to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

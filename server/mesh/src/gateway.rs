@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use trireme_model::istio::{self, ServerTlsMode};
 use trireme_model::kinds;
+use trireme_reconcile::ObjectKey;
 
 use crate::authorization::{TcpPort, network_filters};
-use crate::host;
 use crate::listener::{
     Chain, ListenerClass, ManagerOptions, Routes, http, manager, name, tls_inspector, weighted,
 };
@@ -29,12 +29,12 @@ use crate::scope::Scope;
 use crate::service::{ANY_ADDRESS, TargetPort};
 use crate::view::{View, selects};
 use crate::workload::Workload;
-use crate::{ObjectKey, reference};
-
-use isolation::Receiver;
+use crate::{host, reference};
 
 pub use routes::{route_names, routes};
 pub use tls::{downstream, secret_name};
+
+use isolation::Receiver;
 
 /// A Gateway server, bound to a port of the gateway workload.
 pub struct Server {

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use trireme_model::istio::{ConnectionPoolSettings, IngressListener, ServerTlsSettings};
+use trireme_reconcile::ObjectKey;
 
 use crate::protocol::{Protocol, Treatment};
+use crate::reference;
 use crate::scope::Scope;
 use crate::service::{Port, Service, TargetPort};
 use crate::view::{View, selects};
 use crate::workload::Workload;
-use crate::{ObjectKey, reference};
 
 /// A port on which the application serves.
 #[derive(Debug, Clone)]

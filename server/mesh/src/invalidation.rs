@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use trireme_controllers::ObjectKey;
 use trireme_proxy_xds::Kind;
+use trireme_reconcile::ObjectKey;
 
 use crate::scope_cache::ScopeVersion;
 

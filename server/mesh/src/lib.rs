@@ -69,8 +69,8 @@ pub use mesh_config::MeshConfig;
 pub use resource::{Resource, Subscription};
 pub use scope::Scope;
 pub use scope_cache::ScopeVersion;
-pub use trireme_controllers::{Change, ObjectKey};
 pub use trireme_proxy_xds::Kind;
+pub use trireme_reconcile::{Change, ObjectKey};
 pub use view::{
     CA_IN_USE_ANNOTATION, MeshError, PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET, SigningCa, View,
 };

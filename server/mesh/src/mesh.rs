@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use trireme_controllers::{Change, ObjectKey};
 use trireme_model::kinds::Kind as ObjectKind;
 use trireme_proxy_xds::Kind;
 use trireme_proxy_xds::node::NodeIdError;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
+use trireme_reconcile::{Change, ObjectKey};
 
 use crate::assignment::{self, Client};
 use crate::cluster;

@@ -23,8 +23,8 @@ use trireme_model::istio::host_ownership::{
 };
 use trireme_model::kinds::Kind;
 use trireme_model::{Value, meta};
+use trireme_reconcile::ObjectKey;
 
-use crate::ObjectKey;
 use crate::view::View;
 use crate::workload::Workload;
 

@@ -7,9 +7,9 @@ mod policy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use trireme_reconcile::ObjectKey;
+
 use crate::cluster::{BLACK_HOLE, PASSTHROUGH};
-use crate::host;
-use crate::ownership;
 use crate::proto::{boolean, core, no_timeout, route as pb, uint};
 use crate::protocol::Protocol;
 use crate::routing::{MESH_GATEWAY, Routing};
@@ -17,6 +17,7 @@ use crate::scope::{Egress, Scope};
 use crate::service::{Origin, Port, Resolution, Service};
 use crate::view::View;
 use crate::workload::Workload;
+use crate::{host, ownership};
 
 pub use action::{
     Context, default_route, destination_cluster, inbound_route, respond_with, routes, to_cluster,
@@ -386,7 +387,7 @@ fn catch_all(scope: &Scope, port: u32) -> pb::VirtualHost {
     if let Some(sidecar) = &scope.sidecar
         && sidecar.spec.outbound_traffic_policy.is_some()
     {
-        let key = crate::ObjectKey::of(&sidecar.metadata);
+        let key = ObjectKey::of(&sidecar.metadata);
         let reference = crate::reference("Sidecar", &key);
         trireme_proxy_xds::metadata::set_object(&mut metadata, &reference);
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use trireme_controllers::ObjectKey;
 use trireme_model::istio::{self, HttpMatchRequest, HttpRoute, StringMatch};
+use trireme_reconcile::ObjectKey;
 
 use crate::host;
 use crate::reference;

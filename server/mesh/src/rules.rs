@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trireme_controllers::ObjectKey;
 use trireme_model::istio::{PortTrafficPolicy, Subset, TrafficPolicy};
+use trireme_reconcile::ObjectKey;
 
 use crate::host;
 use crate::reference;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use trireme_controllers::ObjectKey;
 use trireme_model::istio::proxy_config::Overrides;
 use trireme_model::istio::{self, OutboundTrafficMode};
+use trireme_reconcile::ObjectKey;
 
 use crate::gateway::api::ServiceRoutes;
 use crate::host;

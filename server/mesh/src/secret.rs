@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ObjectKey;
+use trireme_reconcile::ObjectKey;
+
 use crate::cluster::transport::SECRET_PREFIX;
-use crate::gateway;
-use crate::mtls;
 use crate::proto::{core, tls};
 use crate::resource::{Resource, Subscription};
 use crate::scope::Scope;
 use crate::view::{Credential, View};
 use crate::workload::{Role, Workload};
+use crate::{gateway, mtls};
 
 /// Name suffix of a CA bundle Secret: `NAME-cacert` holds the CA bundle for the certificate Secret `NAME`.
 pub const CA_SECRET_SUFFIX: &str = "-cacert";

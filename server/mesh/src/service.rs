@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use trireme_controllers::ObjectKey;
 use trireme_model::istio;
+use trireme_reconcile::ObjectKey;
 
 use crate::host;
 use crate::ip_family::IpFamily;

@@ -17,12 +17,12 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
 use k8s_openapi::api::networking::v1 as networking;
 use serde_json::Value;
-use trireme_controllers::{Change, ObjectKey};
 use trireme_model::cidr::IpRange;
 use trireme_model::ingress::classes::Classes;
 use trireme_model::istio::{gateway_api, v1alpha1_security};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::{istio, typed};
+use trireme_reconcile::{Change, ObjectKey};
 
 use crate::invalidation::{Invalidation, Types};
 use crate::jwks::CachedJwks;

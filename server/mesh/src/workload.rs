@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use trireme_controllers::ObjectKey;
 use trireme_proxy_xds::node::NodeIdError;
 use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_proxy_xds::{NodeId, NodeType};
+use trireme_reconcile::ObjectKey;
 
 use crate::locality::Locality;
 

@@ -6,8 +6,8 @@ mod support;
 use jiff::Timestamp;
 use serde_json::json;
 use support::{apply, documents, mesh};
-use trireme_controllers::Action;
 use trireme_mesh::conditions::{findings, pending_updates, plan};
+use trireme_reconcile::Action;
 
 const BASE: &str = include_str!("golden/base.yaml");
 

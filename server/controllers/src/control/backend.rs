@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::validate::name::qualified;
+use trireme_reconcile::ObjectKey;
 
-use crate::key::ObjectKey;
 use crate::labels::{Labels, map_selects};
 use crate::pod::{is_finished, is_ready, is_terminating, node_of};
 use crate::view::{Object, View};

@@ -3,10 +3,9 @@
 
 use jiff::{SignedDuration, Timestamp};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::Controller;
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{CsrSummary, Object, View};
 
 const NAME: &str = "certificatesigningrequest-cleaner-controller";

@@ -3,10 +3,9 @@
 
 use trireme_model::certificates;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::Controller;
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "certificatesigningrequest-signing-controller";

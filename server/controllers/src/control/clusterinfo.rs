@@ -8,10 +8,9 @@ use trireme_model::bootstrap::{
     self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, KUBECONFIG, SIGNATURE_PREFIX, signature,
 };
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Subresource};
 
 use super::Controller;
-use crate::intent::{Action, Intent, Plan, Subresource};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "bootstrap-signer-controller";

@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::{Controller, object_value};
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::labels::selects;
 use crate::view::{Object, View};
 

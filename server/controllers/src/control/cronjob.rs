@@ -11,12 +11,11 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trireme_model::cron::{self, Schedule};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
 use super::job::{is_complete, is_finished};
 use super::ownership::controller_reference;
 use super::{Controller, is_namespace_terminating, object_value, truncate_to_seconds};
-use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "cronjob-controller";

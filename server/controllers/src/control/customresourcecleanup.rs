@@ -4,11 +4,10 @@
 use jiff::SignedDuration;
 use serde_json::{Value, json};
 use trireme_model::kinds::{DEFINITION_FINALIZER, Kind, set_definition_condition};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::Controller;
 use super::customresourcedefinition::set_status;
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresource-cleanup-controller";

@@ -9,10 +9,9 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use trireme_model::kinds::{self, Kind, set_definition_condition};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Subresource};
 
 use super::Controller;
-use crate::intent::{Action, Intent, Plan, Subresource};
-use crate::key::ObjectKey;
 use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresourcedefinition-controller";

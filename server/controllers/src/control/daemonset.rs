@@ -11,16 +11,16 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, DaemonSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::history::{Collision, HASH_LABEL, history};
 use super::ownership::matching_workloads;
 use super::pod_control::{NameGenerator, Parent, slow_start_wave};
 use super::replicas::{BURST_REPLICAS, workloads_for_pod};
 use super::{Controller, is_namespace_terminating, nonzero, object_value};
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::pod::{availability, is_finished, is_ready, is_terminating, phase_of};
 use crate::view::{Object, View};
+
 use placement::NodePlacement;
 
 const NAME: &str = "daemonset-controller";

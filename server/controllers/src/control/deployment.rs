@@ -16,17 +16,18 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
-pub(super) use self::bounds::resolve_int_or_percent;
-use self::bounds::{Bounds, is_recreate};
-use self::rollout::{Member, Rollout, replicas_of};
-use self::status::Newest;
 use super::ownership::{self, Claim, claim, matching_workloads};
 use super::{Controller, is_namespace_terminating, object_value};
-use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::pod::{availability, is_active, is_finished};
 use crate::view::{Object, View, controller_of, in_namespace};
+
+pub(super) use bounds::resolve_int_or_percent;
+
+use bounds::{Bounds, is_recreate};
+use rollout::{Member, Rollout, replicas_of};
+use status::Newest;
 
 const NAME: &str = "deployment-controller";
 

@@ -4,11 +4,10 @@
 use k8s_openapi::api::core::v1::Pod;
 use trireme_model::dra::is_reserved_for;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, disruption_condition, object_value};
 use crate::dra::{eviction, used_by};
-use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
 use crate::view::{Object, View};
 

@@ -14,10 +14,9 @@ use k8s_openapi::api::policy::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, OwnerReference, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use super::{Controller, object_value, truncate_to_seconds};
-use crate::intent::{Action, EventRecord, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::labels::{Labels, selects};
 use crate::planted::{self, Bug};
 use crate::pod::{is_ready, is_terminating};

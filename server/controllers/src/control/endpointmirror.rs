@@ -9,10 +9,9 @@ use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, backend, is_namespace_terminating, object_value, ownership};
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, SERVICE_NAME_LABEL, View};
 
 const NAME: &str = "endpointslicemirroring-controller";

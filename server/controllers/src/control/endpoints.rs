@@ -7,11 +7,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::backend::{self, Backend, HEADLESS_LABEL, Port};
 use super::{Controller, is_namespace_terminating, object_value};
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "endpoint-controller";

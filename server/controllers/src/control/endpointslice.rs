@@ -12,12 +12,11 @@ use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::backend::{self, Backend, HEADLESS_LABEL, Port};
 use super::{Controller, is_namespace_terminating, object_value, ownership};
 use crate::digest::{fnv1a, mix, name_suffix};
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, SERVICE_NAME_LABEL, View};
 
 const NAME: &str = "endpointslice-controller";

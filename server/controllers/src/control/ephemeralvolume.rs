@@ -4,10 +4,9 @@
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::ephemeral_claim;
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::Controller;
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating};
 use crate::view::{Object, View, controller_of};
 

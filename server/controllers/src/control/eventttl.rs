@@ -2,10 +2,9 @@
 
 use jiff::SignedDuration;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::Controller;
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "event-ttl-controller";

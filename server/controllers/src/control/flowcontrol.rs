@@ -11,10 +11,9 @@ use trireme_model::flowcontrol::{AUTO_UPDATE, default_object, is_mandatory};
 use trireme_model::kinds::{self, FLOW_SCHEMA, Kind, PRIORITY_LEVEL_CONFIGURATION};
 use trireme_model::meta;
 use trireme_model::typed::{Typed, Written};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, object_value, truncate_to_seconds};
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "flow-control-controller";

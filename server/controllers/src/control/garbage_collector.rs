@@ -8,10 +8,9 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, ownership};
-use crate::intent::{Absent, Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "generic-garbage-collector";

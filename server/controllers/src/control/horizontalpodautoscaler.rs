@@ -16,15 +16,16 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, Time};
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresource};
 
 use super::{Controller, object_value, truncate_to_seconds};
-use crate::intent::{Action, EventRecord, Intent, Plan, Subresource};
-use crate::key::ObjectKey;
 use crate::labels::{Labels, selects};
 use crate::view::{Object, View, in_namespace};
+
+pub use custom_metrics::metric_queries;
+
 use behavior::ScaleLimiter;
 use calculation::{Failure, MetricContext, Proposal, propose};
-pub use custom_metrics::metric_queries;
 
 const NAME: &str = "horizontal-pod-autoscaler";
 /// The kinds that an HPA can scale.

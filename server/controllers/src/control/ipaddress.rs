@@ -10,10 +10,9 @@ use k8s_openapi::api::networking::v1::IPAddress;
 use serde_json::json;
 use trireme_model::cidr::{ALLOCATOR, MANAGED_BY_LABEL};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::Controller;
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, View, cluster_ips};
 
 const NAME: &str = "ipaddress-controller";

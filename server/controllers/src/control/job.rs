@@ -16,15 +16,15 @@ use std::borrow::Cow;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan};
 
 use super::ownership::matching_workloads;
 use super::pod_control::{Parent, without_finalizer};
 use super::replicas::workloads_for_pod;
 use super::{Controller, is_namespace_terminating, object_value, truncate_to_seconds};
-use crate::intent::{Absent, Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::planted::{self, Bug};
 use crate::view::{Object, View, controller_of, in_namespace};
+
 use outcome::{Outcome, outcome};
 use tally::Tally;
 

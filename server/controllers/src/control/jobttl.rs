@@ -3,11 +3,10 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::Controller;
 use super::job::is_finished;
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "ttl-after-finished-controller";

@@ -15,13 +15,13 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service, ServiceSpec};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::metallb::{self, ADDRESS_FROM_POOL, PORTS_ERROR};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use super::nodelifecycle::ready_status;
 use super::servicecondition::{DesiredCondition, conditions};
 use super::{Controller, backend, object_value};
-use crate::intent::{Action, EventRecord, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::view::{Object, View, in_namespace};
+
 use pool::Allocation;
 
 const NAME: &str = metallb::CONTROLLER;

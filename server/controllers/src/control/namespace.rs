@@ -5,11 +5,11 @@ mod deletion_conditions;
 
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, object_value};
-use crate::intent::{Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
+
 use deletion_conditions::RemainingContent;
 
 const NAME: &str = "namespace-controller";

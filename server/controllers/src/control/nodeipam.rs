@@ -10,10 +10,9 @@ use trireme_model::cidr::{
     ADDITIONAL_CIDRS_ANNOTATION, IPV6_ANNOTATION, IpRange, Ipv6, NODE_PREFIX_IPV6,
 };
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresource};
 
 use super::Controller;
-use crate::intent::{Action, EventRecord, Intent, Plan, Subresource};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "node-ipam-controller";

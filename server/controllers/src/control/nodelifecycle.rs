@@ -15,10 +15,9 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresource};
 
 use super::{Controller, object_value, truncate_to_seconds};
-use crate::intent::{Action, EventRecord, Intent, Plan, Subresource};
-use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_ready};
 use crate::view::{NODE_LEASE_NAMESPACE, Object, View};
 

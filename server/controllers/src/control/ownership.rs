@@ -8,9 +8,8 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 use trireme_model::kinds::Kind;
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Subresource};
 
-use crate::intent::{Action, Intent, Plan, Subresource};
-use crate::key::ObjectKey;
 use crate::labels::selects;
 use crate::view::{controller_of, in_namespace};
 

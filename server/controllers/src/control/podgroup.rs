@@ -8,10 +8,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::{Controller, truncate_to_seconds};
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::pod::{condition, node_of, phase_of};
 use crate::scheduler::placed_in_group;
 use crate::view::{Object, PodGroup, View, group_of};

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use trireme_model::kinds::Kind;
+use trireme_reconcile::{Intent, ObjectKey, Plan};
 
 use super::pod_control::{NameGenerator, Parent, slow_start_wave};
 use super::{is_namespace_terminating, nonzero};
-use crate::intent::{Intent, Plan};
-use crate::key::ObjectKey;
 use crate::pod::{availability, is_active, is_finished, is_ready, is_terminating};
 use crate::view::{Object, View, controller_of};
+
 pub(super) use ranking::pods_to_delete;
 
 /// Maximum number of pods that one reconciliation creates or deletes, as in Kubernetes. The next reconciliation

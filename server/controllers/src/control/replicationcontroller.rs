@@ -10,13 +10,12 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::{Counts, ReplicatedWorkload, manage_replicas, workloads_for_pod};
 use super::{Controller, object_value, truncate_to_seconds};
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "replication-controller";

@@ -11,11 +11,10 @@ use trireme_model::dra::{
     MAX_CONSUMERS, POD_CLAIM_ANNOTATION, claims_of, is_controlled_by, is_reserved_for,
 };
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use super::{Controller, is_namespace_terminating, object_value};
 use crate::dra::{self, allocation_of, consumers, key_in_pod_namespace};
-use crate::intent::{Action, EventRecord, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
 use crate::view::{Object, View, controller_of, in_namespace};
 

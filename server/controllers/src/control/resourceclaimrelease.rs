@@ -7,11 +7,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use trireme_model::dra::EXTENDED_ANNOTATION;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::Controller;
 use crate::dra::{self, allocation_of, consumers, is_protected, used_by};
-use crate::intent::{Absent, Action, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating, node_of};
 use crate::view::{Object, View, controller_of};
 

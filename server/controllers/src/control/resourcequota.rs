@@ -5,10 +5,9 @@
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::quota::{Subject, Tally, charges, read, usage_ends_at, write};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::{Controller, object_value};
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::view::{Object, View, in_namespace};
 
 const NAME: &str = "resourcequota-controller";

@@ -8,10 +8,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation, Subresource};
 
 use super::Controller;
-use crate::intent::{Action, Intent, Plan, Propagation, Subresource};
-use crate::key::ObjectKey;
 use crate::view::{Object, SecretSummary, View};
 
 const NAME: &str = "tokens-controller";

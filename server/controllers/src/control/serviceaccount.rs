@@ -2,10 +2,9 @@
 
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::{Controller, is_namespace_active};
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "serviceaccount-controller";

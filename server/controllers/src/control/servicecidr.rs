@@ -7,14 +7,12 @@ use jiff::SignedDuration;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use trireme_model::cidr::IpRange;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::ownership::protect;
 use super::servicecondition::DesiredCondition;
 use super::{Controller, object_value};
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
-use crate::view::cluster_ips;
-use crate::view::{Object, View};
+use crate::view::{Object, View, cluster_ips};
 
 const NAME: &str = "service-cidr-controller";
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";

@@ -8,11 +8,10 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{PodTemplateSpec, Service};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::service_targets::{self, Problem, Source};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use super::servicecondition::{DesiredCondition, conditions};
 use super::{Controller, backend, object_value};
-use crate::intent::{Action, EventRecord, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::labels::map_selects;
 use crate::pod::is_finished;
 use crate::view::{Object, View, in_namespace};

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
 use super::deployment::resolve_int_or_percent;
 use super::history::{Collision, HASH_LABEL, History, history};
@@ -20,11 +21,10 @@ use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::workloads_for_pod;
 use super::{Controller, is_namespace_terminating, nonzero, object_value};
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::planted::{self, Bug};
 use crate::pod::{availability, is_finished, is_ready, is_terminating, node_of, phase_of};
 use crate::view::{Object, View};
+
 use identity::{new_pod, ordinal_of};
 
 const NAME: &str = "statefulset-controller";

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
 use super::{Controller, disruption_condition, object_value};
-use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
-use crate::key::ObjectKey;
 use crate::pod::{condition, is_active, node_of};
 use crate::scheduler::tolerates;
 use crate::view::{Object, View};

@@ -13,10 +13,11 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::{attachment_name, is_attachment_name, status_name};
+use trireme_reconcile::{
+    Absent, Action, EventRecord, Intent, ObjectKey, Plan, Propagation, Subresource,
+};
 
 use super::Controller;
-use crate::intent::{Absent, Action, EventRecord, Intent, Plan, Propagation, Subresource};
-use crate::key::ObjectKey;
 use crate::pod::{is_finished, node_of};
 use crate::storage::{attached_volume, bound_volume, claim_of_volume, claims_of, csi_source};
 use crate::view::{Object, View};

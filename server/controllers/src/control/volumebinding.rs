@@ -12,10 +12,9 @@ mod volume;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::NODE_LABEL;
+use trireme_reconcile::{ObjectKey, Plan};
 
 use super::Controller;
-use crate::intent::Plan;
-use crate::key::ObjectKey;
 use crate::storage::{
     bound_volume, claim_of_volume, class_name, class_of, satisfies, selected_node,
     waits_for_consumer,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use trireme_model::scheduler::Schedulers;
+use trireme_reconcile::ObjectKey;
 
 use super::dra::Devices;
 use super::image_locality::ImageNodes;
@@ -16,7 +17,6 @@ use super::score::ResourceScoreCache;
 use super::tally::Tallies;
 use super::volume_limits::VolumeLimits;
 use crate::digest::fnv1a;
-use crate::key::ObjectKey;
 use crate::pod::node_of;
 use crate::storage::claims_of;
 use crate::view::{NodeUsage, PodDemand, Resources, View};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Taint, Toleration};
 use trireme_model::scheduler::Scheduler;
+use trireme_reconcile::ObjectKey;
 
 use super::cluster::Cluster;
 use super::dra::Claims;
@@ -13,7 +14,6 @@ use super::interpod::PodAffinityState;
 use super::spread::{self, HardSpread, SoftSpread};
 use super::volume_binding::PodVolumes;
 use super::{nodeaffinity, scheduler_name_of, toleration};
-use crate::key::ObjectKey;
 use crate::view::PodDemand;
 
 pub(super) struct CycleState<'a> {

@@ -20,18 +20,19 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use trireme_model::dra::{MAX_CONSUMERS, claims_of, is_controlled_by, is_reserved_for};
-
-pub(super) use allocation::{allocate, keep_last_writes, release_claims};
-pub(super) use binding::deadline;
-use inventory::{Availability, Inventory};
-use request::{Request, Selectors};
-use search::{Pick, SearchBudget};
+use trireme_reconcile::ObjectKey;
 
 use super::cluster::{Cluster, NodeState};
 use super::{nodeaffinity, scheduler_name_of};
 use crate::dra::{allocation_of, consumers, eviction, key_in_pod_namespace};
-use crate::key::ObjectKey;
 use crate::view::View;
+
+pub(super) use allocation::{allocate, keep_last_writes, release_claims};
+pub(super) use binding::deadline;
+
+use inventory::{Availability, Inventory};
+use request::{Request, Selectors};
+use search::{Pick, SearchBudget};
 
 pub(super) const PLUGIN: &str = "DynamicResources";
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
+use trireme_reconcile::{ObjectKey, Plan};
 
 use super::cluster::{Cluster, NodeState};
 use super::cycle_state::CycleState;
@@ -14,8 +15,6 @@ use super::gang::QueueItem;
 use super::round::{Decision, Round};
 use super::score::{self, PLUGINS};
 use super::{GATED_MESSAGE, is_gated, nodeaffinity, queue, scheduler_name_of, suggestions};
-use crate::intent::Plan;
-use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating, node_of};
 use crate::view::{Object, View};
 

@@ -13,14 +13,13 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::Kind;
+use trireme_reconcile::{Intent, ObjectKey};
 
 use super::cluster::Cluster;
 use super::round::{Decision, FailureCache, Round};
 use super::select_node::select_node;
 use super::shortage::{self, Shortage};
 use super::{preemption, priority};
-use crate::intent::Intent;
-use crate::key::ObjectKey;
 use crate::pod::{is_terminating, node_of, phase_of};
 use crate::view::{PodGroup, Resources, View, group_of};
 

@@ -10,14 +10,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use trireme_model::kinds;
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Propagation, Subresource};
 
 use super::cluster::{Cluster, NodeState};
 use super::cycle_state::CycleState;
 use super::diagnosis::Preemption;
 use super::{SCHEDULER_NAME, filter, priority, scheduler_name_of};
 use crate::control::{budget_covers, disruption_condition};
-use crate::intent::{Action, EventRecord, Intent, Propagation, Subresource};
-use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating};
 use crate::view::in_namespace;
 

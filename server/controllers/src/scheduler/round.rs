@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use trireme_reconcile::{Intent, ObjectKey};
 
 use super::cluster::Cluster;
 use super::diagnosis::Diagnosis;
@@ -12,8 +13,6 @@ use super::equivalent_pods::EquivalentPods;
 use super::preemption::{self, PreemptedPods};
 use super::select_node::select_node;
 use super::{dra, volume_binding};
-use crate::intent::Intent;
-use crate::key::ObjectKey;
 use crate::storage::claims_of;
 use crate::view::{View, controller_of};
 

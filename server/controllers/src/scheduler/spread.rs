@@ -9,11 +9,11 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec, TopologySpreadConstraint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use trireme_model::kinds;
 use trireme_model::scheduler::Scheduler;
+use trireme_reconcile::ObjectKey;
 
 use super::cluster::{Cluster, Domains};
 use super::tally::{Scope, TallyId};
 use super::{nodeaffinity, toleration};
-use crate::key::ObjectKey;
 use crate::labels::{map_selects, selects};
 use crate::view::{controller_of, in_namespace};
 

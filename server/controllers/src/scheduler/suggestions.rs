@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use trireme_reconcile::ObjectKey;
 
 use super::cluster::Cluster;
 use super::preemption::{self, PreemptedPods};
 use super::priority;
-use crate::key::ObjectKey;
 use crate::storage::{
     NO_PROVISIONER, bound_volume, candidates, claims_of, class_name, class_of, default_class,
     requested, waits_for_consumer,

@@ -9,12 +9,11 @@ use k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
 use serde_json::json;
 use trireme_model::kinds;
 use trireme_model::volumes::SELECTED_NODE;
+use trireme_reconcile::{Action, Intent, ObjectKey, Subresource};
 
 use super::SCHEDULER_NAME;
 use super::cluster::Cluster;
 use super::filter::Rejection;
-use crate::intent::{Action, Intent, Subresource};
-use crate::key::ObjectKey;
 use crate::labels::selects;
 use crate::pod::{is_finished, node_of};
 use crate::storage::{

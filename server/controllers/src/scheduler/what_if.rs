@@ -17,16 +17,15 @@ use serde_json::Value;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
 use trireme_model::{defaults, meta, patch, strategy};
+use trireme_reconcile::{Action, Change, Intent, ObjectKey, Plan};
 
 use super::explain::{Explanation, explain};
 use super::queue;
 use super::round::{Decision, Round};
 use crate::control::{Configuration, Controller, controllers, object_value};
 use crate::dra::used_by;
-use crate::intent::{Action, Intent, Plan};
-use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
-use crate::view::{Change, Object, Transition, View, ViewError, controller_of};
+use crate::view::{Object, Transition, View, ViewError, controller_of};
 
 /// Maximum number of reconciliations. Each pod needs about three reconciliations, and a large cluster has around ten
 /// thousand pods, so a simulation that exceeds this limit is not converging.

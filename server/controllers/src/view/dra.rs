@@ -10,12 +10,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 use trireme_model::dra::{DeviceProperties, results_of};
 use trireme_model::typed::Typed;
+use trireme_reconcile::ObjectKey;
 
 use super::index::{insert_entry, remove_entry};
 use super::object::Store;
 use super::{Object, View};
 use crate::dra::{consumers, used_by};
-use crate::key::ObjectKey;
 
 /// A device pool's driver and name.
 pub(crate) type Pool = (String, String);

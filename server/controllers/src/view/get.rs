@@ -13,9 +13,9 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
 use trireme_model::kinds::Kind;
 use trireme_model::scheduler::{self, Schedulers};
+use trireme_reconcile::ObjectKey;
 
 use super::{NodeUsage, Object, SecretSummary, View};
-use crate::key::ObjectKey;
 
 /// Returns the entries of a map that belong to one namespace.
 pub(crate) fn in_namespace<'a, T>(

@@ -9,9 +9,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 use trireme_model::kinds::{self, Kind, POD_GROUP_LABEL};
 use trireme_model::typed::Typed;
+use trireme_reconcile::ObjectKey;
 
 use super::{Resources, View};
-use crate::key::ObjectKey;
 
 /// A PodGroup for gang scheduling. It holds the fields that the Kubernetes PodGroup and the scheduler-plugins PodGroup
 /// have in common.

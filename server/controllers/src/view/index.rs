@@ -8,11 +8,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trireme_model::kinds::Kind;
+use trireme_reconcile::ObjectKey;
 
 use super::Object;
 use super::dra::DeviceIndexes;
 use super::group::group_of;
-use crate::key::ObjectKey;
 use crate::storage;
 
 /// Label with the name of the Service to which an EndpointSlice belongs.

@@ -11,9 +11,9 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use trireme_model::heartbeat;
+use trireme_reconcile::ObjectKey;
 
 use super::{Object, View};
-use crate::key::ObjectKey;
 
 /// The namespace of the node Leases.
 pub(crate) const NODE_LEASE_NAMESPACE: &str = heartbeat::LEASE_NAMESPACE;

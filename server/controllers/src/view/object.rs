@@ -27,13 +27,14 @@ use k8s_openapi::api::storage::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
-use trireme_model::bootstrap::CLUSTER_INFO;
+use trireme_model::bootstrap::{self, CLUSTER_INFO};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::meta::Skip;
+use trireme_model::meta::{self, Skip};
 use trireme_model::metallb::IpAddressPool;
 use trireme_model::scheduler::{CONFIG_MAP as SCHEDULER_CONFIG_MAP, Schedulers};
+use trireme_model::strategy;
 use trireme_model::typed::Typed;
-use trireme_model::{bootstrap, meta, strategy};
+use trireme_reconcile::ObjectKey;
 
 use super::ViewError;
 use super::certificate::CsrSummary;
@@ -41,7 +42,6 @@ use super::crd::CrdSummary;
 use super::dra::Slice;
 use super::get::in_namespace;
 use super::group::PodGroup;
-use crate::key::ObjectKey;
 
 /// Name of the ConfigMap that contains the cluster's CA in every namespace.
 pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use trireme_model::aggregation::RequestError;
+use trireme_reconcile::ObjectKey;
 
 use super::{Object, View};
-use crate::key::ObjectKey;
 
 /// How long an HPA's past recommendations and scaling events are kept. This is the largest `stabilizationWindowSeconds`
 /// that an HPA can specify.

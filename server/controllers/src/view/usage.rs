@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::{Container, Node, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as RawQuantity;
 use trireme_model::quantity::Quantity;
 use trireme_model::resize::{self, Side};
+use trireme_reconcile::ObjectKey;
 
 use super::Object;
 use super::index::{is_finished, node_of};
-use crate::key::ObjectKey;
 use crate::scheduler::whole_image_name;
 
 /// The CPU request assumed for scoring when a container specifies no request, as in kube-scheduler. Without this

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use trireme_model::istio::v1alpha1_security::{
     Origin, PathMatch, Policy, SINGLETON_NAME, Target, TriggerRule,
 };
+use trireme_reconcile::ObjectKey;
 
-use crate::ObjectKey;
-use crate::proto::{escape_regex, path_header, route::HeaderMatcher};
+use crate::proto::route::HeaderMatcher;
+use crate::proto::{escape_regex, path_header};
 use crate::service::{self, Port, Service, TargetPort};
 use crate::view::{Pod, View, in_namespace};
 use crate::workload::Workload;

@@ -8,10 +8,10 @@ use trireme_model::istio::v1alpha1_security::{
 use trireme_model::istio::{
     AuthorizationCondition, AuthorizationOperation, AuthorizationRule, RuleTo,
 };
+use trireme_reconcile::ObjectKey;
 
 use super::Policies;
 use super::rule::PolicyBuilder;
-use crate::ObjectKey;
 use crate::authentication::origins::WorkloadPort;
 use crate::service::Service;
 use crate::view::{View, in_namespace};

@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::networking::v1 as networking;
 use serde_json::{Value, json};
-use trireme_controllers::{Action, Intent, Subresource};
 use trireme_model::kinds;
+use trireme_reconcile::{Action, Intent, Subresource};
 
 use crate::gateway::ingress::{Ingress, all};
 use crate::view::View;

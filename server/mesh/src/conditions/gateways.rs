@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use trireme_model::istio::{MutualTlsMode, ServerTlsMode};
+use trireme_reconcile::ObjectKey;
 
 use super::{Concern, Finding, Findings};
-use crate::ObjectKey;
 use crate::host;
 use crate::mesh::Mesh;
 use crate::protocol::{Protocol, Treatment};

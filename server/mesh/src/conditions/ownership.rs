@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use trireme_controllers::{EventKind, EventRecord, Regarding};
 use trireme_model::istio::host_ownership::{GRANT_ANNOTATION, MODE_ANNOTATION, OWNERS_ANNOTATION};
 use trireme_model::kinds;
+use trireme_reconcile::{EventKind, EventRecord, Regarding};
 
 use super::{Concern, Finding};
 use crate::gateway::ingress;

@@ -3,6 +3,7 @@
 
 use trireme_model::istio::v1alpha1_security::{Policy, ServiceRole};
 use trireme_model::istio::{AuthorizationPolicy, JwtRule, Targeted, Telemetry};
+use trireme_reconcile::ObjectKey;
 
 use super::gateways::check_selector;
 use super::{Concern, Finding, Findings};
@@ -15,7 +16,7 @@ use crate::provider::ProviderService;
 use crate::service::Origin;
 use crate::telemetry::is_workload_scoped;
 use crate::view::{Typed, View, in_namespace};
-use crate::{ObjectKey, access_log, jwks, validate};
+use crate::{access_log, jwks, validate};
 
 pub fn policy_kind(key: &ObjectKey) -> &'static str {
     if key.namespace.is_empty() {

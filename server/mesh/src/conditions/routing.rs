@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use trireme_model::istio::{Destination, HttpMatchRequest, HttpRoute};
+use trireme_reconcile::ObjectKey;
 
 use super::{Concern, Finding, Findings, service};
-use crate::ObjectKey;
-use crate::host;
 use crate::mesh::Mesh;
-use crate::ownership;
 use crate::routing::{MESH_GATEWAY, Routing};
 use crate::service::Visibility;
+use crate::{host, ownership};
 
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let mut found = Vec::new();

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use trireme_model::istio::{ClientTlsMode, Subset, TrafficPolicy};
+use trireme_reconcile::ObjectKey;
 
 use super::{Concern, Finding, Findings, service};
-use crate::ObjectKey;
 use crate::endpoint::endpoints;
 use crate::host;
 use crate::mesh::Mesh;

@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
-use trireme_controllers::{Action, EventKind, EventRecord, Intent, Plan, Regarding, Subresource};
 use trireme_model::istio::{self, Condition};
 use trireme_model::kinds::Kind;
+use trireme_reconcile::{
+    Action, EventKind, EventRecord, Intent, ObjectKey, Plan, Regarding, Subresource,
+};
 
 use super::{Concern, Finding, by_object};
-use crate::ObjectKey;
 use crate::mesh::Mesh;
 
 /// A status that must be written to an Istio object to reflect the results of configuration analysis, and the Warning

@@ -12,6 +12,7 @@ use trireme_proxy_core::jwt;
 use trireme_proxy_core::metadata::Metadata;
 use trireme_proxy_core::rbac::{self, RbacContext};
 use trireme_proxy_xds::parse::{self, Parsed};
+use trireme_reconcile::ObjectKey;
 
 use super::{Explanation, Request};
 use crate::authentication::origins::WorkloadPort;
@@ -20,7 +21,7 @@ use crate::conditions::policy_kind;
 use crate::mesh::Mesh;
 use crate::resource::Subscription;
 use crate::workload::Workload;
-use crate::{Kind, ObjectKey, gateway, listener};
+use crate::{Kind, gateway, listener};
 
 /// Simulates the authentication and authorization of a request at a workload's proxy.
 pub struct AccessCheck<'a> {

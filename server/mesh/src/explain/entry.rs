@@ -1,9 +1,10 @@
 //! Explains how a request enters its proxy: the address that the client connects to, and the listener and filter chain
 //! that accept it.
 
+use trireme_reconcile::ObjectKey;
+
 use super::inbound::ClientMtls;
 use super::{Explanation, Request};
-use crate::host;
 use crate::listener::{VIRTUAL_OUTBOUND, name};
 use crate::mesh::Mesh;
 use crate::proto::{hcm, listener as pb};
@@ -11,7 +12,7 @@ use crate::resource::Subscription;
 use crate::scope::Scope;
 use crate::service::{ANY_ADDRESS, Resolution, Service};
 use crate::workload::{Role, Workload};
-use crate::{Kind, cluster, gateway};
+use crate::{Kind, cluster, gateway, host};
 
 /// How a proxy's listener handles the connection that `trireme explain route` is tracing.
 pub enum Entry {
@@ -43,7 +44,7 @@ pub fn find(
     }
 
     if let Some(sidecar) = &scope.sidecar {
-        let key = crate::ObjectKey::of(&sidecar.metadata);
+        let key = ObjectKey::of(&sidecar.metadata);
         let reference = crate::reference("Sidecar", &key);
         explanation.add(
             format!("workload {workload_name}"),

@@ -19,9 +19,9 @@ use std::collections::BTreeMap;
 use trireme_model::istio::gateway_api::{CONTROLLER, GROUP, Gateway, Listener, Reference};
 use trireme_model::istio::{self, ServerTlsMode, ServerTlsSettings};
 use trireme_model::kinds;
+use trireme_reconcile::ObjectKey;
 
 use super::{Server, workload_ports};
-use crate::ObjectKey;
 use crate::mesh_config::NAMESPACE;
 use crate::ownership::Source;
 use crate::protocol::Protocol;

@@ -10,9 +10,9 @@ use trireme_model::ingress::classes::{Assignment, orphaned_message};
 use trireme_model::ingress::{Annotations, access_control_message, is_access_control};
 use trireme_model::istio::{self, ServerTlsMode, ServerTlsSettings};
 use trireme_model::kinds::{INGRESS, INGRESS_CLASS_ANNOTATION};
+use trireme_reconcile::ObjectKey;
 
 use super::{Server, Servers, add_if_compatible, workload_ports};
-use crate::ObjectKey;
 use crate::host;
 use crate::mesh_config::NAMESPACE;
 use crate::ownership::{GatewayOwners, Source};

@@ -1,8 +1,8 @@
 //! TLS termination at gateways.
 
 use trireme_model::istio::{ServerTlsMode, ServerTlsSettings, TlsProtocol};
+use trireme_reconcile::ObjectKey;
 
-use crate::ObjectKey;
 use crate::cluster::transport::{TLS_SOCKET, file, san, sds_config, secret, socket};
 use crate::mtls;
 use crate::proto::{boolean, core, tls};

@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use trireme_model::istio::VirtualService;
 use trireme_model::kinds;
+use trireme_reconcile::ObjectKey;
 
 use super::owners::{Claim, Owners, assignment, is_catch_all};
 use super::{Claimant, DenialReason, Rank, Source, Violation, mesh};
-use crate::ObjectKey;
 use crate::gateway::{self, Server, Traffic, api, ingress};
 use crate::host;
 use crate::routing::qualify_gateways;

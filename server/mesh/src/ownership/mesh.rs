@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trireme_model::cidr::IpRange;
 use trireme_model::kinds;
+use trireme_reconcile::ObjectKey;
 
 use super::owners::{Claim, Owners, assignment, is_catch_all, is_too_broad};
 use super::{Claimant, DenialReason, Source, Violation, gateway_owners, includes, mesh_owners};
-use crate::ObjectKey;
 use crate::host::{self, CLUSTER_DOMAIN};
 use crate::protocol::Treatment;
 use crate::routing::MESH_GATEWAY;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
-use trireme_controllers::ObjectKey;
 use trireme_model::istio::gateway_api::{Gateway, GatewayClass, ReferenceGrant, Route};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
+use trireme_reconcile::ObjectKey;
 
 use super::ingress::GATEWAY_TYPES;
 use super::{MeshError, Typed, View, read, store_object};

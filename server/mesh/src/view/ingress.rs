@@ -3,9 +3,9 @@
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::networking::v1 as networking;
-use trireme_controllers::ObjectKey;
 use trireme_model::ingress::classes::Class;
 use trireme_model::kinds::DEFAULT_INGRESS_CLASS_ANNOTATION;
+use trireme_reconcile::ObjectKey;
 
 use super::{ConfigEq, Credential, View, store_object};
 use crate::invalidation::{Invalidation, Types};

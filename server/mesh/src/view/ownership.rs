@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
-use trireme_controllers::ObjectKey;
 use trireme_model::cidr::IpRange;
 use trireme_model::ingress::classes::{FORMER_CLASSES_ANNOTATION, former_classes};
 use trireme_model::istio::host_ownership::{CLAIMING_KINDS, SETTINGS_NAMESPACE};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
+use trireme_reconcile::ObjectKey;
 
 use super::View;
 use super::ingress::GATEWAY_TYPES;

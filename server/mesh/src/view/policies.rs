@@ -3,9 +3,9 @@
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
-use trireme_controllers::ObjectKey;
 use trireme_model::istio::{Object, Targeted};
 use trireme_model::kinds::Kind;
+use trireme_reconcile::ObjectKey;
 
 use super::{MeshError, Typed, View, read, selects, store_object};
 use crate::gateway::api::ManagedGateway;

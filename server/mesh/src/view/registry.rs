@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trireme_controllers::ObjectKey;
+use trireme_reconcile::ObjectKey;
 
 use crate::service::{Origin, Service, Visibility};
 

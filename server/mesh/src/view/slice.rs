@@ -1,7 +1,7 @@
 //! The subset of an EndpointSlice's fields that the mesh uses.
 
 use k8s_openapi::api::discovery::v1 as discovery;
-use trireme_controllers::ObjectKey;
+use trireme_reconcile::ObjectKey;
 
 use crate::ip_family::IpFamily;
 

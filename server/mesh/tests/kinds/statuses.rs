@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_controllers::Action;
 use trireme_mesh::conditions::plan;
+use trireme_reconcile::Action;
 
 use crate::{mesh_of, objects};
 

@@ -7,10 +7,10 @@ use jiff::SignedDuration;
 use k8s_openapi::api::apps::v1::DaemonSetSpec;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use trireme_reconcile::Plan;
 
-use super::super::deployment::resolve_int_or_percent;
 use super::placement::NodePlacement;
-use crate::intent::Plan;
+use crate::control::deployment::resolve_int_or_percent;
 use crate::pod::{availability, finished_at, is_terminating, phase_of};
 use crate::view::View;
 

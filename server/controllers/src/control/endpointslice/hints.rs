@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, EndpointSlice, ForNode, ForZone};
 use trireme_model::kinds;
 use trireme_model::quantity::Quantity;
+use trireme_reconcile::EventRecord;
 
 use super::{DesiredEndpoints, identity};
 use crate::control::nodelifecycle::ready_status;
-use crate::intent::EventRecord;
 use crate::view::{Object, View};
 
 /// The deprecated and the current name of the topology mode annotation.

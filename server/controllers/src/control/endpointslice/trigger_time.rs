@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use trireme_reconcile::ObjectKey;
 
-use crate::key::ObjectKey;
 use crate::view::View;
 
 const ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";

@@ -12,9 +12,9 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as RawQuantity;
 use trireme_model::quantity::Quantity;
+use trireme_reconcile::ObjectKey;
 
 use super::custom_metrics;
-use crate::key::ObjectKey;
 use crate::pod::{condition, is_terminating, phase_of};
 use crate::view::PodUsage;
 

@@ -3,10 +3,10 @@
 use jiff::SignedDuration;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use trireme_model::indexes::Indexes;
+use trireme_reconcile::Plan;
 
 use super::condition;
 use super::tally::{Tally, is_indexed};
-use crate::intent::Plan;
 use crate::view::View;
 
 pub(super) struct Outcome {

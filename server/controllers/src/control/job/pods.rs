@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::JobSpec;
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
+use trireme_reconcile::Plan;
 
-use super::super::pod_control::{NameGenerator, Parent, slow_start_wave, without_finalizer};
-use super::super::replicas::{BURST_REPLICAS, pods_to_delete};
 use super::tally::{COMPLETION_INDEX, Tally, index_of, is_indexed, replaces_failed_only};
 use super::{NAME, TRACKING_FINALIZER, backoff, is_tracked, policy};
-use crate::intent::Plan;
+use crate::control::pod_control::{NameGenerator, Parent, slow_start_wave, without_finalizer};
+use crate::control::replicas::{BURST_REPLICAS, pods_to_delete};
 use crate::pod::finished_at;
 use crate::view::View;
 

@@ -14,7 +14,7 @@ pub(super) enum Action {
 /// Returns the action of the first rule that matches the failed pod, and a failure message if that action is `FailJob`.
 pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<String>) {
     let rules = spec.pod_failure_policy.iter().flat_map(|it| &it.rules);
-    let key = crate::key::ObjectKey::of(&pod.metadata);
+    let key = trireme_reconcile::ObjectKey::of(&pod.metadata);
     for (number, rule) in rules.enumerate() {
         let matched = if let Some(codes) = &rule.on_exit_codes {
             match_exit_codes(pod, codes).map(|(container, code)| {

@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
 use trireme_model::metallb::{self, IpAddressPool};
+use trireme_reconcile::ObjectKey;
 
 use super::{NODES_CLASS, backend, class, has_other_class, ingress_ips, is_load_balancer};
-use crate::key::ObjectKey;
 use crate::view::View;
 
 pub(super) enum Allocation {

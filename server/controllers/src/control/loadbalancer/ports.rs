@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Service;
 use trireme_model::metallb;
+use trireme_reconcile::ObjectKey;
 
 use super::{has_other_class, ingress_ips, is_load_balancer, pool};
-use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 /// The ports that a `LoadBalancer` Service needs on the shared node IPs. `has_addresses` is true if the Service is

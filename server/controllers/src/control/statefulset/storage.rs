@@ -5,13 +5,12 @@ use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use trireme_model::kinds;
+use trireme_reconcile::{Action, Intent, ObjectKey};
 
-use super::super::object_value;
-use super::super::ownership::set_owners;
-use super::super::pod_control::Parent;
 use super::NAME;
-use crate::intent::{Action, Intent};
-use crate::key::ObjectKey;
+use crate::control::object_value;
+use crate::control::ownership::set_owners;
+use crate::control::pod_control::Parent;
 use crate::view::{Object, View, in_namespace};
 
 pub(super) fn templates(spec: &StatefulSetSpec) -> impl Iterator<Item = &str> {

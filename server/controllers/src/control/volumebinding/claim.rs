@@ -8,11 +8,10 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::{Value, json};
 use trireme_model::kinds;
 use trireme_model::volumes::{LOCAL_PATH, PROVISIONED_BY};
+use trireme_reconcile::{Absent, Action, EventRecord, Intent, ObjectKey, Plan, Subresource};
 
 use super::{NAME, provision};
 use crate::control::object_value;
-use crate::intent::{Absent, Action, EventRecord, Intent, Plan, Subresource};
-use crate::key::ObjectKey;
 use crate::pod::{is_finished, node_of};
 use crate::storage::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, annotation, candidates, capacity, class_name, class_of,

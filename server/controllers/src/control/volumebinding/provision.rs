@@ -11,10 +11,10 @@ use trireme_model::kinds;
 use trireme_model::volumes::{
     DIRECTORY, LOCAL_PATH, NODE_LABEL, PROVISIONED_BY, SELECTED_NODE, VOLUME_PROTECTION,
 };
+use trireme_reconcile::{Action, Intent, Plan, Subresource};
 
 use super::NAME;
 use super::claim::{normal, patch, record_event, warning};
-use crate::intent::{Action, Intent, Plan, Subresource};
 use crate::storage::{annotation, local_path_error, requested, selected_node};
 use crate::view::View;
 
@@ -93,7 +93,7 @@ pub(super) fn provision(
             NAME,
             format!(
                 "PVC {} needs a volume",
-                crate::key::ObjectKey::of(&claim.metadata)
+                trireme_reconcile::ObjectKey::of(&claim.metadata)
             ),
             Action::Create {
                 kind: kinds::PERSISTENT_VOLUME.clone(),

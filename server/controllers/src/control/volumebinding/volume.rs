@@ -7,10 +7,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use trireme_model::kinds;
 use trireme_model::volumes::{LOCAL_PATH, PROVISIONED_BY, VOLUME_PROTECTION};
+use trireme_reconcile::{Absent, Action, EventRecord, Intent, Plan, Propagation, Subresource};
 
 use super::{NAME, host_node};
 use crate::control::{object_value, truncate_to_seconds};
-use crate::intent::{Absent, Action, EventRecord, Intent, Plan, Propagation, Subresource};
 use crate::storage::{BOUND_BY_CONTROLLER, annotation, claim_of_volume, reserved_uid};
 use crate::view::View;
 

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Raw;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trireme_model::dra::is_reserved_for;
 use trireme_model::{kinds, meta};
+use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey};
 
 use super::inventory::DeviceEntry;
 use super::request::{Alternative, applies_to};
@@ -21,8 +22,6 @@ use super::{Claims, binding, extended};
 use crate::control::{object_value, truncate_to_seconds};
 use crate::digest::{fnv1a, mix};
 use crate::dra::{self, allocation_of, is_protected};
-use crate::intent::{Action, EventRecord, Intent};
-use crate::key::ObjectKey;
 use crate::scheduler::SCHEDULER_NAME;
 use crate::scheduler::cluster::Cluster;
 use crate::view::View;

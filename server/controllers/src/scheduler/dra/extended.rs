@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::resource::v1::{DeviceRequest, ExactDeviceRequest, ResourceClaim};
 use trireme_model::dra::{CLASS_RESOURCE_PREFIX, EXTENDED_ANNOTATION, MAX_ALLOCATION_RESULTS};
+use trireme_reconcile::ObjectKey;
 
 use super::AllocationFailure;
 use crate::dra::metadata_for;
-use crate::key::ObjectKey;
 use crate::scheduler::cluster::NodeState;
 use crate::view::{Resources, View};
 

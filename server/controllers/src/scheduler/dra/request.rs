@@ -13,12 +13,12 @@ use k8s_openapi::api::resource::v1::{
 };
 use trireme_model::dra::{Selector, SelectorError};
 use trireme_model::quantity::{Format, Quantity};
+use trireme_reconcile::ObjectKey;
 
 use super::AllocationFailure;
 use super::inventory::{Consumption, DeviceEntry, amount};
 use super::search::SearchBudget;
 use crate::dra::toleration_expiry;
-use crate::key::ObjectKey;
 use crate::view::View;
 
 /// The CEL device selectors that have been compiled during one scheduling pass, keyed by their source expression.

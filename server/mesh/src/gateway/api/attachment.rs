@@ -4,11 +4,12 @@ use trireme_model::istio::gateway_api::{GROUP, Gateway, Listener, Reference, Rou
 use trireme_model::istio::{Destination, PortSelector};
 use trireme_model::kinds::Kind;
 use trireme_model::selector::LabelSelector;
+use trireme_reconcile::ObjectKey;
 
 use super::{ConditionError, hostname, resolve_reference, route_kinds};
+use crate::host;
 use crate::service::Origin;
 use crate::view::View;
-use crate::{ObjectKey, host};
 
 /// An HTTPRoute, GRPCRoute or TLSRoute.
 #[derive(Clone, Copy)]

@@ -5,12 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use trireme_controllers::{Action, Propagation};
 use trireme_model::istio::gateway_api::{Gateway, NAME_LABEL};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{Action, ObjectKey, Propagation};
 
 use super::{ConditionError, ManagedGateway};
-use crate::ObjectKey;
 use crate::view::{DIGEST_ANNOTATION, View};
 
 const MANAGED_KINDS: [&Kind; 3] = [kinds::SERVICE_ACCOUNT, kinds::DEPLOYMENT, kinds::SERVICE];

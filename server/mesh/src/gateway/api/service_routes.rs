@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use trireme_model::istio::gateway_api::{Reference, Route};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::ObjectKey;
 
 use super::attachment::AnyRoute;
 use super::{ConditionError, hosts, rule};
-use crate::ObjectKey;
 use crate::proto::{listener, route as pb};
 use crate::protocol::Treatment;
 use crate::route::Context;

@@ -3,20 +3,21 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_controllers::{Action, EventKind, EventRecord, Intent, Regarding, Subresource};
 use trireme_model::istio::Object;
 use trireme_model::istio::gateway_api::{CONTROLLER, GROUP, GatewayClass, Listener};
 use trireme_model::kinds::{self, Kind};
+use trireme_reconcile::{
+    Action, EventKind, EventRecord, Intent, ObjectKey, Regarding, Subresource,
+};
 
 use super::attachment::{AnyRoute, attached, kinds_of};
 use super::{ConditionError, ManagedGateway, deployment, features, route_kinds, rule};
 use crate::gateway::servers;
 use crate::mesh::Mesh;
-use crate::ownership;
 use crate::route::Context;
 use crate::view::View;
 use crate::workload::Workload;
-use crate::{ObjectKey, validate};
+use crate::{ownership, validate};
 
 /// The field manager for this controller's writes.
 const MANAGER: &str = "gateway-controller";

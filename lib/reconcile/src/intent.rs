@@ -17,7 +17,7 @@ pub struct Plan {
     /// Reconcile the same key again after this delay, even if no watched object changes.
     pub requeue_after: Option<SignedDuration>,
     /// The replica counts that an HPA recommended in this reconciliation, for its stabilization windows. The caller
-    /// passes them to [`crate::View::record_recommendations`], even if the planned writes fail.
+    /// passes them to `View::record_recommendations`, even if the planned writes fail.
     pub recommended: Vec<i32>,
 }
 
@@ -31,16 +31,18 @@ impl Plan {
         }
     }
 
+    /// Returns true if the plan has no writes.
     pub fn is_empty(&self) -> bool {
         self.intents.is_empty()
     }
 
-    pub(crate) fn push(&mut self, intent: Intent) {
+    /// Appends a write to the plan.
+    pub fn push(&mut self, intent: Intent) {
         self.intents.push(intent);
     }
 
     /// Requests another reconciliation after a delay. The earliest request wins.
-    pub(crate) fn requeue(&mut self, after: SignedDuration) {
+    pub fn requeue(&mut self, after: SignedDuration) {
         // Use a delay of at least one millisecond, because a zero delay would make the caller reconcile in a busy loop.
         // No precision is lost, because the caller's timer has a resolution of one millisecond.
         let after = after.max(SignedDuration::from_millis(1));
@@ -254,7 +256,8 @@ pub struct EventRecord {
 }
 
 impl EventRecord {
-    pub(crate) fn normal(
+    /// Returns a `Normal` Event about the object with this kind and metadata.
+    pub fn normal(
         kind: &Kind,
         metadata: &ObjectMeta,
         reason: &'static str,
@@ -268,7 +271,8 @@ impl EventRecord {
         }
     }
 
-    pub(crate) fn warning(
+    /// Returns a `Warning` Event about the object with this kind and metadata.
+    pub fn warning(
         kind: &Kind,
         metadata: &ObjectMeta,
         reason: &'static str,
@@ -282,7 +286,8 @@ impl EventRecord {
 }
 
 impl Intent {
-    pub(crate) fn new(controller: &'static str, reason: impl Into<String>, action: Action) -> Self {
+    /// Returns an intent in the first wave, without events.
+    pub fn new(controller: &'static str, reason: impl Into<String>, action: Action) -> Self {
         Self {
             controller,
             reason: reason.into(),
@@ -294,22 +299,26 @@ impl Intent {
         }
     }
 
-    pub(crate) fn with_event(mut self, event: EventRecord) -> Self {
+    /// Sets the Event to record when the write succeeds.
+    pub fn with_event(mut self, event: EventRecord) -> Self {
         self.event = Some(event);
         self
     }
 
-    pub(crate) fn with_failure_event(mut self, event: EventRecord) -> Self {
+    /// Sets the Event to record when the write fails.
+    pub fn with_failure_event(mut self, event: EventRecord) -> Self {
         self.failure_event = Some(event);
         self
     }
 
-    pub(crate) fn provided_absent(mut self, absent: Vec<Absent>) -> Self {
+    /// Sets the objects that must not exist for the write to be performed.
+    pub fn provided_absent(mut self, absent: Vec<Absent>) -> Self {
         self.absent = absent;
         self
     }
 
-    pub(crate) fn in_wave(mut self, wave: u32) -> Self {
+    /// Sets the intent's ordering group. See [`Intent::wave`].
+    pub fn in_wave(mut self, wave: u32) -> Self {
         self.wave = wave;
         self
     }
