@@ -7,45 +7,21 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
-use trireme_model::dra::{FINALIZER, claims_of, results_of};
+use trireme_model::dra::{FINALIZER, results_of};
 use trireme_model::kinds;
 use trireme_reconcile::{Action, ObjectKey, Subresource};
 
-use crate::control::object_value;
 use crate::digest::{fnv1a, name_suffix};
+use crate::encoding::object_value;
+use crate::references::consumers;
 use crate::view::View;
 
 /// Maximum length of the prefix of a generated claim name. With the dash and the five-character suffix appended, the
 /// name is still a valid label value.
 const MAX_NAME_PREFIX_BYTES: usize = 57;
 
-/// Returns the key of an object in the pod's namespace.
-pub(crate) fn key_in_pod_namespace(pod: &Pod, name: &str) -> ObjectKey {
-    ObjectKey::new(pod.metadata.namespace.clone().unwrap_or_default(), name)
-}
-
-/// Returns the ResourceClaims that a pod references in its spec or status.
-pub(crate) fn used_by(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
-    let extended = pod
-        .status
-        .as_ref()
-        .and_then(|it| it.extended_resource_claim_status.as_ref());
-    let names = claims_of(pod).filter_map(|(_, name)| name);
-    names
-        .chain(extended.map(|it| it.resource_claim_name.as_str()))
-        .map(|name| key_in_pod_namespace(pod, name))
-}
-
 pub(crate) fn allocation_of(claim: &ResourceClaim) -> Option<&AllocationResult> {
     claim.status.as_ref()?.allocation.as_ref()
-}
-
-pub(crate) fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
-    claim
-        .status
-        .as_ref()
-        .and_then(|it| it.reserved_for.as_deref())
-        .unwrap_or_default()
 }
 
 /// Returns true if the ResourceClaim has the DRA finalizer, which shows that its device allocation is managed by the

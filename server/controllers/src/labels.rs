@@ -40,6 +40,19 @@ pub(crate) fn map_selects(selector: &Labels, metadata: &ObjectMeta) -> bool {
             .all(|(name, value)| label(metadata, name) == Some(value))
 }
 
+/// Returns a selector that matches no object, by using an unknown operator.
+pub(crate) fn match_nothing() -> LabelSelector {
+    let never = k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement {
+        key: String::new(),
+        operator: "Never".to_owned(),
+        values: None,
+    };
+    LabelSelector {
+        match_labels: None,
+        match_expressions: Some(vec![never]),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -22,11 +22,17 @@
 pub mod control;
 mod digest;
 mod dra;
+mod encoding;
+mod image;
 mod labels;
+mod node_affinity;
 pub mod planted;
 mod pod;
+mod pod_group;
+mod references;
 pub mod scheduler;
 mod storage;
+mod toleration;
 pub mod view;
 
 pub use control::{Configuration, Controller, controllers, metric_queries};

@@ -3,8 +3,6 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
-pub(crate) use crate::view::{is_finished, node_of, phase_of};
-
 pub(crate) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     pod.status
         .as_ref()?
@@ -80,4 +78,25 @@ pub(crate) fn availability(
     } else {
         Err(Some(available_at.duration_since(now)))
     }
+}
+
+/// Returns the name of the node that a pod is bound to.
+pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
+    pod.spec
+        .as_ref()?
+        .node_name
+        .as_deref()
+        .filter(|name| !name.is_empty())
+}
+
+pub(crate) fn phase_of(pod: &Pod) -> &str {
+    pod.status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref())
+        .unwrap_or("")
+}
+
+/// Returns true if the pod is in a terminal phase (`Succeeded` or `Failed`), and so uses no node resources.
+pub(crate) fn is_finished(pod: &Pod) -> bool {
+    matches!(phase_of(pod), "Succeeded" | "Failed")
 }

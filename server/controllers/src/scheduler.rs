@@ -6,26 +6,31 @@
 //! cluster are sampled: the search stops once enough feasible nodes are found. The pods of a gang (a PodGroup with a
 //! minimum pod count) are scheduled together.
 
+mod affinity_terms;
 mod cluster;
 mod cycle_state;
 mod diagnosis;
 mod dra;
 mod equivalent_pods;
+mod existing_terms;
 mod explain;
 mod filter;
 mod gang;
 mod image_locality;
+mod image_nodes;
 mod interpod;
-mod nodeaffinity;
+mod node_state;
 mod preemption;
+mod rejection;
 mod round;
 mod score;
+mod score_cache;
+mod score_scale;
 mod select_node;
 mod shortage;
 mod spread;
 mod suggestions;
 mod tally;
-mod toleration;
 mod volume_binding;
 mod volume_limits;
 mod what_if;
@@ -39,15 +44,11 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler;
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
-use crate::control::{object_value, truncate_to_seconds};
+use crate::encoding::{object_value, truncate_to_seconds};
 use crate::pod::condition;
 use crate::view::View;
 
 pub use explain::{Explanation, NodeExplanation, PluginScore, Reason, explain};
-pub(crate) use gang::placed as placed_in_group;
-pub(crate) use image_locality::normalize_name as whole_image_name;
-pub(crate) use nodeaffinity::{allows as allows_node, term_matches};
-pub(crate) use toleration::tolerates;
 pub use what_if::{Outcome, PodOutcome, WhatIfError, affects_placement, has_pods, simulate};
 
 use gang::QueueItem;

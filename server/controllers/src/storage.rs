@@ -4,20 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+    CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim,
 };
-use k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use trireme_model::kinds::{self, DEFAULT_CLASS_ANNOTATIONS};
 use trireme_model::quantity::Quantity;
-use trireme_model::volumes::{DIRECTORY, LOCAL_PATH, SELECTED_NODE, claim_of};
+use trireme_model::volumes::{DIRECTORY, LOCAL_PATH, SELECTED_NODE};
 use trireme_reconcile::{Action, ObjectKey, Subresource};
 
 use crate::labels::selects;
+use crate::node_affinity::term_matches;
 use crate::planted::{self, Bug};
-use crate::scheduler::term_matches;
+use crate::references::claim_of_volume;
 use crate::view::View;
 
 /// Legacy annotation that predates `storageClassName`.
@@ -31,24 +32,6 @@ pub(crate) const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 pub(crate) fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     metadata.annotations.as_ref()?.get(name).map(String::as_str)
-}
-
-/// Returns the PVCs that a pod mounts, each with a flag that is true if the PVC belongs to an ephemeral volume.
-pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = (ObjectKey, bool)> + '_ {
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let volumes = pod.spec.iter().flat_map(|it| it.volumes.iter().flatten());
-    volumes.filter_map(move |volume| {
-        let claim = claim_of(name, volume)?;
-        Some((ObjectKey::new(namespace, claim), volume.ephemeral.is_some()))
-    })
-}
-
-/// Returns the PVC in a PV's `claimRef`.
-pub(crate) fn claim_of_volume(volume: &PersistentVolume) -> Option<ObjectKey> {
-    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
-    let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    Some(ObjectKey::new(text(&claim.namespace), text(&claim.name)))
 }
 
 /// Returns true if the PV is reserved for this PVC. A `claimRef` without a UID matches any PVC of that name.
@@ -69,12 +52,6 @@ pub(crate) fn reserved_uid(volume: &PersistentVolume) -> Option<&str> {
 /// Returns the PV's CSI source, if it is a CSI volume.
 pub(crate) fn csi_source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()
-}
-
-/// Returns the name of the PV that a VolumeAttachment refers to.
-pub(crate) fn attached_volume(attachment: &VolumeAttachment) -> &str {
-    let source = &attachment.spec.source;
-    source.persistent_volume_name.as_deref().unwrap_or_default()
 }
 
 /// Returns the CSIStorageCapacity objects that report enough space for the PVC. Returns `None` if the StorageClass's

@@ -11,6 +11,9 @@ mod index;
 mod node_heartbeat;
 mod object;
 mod pod_metrics;
+mod resource_slice;
+mod resources;
+mod store;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,16 +24,13 @@ use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_reconcile::ObjectKey;
 
+use crate::pod::node_of;
+
 pub use certificate::CsrSummary;
 pub use crd::CrdSummary;
-pub(crate) use dra::Pool;
-pub use dra::Slice;
-pub(crate) use get::in_namespace;
 pub use group::PodGroup;
 pub(crate) use group::group_of;
-pub(crate) use index::{
-    SERVICE_NAME_LABEL, cluster_ips, controller_of, is_finished, node_of, phase_of,
-};
+pub(crate) use index::{SERVICE_NAME_LABEL, cluster_ips, controller_of};
 pub(crate) use node_heartbeat::NODE_LEASE_NAMESPACE;
 pub use node_heartbeat::Observation;
 pub(crate) use object::Objects;
@@ -39,8 +39,12 @@ pub use object::{
 };
 pub(crate) use pod_metrics::ScalingHistory;
 pub use pod_metrics::{MetricQuery, MetricResponse, PodUsage};
+pub(crate) use resource_slice::Pool;
+pub use resource_slice::Slice;
+pub use resources::Resources;
+pub(crate) use store::in_namespace;
 pub use trireme_reconcile::Change;
-pub use usage::{HostPort, NodeUsage, PodDemand, Resources};
+pub use usage::{HostPort, NodeUsage, PodDemand};
 
 use index::Indexes;
 use node_heartbeat::Heartbeats;

@@ -8,7 +8,8 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
-use super::{Controller, object_value};
+use super::Controller;
+use crate::encoding::object_value;
 use crate::labels::selects;
 use crate::view::{Object, View};
 

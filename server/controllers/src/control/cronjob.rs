@@ -15,7 +15,8 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagatio
 
 use super::job::{is_complete, is_finished};
 use super::ownership::controller_reference;
-use super::{Controller, is_namespace_terminating, object_value, truncate_to_seconds};
+use super::{Controller, is_namespace_terminating};
+use crate::encoding::{object_value, truncate_to_seconds};
 use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "cronjob-controller";

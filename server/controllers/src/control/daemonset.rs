@@ -17,7 +17,8 @@ use super::history::{Collision, HASH_LABEL, history};
 use super::ownership::matching_workloads;
 use super::pod_control::{NameGenerator, Parent, slow_start_wave};
 use super::replicas::{BURST_REPLICAS, workloads_for_pod};
-use super::{Controller, is_namespace_terminating, nonzero, object_value};
+use super::{Controller, is_namespace_terminating};
+use crate::encoding::{nonzero, object_value};
 use crate::pod::{availability, is_finished, is_ready, is_terminating, phase_of};
 use crate::view::{Object, View};
 

@@ -19,7 +19,8 @@ use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
 use super::ownership::{self, Claim, claim, matching_workloads};
-use super::{Controller, is_namespace_terminating, object_value};
+use super::{Controller, is_namespace_terminating};
+use crate::encoding::object_value;
 use crate::pod::{availability, is_active, is_finished};
 use crate::view::{Object, View, controller_of, in_namespace};
 

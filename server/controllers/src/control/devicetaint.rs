@@ -6,9 +6,11 @@ use trireme_model::dra::is_reserved_for;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
-use super::{Controller, disruption_condition, object_value};
-use crate::dra::{eviction, used_by};
+use super::{Controller, disruption_condition};
+use crate::dra::eviction;
+use crate::encoding::object_value;
 use crate::pod::{is_active, node_of};
+use crate::references::used_by;
 use crate::view::{Object, View};
 
 const NAME: &str = "device-taint-eviction-controller";

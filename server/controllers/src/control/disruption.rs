@@ -16,7 +16,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
-use super::{Controller, object_value, truncate_to_seconds};
+use super::Controller;
+use crate::encoding::{object_value, truncate_to_seconds};
 use crate::labels::{Labels, selects};
 use crate::planted::{self, Bug};
 use crate::pod::{is_ready, is_terminating};

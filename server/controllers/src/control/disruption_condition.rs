@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PodCondition, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::truncate_to_seconds;
+use crate::encoding::truncate_to_seconds;
 
 const CONDITION: &str = "DisruptionTarget";
 

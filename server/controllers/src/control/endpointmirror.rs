@@ -11,7 +11,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
-use super::{Controller, backend, is_namespace_terminating, object_value, ownership};
+use super::{Controller, backend, is_namespace_terminating, ownership};
+use crate::encoding::object_value;
 use crate::view::{Object, SERVICE_NAME_LABEL, View};
 
 const NAME: &str = "endpointslicemirroring-controller";

@@ -10,7 +10,8 @@ use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::backend::{self, Backend, HEADLESS_LABEL, Port};
-use super::{Controller, is_namespace_terminating, object_value};
+use super::{Controller, is_namespace_terminating};
+use crate::encoding::object_value;
 use crate::view::{Object, View};
 
 const NAME: &str = "endpoint-controller";

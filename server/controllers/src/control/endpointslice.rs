@@ -15,8 +15,9 @@ use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::backend::{self, Backend, HEADLESS_LABEL, Port};
-use super::{Controller, is_namespace_terminating, object_value, ownership};
+use super::{Controller, is_namespace_terminating, ownership};
 use crate::digest::{fnv1a, mix, name_suffix};
+use crate::encoding::object_value;
 use crate::view::{Object, SERVICE_NAME_LABEL, View};
 
 const NAME: &str = "endpointslice-controller";

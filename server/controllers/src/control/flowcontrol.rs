@@ -13,7 +13,8 @@ use trireme_model::meta;
 use trireme_model::typed::{Typed, Written};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
-use super::{Controller, object_value, truncate_to_seconds};
+use super::Controller;
+use crate::encoding::{object_value, truncate_to_seconds};
 use crate::view::{Object, View};
 
 const NAME: &str = "flow-control-controller";

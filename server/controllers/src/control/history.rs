@@ -12,10 +12,10 @@ use trireme_model::kinds;
 use trireme_model::typed::{Typed, Written};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
-use super::object_value;
 use super::ownership::controller_reference;
 use super::pod_control::Parent;
 use crate::digest::{encode_safe, fnv1a};
+use crate::encoding::object_value;
 use crate::view::{Object, View, controller_of};
 
 /// Label on pods and ControllerRevisions that identifies the template.

@@ -18,7 +18,8 @@ use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresource};
 
-use super::{Controller, object_value, truncate_to_seconds};
+use super::Controller;
+use crate::encoding::{object_value, truncate_to_seconds};
 use crate::labels::{Labels, selects};
 use crate::view::{Object, View, in_namespace};
 

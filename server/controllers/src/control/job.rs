@@ -21,7 +21,8 @@ use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan};
 use super::ownership::matching_workloads;
 use super::pod_control::{Parent, without_finalizer};
 use super::replicas::workloads_for_pod;
-use super::{Controller, is_namespace_terminating, object_value, truncate_to_seconds};
+use super::{Controller, is_namespace_terminating};
+use crate::encoding::{object_value, truncate_to_seconds};
 use crate::planted::{self, Bug};
 use crate::view::{Object, View, controller_of, in_namespace};
 

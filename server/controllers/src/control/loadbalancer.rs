@@ -19,7 +19,8 @@ use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use super::nodelifecycle::ready_status;
 use super::servicecondition::{DesiredCondition, conditions};
-use super::{Controller, backend, object_value};
+use super::{Controller, backend};
+use crate::encoding::object_value;
 use crate::view::{Object, View, in_namespace};
 
 use pool::Allocation;

@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan, Propagation};
 
-use super::{Controller, object_value};
+use super::Controller;
+use crate::encoding::object_value;
 use crate::view::{Object, View};
 
 use deletion_conditions::RemainingContent;

@@ -17,7 +17,8 @@ use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Subresource};
 
-use super::{Controller, object_value, truncate_to_seconds};
+use super::Controller;
+use crate::encoding::{object_value, truncate_to_seconds};
 use crate::pod::{is_finished, is_ready};
 use crate::view::{NODE_LEASE_NAMESPACE, Object, View};
 

@@ -8,9 +8,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
-use super::object_value;
 use super::ownership::{self, Claim, claim};
 use crate::digest::{fnv1a, mix, name_suffix};
+use crate::encoding::object_value;
 use crate::view::View;
 
 /// Maximum length of the prefix of a generated name: 63 (the limit for label values and hostnames) minus the 5

@@ -12,7 +12,8 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan, Propagation};
 
-use super::{Controller, disruption_condition, object_value};
+use super::{Controller, disruption_condition};
+use crate::encoding::object_value;
 use crate::pod::{is_finished, is_terminating, node_of};
 use crate::view::{Object, View};
 

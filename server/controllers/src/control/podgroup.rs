@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
-use super::{Controller, truncate_to_seconds};
+use super::Controller;
+use crate::encoding::truncate_to_seconds;
 use crate::pod::{condition, node_of, phase_of};
-use crate::scheduler::placed_in_group;
+use crate::pod_group::placed_in_group;
 use crate::view::{Object, PodGroup, View, group_of};
 
 const NAME: &str = "pod-group-controller";

@@ -10,8 +10,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use trireme_model::kinds::Kind;
 use trireme_reconcile::{Intent, ObjectKey, Plan};
 
+use super::is_namespace_terminating;
 use super::pod_control::{NameGenerator, Parent, slow_start_wave};
-use super::{is_namespace_terminating, nonzero};
+use crate::encoding::nonzero;
 use crate::pod::{availability, is_active, is_finished, is_ready, is_terminating};
 use crate::view::{Object, View, controller_of};
 

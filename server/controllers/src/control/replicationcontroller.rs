@@ -12,10 +12,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
+use super::Controller;
 use super::ownership::matching_workloads;
 use super::pod_control::Parent;
 use super::replicas::{Counts, ReplicatedWorkload, manage_replicas, workloads_for_pod};
-use super::{Controller, object_value, truncate_to_seconds};
+use crate::encoding::{object_value, truncate_to_seconds};
 use crate::view::{Object, View};
 
 const NAME: &str = "replication-controller";

@@ -13,9 +13,11 @@ use trireme_model::dra::{
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
-use super::{Controller, is_namespace_terminating, object_value};
-use crate::dra::{self, allocation_of, consumers, key_in_pod_namespace};
+use super::{Controller, is_namespace_terminating};
+use crate::dra::{self, allocation_of};
+use crate::encoding::object_value;
 use crate::pod::{is_active, node_of};
+use crate::references::{consumers, key_in_pod_namespace};
 use crate::view::{Object, View, controller_of, in_namespace};
 
 const NAME: &str = "resource-claim-controller";

@@ -10,8 +10,9 @@ use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Absent, Action, Intent, ObjectKey, Plan, Propagation};
 
 use super::Controller;
-use crate::dra::{self, allocation_of, consumers, is_protected, used_by};
+use crate::dra::{self, allocation_of, is_protected};
 use crate::pod::{is_finished, is_terminating, node_of};
+use crate::references::{consumers, used_by};
 use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "resource-claim-release-controller";

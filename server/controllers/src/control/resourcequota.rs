@@ -7,7 +7,8 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::quota::{Subject, Tally, charges, read, usage_ends_at, write};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
-use super::{Controller, object_value};
+use super::Controller;
+use crate::encoding::object_value;
 use crate::view::{Object, View, in_namespace};
 
 const NAME: &str = "resourcequota-controller";

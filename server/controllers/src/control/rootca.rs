@@ -5,7 +5,8 @@ use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
-use super::{Controller, is_namespace_active, object_value};
+use super::{Controller, is_namespace_active};
+use crate::encoding::object_value;
 use crate::view::{Object, ROOT_CA_CONFIG_MAP, View};
 
 const NAME: &str = "root-ca-certificate-publisher";

@@ -9,9 +9,10 @@ use trireme_model::cidr::IpRange;
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, Intent, ObjectKey, Plan};
 
+use super::Controller;
 use super::ownership::protect;
 use super::servicecondition::DesiredCondition;
-use super::{Controller, object_value};
+use crate::encoding::object_value;
 use crate::view::{Object, View, cluster_ips};
 
 const NAME: &str = "service-cidr-controller";

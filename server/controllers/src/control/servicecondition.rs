@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 
-use super::truncate_to_seconds;
+use crate::encoding::truncate_to_seconds;
 use crate::view::View;
 
 /// A condition that a controller should set on a Service.

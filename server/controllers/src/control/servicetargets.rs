@@ -11,7 +11,8 @@ use trireme_model::service_targets::{self, Problem, Source};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan};
 
 use super::servicecondition::{DesiredCondition, conditions};
-use super::{Controller, backend, object_value};
+use super::{Controller, backend};
+use crate::encoding::object_value;
 use crate::labels::map_selects;
 use crate::pod::is_finished;
 use crate::view::{Object, View, in_namespace};

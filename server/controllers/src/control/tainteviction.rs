@@ -8,9 +8,10 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Plan, Propagation};
 
-use super::{Controller, disruption_condition, object_value};
+use super::{Controller, disruption_condition};
+use crate::encoding::object_value;
 use crate::pod::{condition, is_active, node_of};
-use crate::scheduler::tolerates;
+use crate::toleration::tolerates;
 use crate::view::{Object, View};
 
 const NAME: &str = "taint-eviction-controller";

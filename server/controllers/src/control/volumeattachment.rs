@@ -19,7 +19,8 @@ use trireme_reconcile::{
 
 use super::Controller;
 use crate::pod::{is_finished, node_of};
-use crate::storage::{attached_volume, bound_volume, claim_of_volume, claims_of, csi_source};
+use crate::references::{attached_volume, claim_of_volume, claims_of};
+use crate::storage::{bound_volume, csi_source};
 use crate::view::{Object, View};
 
 const NAME: &str = "attachdetach-controller";

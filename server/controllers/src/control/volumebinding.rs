@@ -15,9 +15,9 @@ use trireme_model::volumes::NODE_LABEL;
 use trireme_reconcile::{ObjectKey, Plan};
 
 use super::Controller;
+use crate::references::claim_of_volume;
 use crate::storage::{
-    bound_volume, claim_of_volume, class_name, class_of, satisfies, selected_node,
-    waits_for_consumer,
+    bound_volume, class_name, class_of, satisfies, selected_node, waits_for_consumer,
 };
 use crate::view::{Object, View};
 

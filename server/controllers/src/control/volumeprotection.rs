@@ -15,7 +15,7 @@ use trireme_reconcile::{ObjectKey, Plan};
 use super::Controller;
 use super::ownership::protect;
 use crate::pod::node_of;
-use crate::storage::claims_of;
+use crate::references::claims_of;
 use crate::view::{Object, View};
 
 const NAME: &str = "persistentvolume-protection";

@@ -5,43 +5,22 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use k8s_openapi::api::core::v1::{Pod, Taint};
 use trireme_model::scheduler::Schedulers;
 use trireme_reconcile::ObjectKey;
 
 use super::dra::Devices;
-use super::image_locality::ImageNodes;
-use super::interpod::ExistingTermsCache;
+use super::existing_terms::ExistingTermsCache;
+use super::image_nodes::ImageNodes;
+use super::node_state::{Domains, NodeState};
 use super::priority;
-use super::score::ResourceScoreCache;
+use super::score_cache::ResourceScoreCache;
 use super::tally::Tallies;
 use super::volume_limits::VolumeLimits;
 use crate::digest::fnv1a;
 use crate::pod::node_of;
-use crate::storage::claims_of;
-use crate::view::{NodeUsage, PodDemand, Resources, View};
-
-#[derive(Clone)]
-pub(super) struct NodeState<'a> {
-    pub name: &'a str,
-    pub node: &'a Arc<Node>,
-    pub allocatable: &'a Resources,
-    pub usage: NodeUsage,
-    pub unschedulable: bool,
-    /// The node's `NoSchedule` and `NoExecute` taints.
-    pub taints: Vec<&'a Taint>,
-    /// The node's `PreferNoSchedule` taints.
-    pub soft_taints: Vec<&'a Taint>,
-}
-
-/// The topology domains of one topology key. Each distinct label value has an index, and `of_node` maps each node to
-/// the index of its domain.
-#[derive(Clone, Default)]
-pub(super) struct Domains {
-    pub key: String,
-    pub of_node: Vec<Option<u32>>,
-    pub count: usize,
-}
+use crate::references::claims_of;
+use crate::view::{NodeUsage, PodDemand, View};
 
 pub(super) struct Cluster<'a> {
     pub view: &'a View,
@@ -83,11 +62,6 @@ pub(super) struct Checkpoint {
     mounted: BTreeSet<ObjectKey>,
     volume_limits: VolumeLimits,
     devices: Devices,
-}
-
-/// Returns the index of the node with this name. `nodes` is sorted by name.
-pub(super) fn position(nodes: &[NodeState<'_>], name: &str) -> Option<usize> {
-    nodes.binary_search_by(|state| state.name.cmp(name)).ok()
 }
 
 fn is_hard(taint: &Taint) -> bool {

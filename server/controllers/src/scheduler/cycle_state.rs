@@ -11,10 +11,11 @@ use super::cluster::Cluster;
 use super::dra::Claims;
 use super::image_locality::Images;
 use super::interpod::PodAffinityState;
+use super::scheduler_name_of;
 use super::spread::{self, HardSpread, SoftSpread};
 use super::volume_binding::PodVolumes;
-use super::{nodeaffinity, scheduler_name_of, toleration};
 use crate::view::PodDemand;
+use crate::{node_affinity, toleration};
 
 pub(super) struct CycleState<'a> {
     /// The scheduler profile that the pod uses.
@@ -63,8 +64,8 @@ impl<'a> CycleState<'a> {
             demand,
             tolerations,
             tolerates_unschedulable: toleration::any_tolerates(tolerations, &unschedulable),
-            selects_nodes: nodeaffinity::has_requirements(spec),
-            prefers_nodes: nodeaffinity::has_preferences(spec, &scheduler),
+            selects_nodes: node_affinity::has_requirements(spec),
+            prefers_nodes: node_affinity::has_preferences(spec, &scheduler),
             hard_spread,
             soft_spread,
             spread_needs_all_labels,

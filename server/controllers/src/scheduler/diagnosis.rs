@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::filter::Rejection;
+use super::rejection::Rejection;
 
 /// Whether a pod is allowed to preempt others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

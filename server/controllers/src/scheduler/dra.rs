@@ -22,9 +22,12 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 use trireme_model::dra::{MAX_CONSUMERS, claims_of, is_controlled_by, is_reserved_for};
 use trireme_reconcile::ObjectKey;
 
-use super::cluster::{Cluster, NodeState};
-use super::{nodeaffinity, scheduler_name_of};
-use crate::dra::{allocation_of, consumers, eviction, key_in_pod_namespace};
+use super::cluster::Cluster;
+use super::node_state::NodeState;
+use super::scheduler_name_of;
+use crate::dra::{allocation_of, eviction};
+use crate::node_affinity;
+use crate::references::{consumers, key_in_pod_namespace};
 use crate::view::View;
 
 pub(super) use allocation::{allocate, keep_last_writes, release_claims};
@@ -210,7 +213,7 @@ impl Claims {
             .map_err(AllocationFailure::clone)?;
         for claim in &pod_requests.claims {
             let selector = allocation_of(claim).and_then(|it| it.node_selector.as_ref());
-            if selector.is_some_and(|it| !nodeaffinity::selector_matches(it, state.node)) {
+            if selector.is_some_and(|it| !node_affinity::selector_matches(it, state.node)) {
                 let detail = format!(
                     "the devices of claim {} are not accessible from this node",
                     ObjectKey::of(&claim.metadata)

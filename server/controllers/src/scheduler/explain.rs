@@ -7,14 +7,16 @@ use serde::Serialize;
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 use trireme_reconcile::{ObjectKey, Plan};
 
-use super::cluster::{Cluster, NodeState};
+use super::cluster::Cluster;
 use super::cycle_state::CycleState;
 use super::dra::Claims;
-use super::filter::{self, Rejection};
 use super::gang::QueueItem;
+use super::node_state::NodeState;
+use super::rejection::Rejection;
 use super::round::{Decision, Round};
 use super::score::{self, PLUGINS};
-use super::{GATED_MESSAGE, is_gated, nodeaffinity, queue, scheduler_name_of, suggestions};
+use super::{GATED_MESSAGE, filter, is_gated, queue, scheduler_name_of, suggestions};
+use crate::node_affinity;
 use crate::pod::{is_finished, is_terminating, node_of};
 use crate::view::{Object, View};
 
@@ -275,7 +277,7 @@ fn reasons_of(
             "required for all pods by scheduler profile {}",
             profile.scheduler.name
         ),
-        Rejection::NodeAffinity => nodeaffinity::detail(profile.spec, state.node),
+        Rejection::NodeAffinity => node_affinity::detail(profile.spec, state.node),
         Rejection::Ports => {
             let in_use = filter::conflicting_ports(profile, state);
             let in_use = in_use.map(|(protocol, _, number)| format!("{number}/{protocol}"));

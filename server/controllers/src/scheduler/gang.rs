@@ -20,7 +20,7 @@ use super::round::{Decision, FailureCache, Round};
 use super::select_node::select_node;
 use super::shortage::{self, Shortage};
 use super::{preemption, priority};
-use crate::pod::{is_terminating, node_of, phase_of};
+use crate::pod_group::{is_placed, placed_in_group};
 use crate::view::{PodGroup, Resources, View, group_of};
 
 /// An entry in the scheduling queue: a single pod or a gang.
@@ -87,16 +87,6 @@ pub(super) fn queue_items<'a>(view: &'a View, queue: Vec<&'a Arc<Pod>>) -> Vec<Q
     items
 }
 
-/// Returns true if the pod counts towards its group's minimum. A succeeded pod counts, but a failed one must be
-/// replaced.
-fn is_placed(pod: &Pod) -> bool {
-    node_of(pod).is_some() && !is_terminating(pod) && phase_of(pod) != "Failed"
-}
-
-pub(crate) fn placed(view: &View, kind: &'static Kind, key: &ObjectKey) -> usize {
-    view.pods_in(kind, key).filter(|pod| is_placed(pod)).count()
-}
-
 /// The tentative placement of one pod during an attempt to schedule its whole gang (PodGroup).
 struct Placement<'a> {
     pod: &'a Arc<Pod>,
@@ -121,7 +111,7 @@ impl<'a> Gang<'a> {
         let Some(group) = self.group else {
             return Some(format!("create {kind} {key}"));
         };
-        let total = placed(view, self.kind, key) + self.waiting.len();
+        let total = placed_in_group(view, self.kind, key) + self.waiting.len();
         let missing = group.min_members.saturating_sub(total);
         (missing > 0).then(|| format!("{kind} {key} needs {missing} more member pod(s)"))
     }
@@ -179,7 +169,7 @@ impl<'a> Round<'a> {
         };
 
         let min_members = group.min_members;
-        let placed = placed(view, gang.kind, key);
+        let placed = placed_in_group(view, gang.kind, key);
         if placed >= min_members {
             let pods = gang.waiting.iter();
             return pods.map(|pod| (*pod, self.schedule_one(pod))).collect();
@@ -392,7 +382,7 @@ fn yielding_pods<'a>(view: &'a View, gang: &Gang<'a>, group: &PodGroup) -> BTree
         let Some(other) = view.pod_group(kind, key) else {
             continue;
         };
-        if rank(kind, other) <= own_rank || placed(view, kind, key) >= other.min_members {
+        if rank(kind, other) <= own_rank || placed_in_group(view, kind, key) >= other.min_members {
             continue;
         }
         let pods = view.pods_in(kind, key);

@@ -1,20 +1,18 @@
 //! The `InterPodAffinity` plugin: evaluates the affinity and anti-affinity terms of the incoming pod (the pod being
 //! scheduled), and any terms of existing pods that select the incoming pod.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, PodSpec};
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement;
 use trireme_model::scheduler::Scheduler;
 
-use super::cluster::{Cluster, Domains, NodeState, position};
-use super::filter::Rejection;
-use super::spread::match_nothing;
+use super::affinity_terms::{preferred_terms, required_anti_affinity_terms, scope};
+use super::cluster::Cluster;
+use super::node_state::Domains;
+use super::rejection::Rejection;
 use super::tally::{Scope, TallyId};
-use crate::labels::{Labels, selects};
-use crate::pod::node_of;
-use crate::view::View;
 
 /// The number of pods that match an affinity term, per topology domain.
 pub(super) struct Term {
@@ -55,51 +53,6 @@ pub(super) struct PodAffinityState {
     pub existing_anti_affinity: Vec<Term>,
     /// Preferred terms with their weights, which are negative for anti-affinity.
     preferred: Vec<(i64, Term)>,
-}
-
-pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
-    let mut namespaces: BTreeSet<String> = term.namespaces.iter().flatten().cloned().collect();
-    if let Some(selector) = &term.namespace_selector {
-        let picked = view
-            .objects
-            .namespaces
-            .values()
-            .filter(|it| selects(selector, &it.metadata));
-        namespaces.extend(picked.filter_map(|it| it.metadata.name.clone()));
-    } else if namespaces.is_empty() {
-        namespaces.extend(pod.metadata.namespace.clone());
-    }
-
-    let mut selector = term.label_selector.clone().unwrap_or_else(match_nothing);
-    let label_value = |key: &str| {
-        pod.metadata
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get(key))
-            .cloned()
-    };
-    let mut expressions = selector.match_expressions.take().unwrap_or_default();
-    let keys = [
-        (&term.match_label_keys, "In"),
-        (&term.mismatch_label_keys, "NotIn"),
-    ];
-    for (keys, operator) in keys {
-        for key in keys.iter().flatten() {
-            if let Some(value) = label_value(key) {
-                expressions.push(LabelSelectorRequirement {
-                    key: key.clone(),
-                    operator: operator.to_owned(),
-                    values: Some(vec![value]),
-                });
-            }
-        }
-    }
-
-    selector.match_expressions = Some(expressions).filter(|it| !it.is_empty());
-    Scope {
-        namespaces: namespaces.into_iter().collect(),
-        selector,
-    }
 }
 
 /// Combines the namespaces and label selectors of several affinity terms into one `Scope` that selects the pods that
@@ -334,164 +287,5 @@ impl PodAffinityState {
             }
         };
         sums.iter().map(scaled).collect()
-    }
-}
-
-fn required_anti_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
-    pod.spec
-        .as_ref()
-        .and_then(|spec| spec.affinity.as_ref())
-        .and_then(|affinity| affinity.pod_anti_affinity.as_ref())
-        .and_then(|anti| {
-            anti.required_during_scheduling_ignored_during_execution
-                .as_deref()
-        })
-        .unwrap_or_default()
-}
-
-/// Returns the pod's required affinity terms.
-fn required_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
-    pod.spec
-        .as_ref()
-        .and_then(|spec| spec.affinity.as_ref())
-        .and_then(|affinity| affinity.pod_affinity.as_ref())
-        .and_then(|pod_affinity| {
-            pod_affinity
-                .required_during_scheduling_ignored_during_execution
-                .as_deref()
-        })
-        .unwrap_or_default()
-}
-
-/// Returns the pod's preferred terms with their weights, which are negative for anti-affinity.
-fn preferred_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
-    let mut terms = Vec::new();
-    let Some(affinity) = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()) else {
-        return terms;
-    };
-    if let Some(pod_affinity) = affinity.pod_affinity.as_ref() {
-        let preferred = pod_affinity
-            .preferred_during_scheduling_ignored_during_execution
-            .iter()
-            .flatten();
-        terms.extend(preferred.map(|it| (i64::from(it.weight), &it.pod_affinity_term)));
-    }
-    if let Some(pod_anti_affinity) = affinity.pod_anti_affinity.as_ref() {
-        let preferred = pod_anti_affinity
-            .preferred_during_scheduling_ignored_during_execution
-            .iter()
-            .flatten();
-        terms.extend(preferred.map(|it| (-i64::from(it.weight), &it.pod_affinity_term)));
-    }
-    terms
-}
-
-/// Returns true if the pod has any pod affinity or anti-affinity term.
-fn has_affinity_terms(pod: &Pod) -> bool {
-    let required = [
-        required_anti_affinity_terms(pod),
-        required_affinity_terms(pod),
-    ];
-    required.iter().any(|terms| !terms.is_empty()) || !preferred_terms(pod).is_empty()
-}
-
-/// Sums of affinity term weights. The outer key is the terms' topology key, and the inner key is the index of the node
-/// whose pods have those terms.
-type NodeWeights = BTreeMap<String, BTreeMap<usize, i64>>;
-
-/// The weights of the existing pods' affinity terms that select an incoming pod, summed per node.
-#[derive(Clone, Default)]
-pub(super) struct ExistingTerms {
-    anti_affinity: NodeWeights,
-    /// For each node, the number of required affinity terms of its pods that select the pod being scheduled.
-    affinity: NodeWeights,
-    preferred: NodeWeights,
-}
-
-impl ExistingTerms {
-    /// Updates the per-node sums with those affinity terms of the pod `placed` that select the pod `incoming`. Pass
-    /// `by` = 1 to add the terms, and `by` = -1 to remove them.
-    fn record(&mut self, view: &View, placed: &Pod, node: usize, incoming: &Pod, by: i64) {
-        let required = [
-            (
-                &mut self.anti_affinity,
-                required_anti_affinity_terms(placed),
-            ),
-            (&mut self.affinity, required_affinity_terms(placed)),
-        ];
-        for (by_key, terms) in required {
-            for term in terms {
-                if scope(view, placed, term).matches(incoming) {
-                    let nodes = by_key.entry(term.topology_key.clone()).or_default();
-                    *nodes.entry(node).or_default() += by;
-                }
-            }
-        }
-        for (weight, term) in preferred_terms(placed) {
-            if scope(view, placed, term).matches(incoming) {
-                let nodes = self.preferred.entry(term.topology_key.clone()).or_default();
-                *nodes.entry(node).or_default() += weight * by;
-            }
-        }
-    }
-}
-
-/// A cache of the affinity terms of existing pods that select a pod being scheduled. It lives for one scheduling pass.
-/// An entry is computed once for each combination of pod namespace and labels, and is updated as the pass places pods.
-#[derive(Default)]
-pub(super) struct ExistingTermsCache<'a> {
-    by_incoming_pod: BTreeMap<(Option<String>, Option<Labels>), (Pod, Arc<ExistingTerms>)>,
-    placed: Vec<(&'a Arc<Pod>, usize)>,
-}
-
-impl<'a> ExistingTermsCache<'a> {
-    fn matching(&mut self, view: &View, nodes: &[NodeState<'_>], pod: &Pod) -> Arc<ExistingTerms> {
-        let with_affinity = &view.index.pods_with_affinity;
-        if with_affinity.is_empty() && self.placed.is_empty() {
-            return Arc::default();
-        }
-        let identity = (pod.metadata.namespace.clone(), pod.metadata.labels.clone());
-        if let Some((_, existing)) = self.by_incoming_pod.get(&identity) {
-            return existing.clone();
-        }
-        let mut existing = ExistingTerms::default();
-        for placed in with_affinity.iter().filter_map(|key| view.pod(key)) {
-            if let Some(node) = node_of(placed).and_then(|node| position(nodes, node)) {
-                existing.record(view, placed, node, pod, 1);
-            }
-        }
-        for (placed, node) in &self.placed {
-            existing.record(view, placed, *node, pod, 1);
-        }
-        let incoming = Pod {
-            metadata: pod.metadata.clone(),
-            ..Pod::default()
-        };
-        let existing = Arc::new(existing);
-        self.by_incoming_pod
-            .insert(identity, (incoming, existing.clone()));
-        existing
-    }
-
-    pub fn add(&mut self, view: &View, pod: &'a Arc<Pod>, node: usize) {
-        if has_affinity_terms(pod) {
-            self.placed.push((pod, node));
-            self.record(view, pod, node, 1);
-        }
-    }
-
-    /// Removes the affinity terms of a tentatively placed pod from the cache. `pod` must be the most recently placed
-    /// pod.
-    pub fn undo(&mut self, view: &View, pod: &Pod, node: usize) {
-        if has_affinity_terms(pod) {
-            self.placed.pop();
-            self.record(view, pod, node, -1);
-        }
-    }
-
-    fn record(&mut self, view: &View, pod: &Pod, node: usize, by: i64) {
-        for (incoming, existing) in self.by_incoming_pod.values_mut() {
-            Arc::make_mut(existing).record(view, pod, node, incoming, by);
-        }
     }
 }

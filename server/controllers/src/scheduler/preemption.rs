@@ -12,9 +12,10 @@ use serde_json::json;
 use trireme_model::kinds;
 use trireme_reconcile::{Action, EventRecord, Intent, ObjectKey, Propagation, Subresource};
 
-use super::cluster::{Cluster, NodeState};
+use super::cluster::Cluster;
 use super::cycle_state::CycleState;
 use super::diagnosis::Preemption;
+use super::node_state::NodeState;
 use super::{SCHEDULER_NAME, filter, priority, scheduler_name_of};
 use crate::control::{budget_covers, disruption_condition};
 use crate::pod::{is_finished, is_terminating};

@@ -13,7 +13,7 @@ use super::equivalent_pods::EquivalentPods;
 use super::preemption::{self, PreemptedPods};
 use super::select_node::select_node;
 use super::{dra, volume_binding};
-use crate::storage::claims_of;
+use crate::references::claims_of;
 use crate::view::{View, controller_of};
 
 /// The scheduler's decision for one pod.

@@ -1,15 +1,16 @@
 //! Score plugins: rank the feasible nodes as kube-scheduler does. Each plugin scores from 0 to 100, weighted by the
 //! pod's scheduler profile.
 
-use std::sync::Arc;
-
 use k8s_openapi::api::core::v1::Taint;
 use trireme_model::scheduler::{Resource, Scheduler, Strategy};
 
-use super::cluster::{Cluster, NodeState};
+use super::cluster::Cluster;
 use super::cycle_state::CycleState;
-use super::{dra, nodeaffinity, spread, toleration};
-use crate::view::{PodDemand, Resources};
+use super::node_state::NodeState;
+use super::score_scale::{MAX_SCORE, share};
+use super::{dra, spread};
+use crate::view::Resources;
+use crate::{node_affinity, toleration};
 
 /// The plugin names, in the order in which [`scores`] returns their results.
 pub(super) const PLUGINS: [&str; 8] = [
@@ -22,52 +23,6 @@ pub(super) const PLUGINS: [&str; 8] = [
     "ImageLocality",
     dra::PLUGIN,
 ];
-
-pub(super) const MAX_SCORE: i64 = 100;
-
-/// A cache of each node's resource scores for the most recently scored pod. The next pod usually has the same requests,
-/// and the last placement changed only one node, so most scores can be reused.
-#[derive(Default)]
-pub(super) struct ResourceScoreCache {
-    cached_for: Option<(Arc<Scheduler>, PodDemand)>,
-    /// The results of [`resources_fit`] and [`balanced_allocation`], by node index.
-    scores: Vec<Option<(i64, i64)>>,
-}
-
-impl ResourceScoreCache {
-    /// Invalidates a node's scores after its usage changed.
-    pub fn invalidate(&mut self, node: usize) {
-        if let Some(scores) = self.scores.get_mut(node) {
-            *scores = None;
-        }
-    }
-
-    fn of(
-        &mut self,
-        all: &[NodeState<'_>],
-        profile: &CycleState<'_>,
-        nodes: &[usize],
-    ) -> (Vec<i64>, Vec<i64>) {
-        let is_same = self.cached_for.as_ref().is_some_and(|(scheduler, demand)| {
-            Arc::ptr_eq(scheduler, &profile.scheduler) && *demand == profile.demand
-        });
-        if !is_same {
-            self.cached_for = Some((profile.scheduler.clone(), profile.demand.clone()));
-            self.scores.clear();
-            self.scores.resize(all.len(), None);
-        }
-        let scores = nodes.iter().map(|node| {
-            let state = &all[*node];
-            *self.scores[*node].get_or_insert_with(|| {
-                (
-                    resources_fit(profile, state),
-                    balanced_allocation(profile, state),
-                )
-            })
-        });
-        scores.unzip()
-    }
-}
 
 /// Returns one list of scores per plugin, with one score for each node in `nodes`. The DRA plugin's list is empty for a
 /// pod without claims.
@@ -82,15 +37,12 @@ pub(super) fn scores(
             .map(|node| score(&cluster.nodes[*node]))
             .collect()
     };
-    let (allocated, balanced) = cluster
-        .score_cache
-        .borrow_mut()
-        .of(&cluster.nodes, profile, nodes);
+    let (allocated, balanced) = cached_resource_scores(cluster, profile, nodes);
     [
         normalize_reverse(each(&|state| intolerable(profile, &state.soft_taints))),
         if profile.prefers_nodes {
             normalize(each(&|state| {
-                nodeaffinity::preference(profile.spec, &profile.scheduler, state.node)
+                node_affinity::preference(profile.spec, &profile.scheduler, state.node)
             }))
         } else {
             vec![0; nodes.len()]
@@ -111,6 +63,27 @@ pub(super) fn scores(
             normalize(nodes.iter().map(score).collect())
         }),
     ]
+}
+
+/// Returns the `NodeResourcesFit` scores and the `NodeResourcesBalancedAllocation` scores of `nodes`.
+fn cached_resource_scores(
+    cluster: &Cluster<'_>,
+    profile: &CycleState<'_>,
+    nodes: &[usize],
+) -> (Vec<i64>, Vec<i64>) {
+    let mut cache = cluster.score_cache.borrow_mut();
+    cache.select_pod(&profile.scheduler, &profile.demand, cluster.nodes.len());
+
+    let scores = nodes.iter().map(|node| {
+        let state = &cluster.nodes[*node];
+        cache.get_or_compute(*node, || {
+            (
+                resources_fit(profile, state),
+                balanced_allocation(profile, state),
+            )
+        })
+    });
+    scores.unzip()
 }
 
 /// Returns the part of a node's total score that depends on its free resources: the weighted scores of
@@ -265,15 +238,6 @@ fn interpolate(points: &[(i64, i64)], at: i64) -> i64 {
         (Some((_, y)), None) => y,
         (None, None) => 0,
     }
-}
-
-/// Returns `part / whole` scaled by `unit`, without overflow.
-pub(super) fn share(part: i64, whole: i64, unit: i64) -> i64 {
-    if let Some(scaled) = part.checked_mul(unit) {
-        return scaled / whole;
-    }
-    let share = i128::from(part) * i128::from(unit) / i128::from(whole);
-    i64::try_from(share).unwrap_or(unit)
 }
 
 /// Returns the `NodeResourcesBalancedAllocation` score: 100 minus the standard deviation of the resources' utilization

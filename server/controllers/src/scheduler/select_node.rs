@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::cluster::{Cluster, position};
+use super::cluster::Cluster;
 use super::cycle_state::CycleState;
 use super::diagnosis::Diagnosis;
+use super::node_state::position;
 use super::{filter, preemption, score};
 use crate::digest::{fnv1a, mix};
 

@@ -11,11 +11,12 @@ use trireme_model::kinds;
 use trireme_model::scheduler::Scheduler;
 use trireme_reconcile::ObjectKey;
 
-use super::cluster::{Cluster, Domains};
+use super::cluster::Cluster;
+use super::node_state::Domains;
 use super::tally::{Scope, TallyId};
-use super::{nodeaffinity, toleration};
-use crate::labels::{map_selects, selects};
+use crate::labels::{map_selects, match_nothing, selects};
 use crate::view::{controller_of, in_namespace};
+use crate::{node_affinity, toleration};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -134,23 +135,10 @@ fn scope(pod: &Pod, constraint: &TopologySpreadConstraint) -> Scope {
     }
 }
 
-/// Returns a selector that matches no object, by using an unknown operator.
-pub(super) fn match_nothing() -> LabelSelector {
-    let never = k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement {
-        key: String::new(),
-        operator: "Never".to_owned(),
-        values: None,
-    };
-    LabelSelector {
-        match_labels: None,
-        match_expressions: Some(vec![never]),
-    }
-}
-
 /// Returns true if the spread constraint's node inclusion policies cannot exclude any node. [`is_counted`] then need
 /// not be called for each node.
 fn counts_all(spec: &PodSpec, constraint: &TopologySpreadConstraint) -> bool {
-    !nodeaffinity::has_requirements(spec)
+    !node_affinity::has_requirements(spec)
         && constraint.node_taints_policy.as_deref() != Some("Honor")
 }
 
@@ -163,7 +151,7 @@ fn is_counted(
 ) -> bool {
     let state = &cluster.nodes[node];
     if constraint.node_affinity_policy.as_deref() != Some("Ignore")
-        && !nodeaffinity::allows(spec, state.node)
+        && !node_affinity::allows(spec, state.node)
     {
         return false;
     }

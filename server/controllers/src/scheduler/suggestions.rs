@@ -8,9 +8,10 @@ use trireme_reconcile::ObjectKey;
 use super::cluster::Cluster;
 use super::preemption::{self, PreemptedPods};
 use super::priority;
+use crate::references::claims_of;
 use crate::storage::{
-    NO_PROVISIONER, bound_volume, candidates, claims_of, class_name, class_of, default_class,
-    requested, waits_for_consumer,
+    NO_PROVISIONER, bound_volume, candidates, class_name, class_of, default_class, requested,
+    waits_for_consumer,
 };
 use crate::view::View;
 

@@ -13,11 +13,12 @@ use trireme_reconcile::{Action, Intent, ObjectKey, Subresource};
 
 use super::SCHEDULER_NAME;
 use super::cluster::Cluster;
-use super::filter::Rejection;
+use super::rejection::{Conflicts, Rejection};
 use crate::labels::selects;
 use crate::pod::{is_finished, node_of};
+use crate::references::claims_of;
 use crate::storage::{
-    bound_volume, can_provision, candidates, claims_of, class_of, first_accessible, has_mode,
+    bound_volume, can_provision, candidates, class_of, first_accessible, has_mode,
     is_accessible_from, is_reserved_for_claim, requested, reserve, selected_node, size,
     sufficient_capacities, waits_for_consumer,
 };
@@ -73,38 +74,6 @@ pub(super) struct PodVolumes {
     nodes_over_limit: BTreeSet<String>,
     /// The names of the PVs that the current scheduling pass has already assigned to the PVCs of other pods.
     assigned: BTreeSet<String>,
-}
-
-/// The reasons that a node cannot satisfy a pod's volumes. Several can apply at once.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Conflicts {
-    node_affinity: bool,
-    nothing_to_bind: bool,
-    no_capacity: bool,
-    lost: bool,
-}
-
-impl Conflicts {
-    /// Returns kube-scheduler's message for each volume conflict that rules out the node.
-    pub fn reasons(self) -> Vec<String> {
-        let all = [
-            (
-                self.node_affinity,
-                "node(s) didn't match PersistentVolume's node affinity",
-            ),
-            (
-                self.nothing_to_bind,
-                "node(s) didn't find available persistent volumes to bind",
-            ),
-            (self.no_capacity, "node(s) did not have enough free storage"),
-            (
-                self.lost,
-                "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",
-            ),
-        ];
-        let active = all.iter().filter(|(applies, _)| *applies);
-        active.map(|(_, reason)| (*reason).to_owned()).collect()
-    }
 }
 
 fn name(volume: &PersistentVolume) -> &str {

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::{is_finished, node_of};
-use crate::storage::{bound_volume, claims_of, class_of, csi_source};
+use crate::references::claims_of;
+use crate::storage::{bound_volume, class_of, csi_source};
 use crate::view::View;
 
 /// Volume counts for the nodes whose CSINode reports a limit. Most nodes report no limit, and their volumes are not

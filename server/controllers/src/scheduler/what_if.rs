@@ -22,9 +22,10 @@ use trireme_reconcile::{Action, Change, Intent, ObjectKey, Plan};
 use super::explain::{Explanation, explain};
 use super::queue;
 use super::round::{Decision, Round};
-use crate::control::{Configuration, Controller, controllers, object_value};
-use crate::dra::used_by;
+use crate::control::{Configuration, Controller, controllers};
+use crate::encoding::object_value;
 use crate::pod::{is_active, node_of};
+use crate::references::used_by;
 use crate::view::{Object, Transition, View, ViewError, controller_of};
 
 /// Maximum number of reconciliations. Each pod needs about three reconciliations, and a large cluster has around ten

@@ -1,59 +1,17 @@
-//! Dynamic Resource Allocation (DRA) objects in the controllers' cache. This module defines the cached form of a
-//! ResourceSlice, and the indexes that link device pools, ResourceClaims and pods.
+//! Dynamic Resource Allocation (DRA) indexes in the controllers' cache. They link device pools, ResourceClaims and pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::resource::v1::{Device, ResourceClaim, ResourceSlice, ResourceSliceSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde_json::Value;
-use trireme_model::dra::{DeviceProperties, results_of};
-use trireme_model::typed::Typed;
+use k8s_openapi::api::resource::v1::ResourceClaim;
+use trireme_model::dra::results_of;
 use trireme_reconcile::ObjectKey;
 
-use super::index::{insert_entry, remove_entry};
-use super::object::Store;
+use super::resource_slice::{Pool, Slice};
+use super::store::{Store, insert_entry, remove_entry};
 use super::{Object, View};
-use crate::dra::{consumers, used_by};
-
-/// A device pool's driver and name.
-pub(crate) type Pool = (String, String);
-
-/// A ResourceSlice, with its devices prepared for CEL selectors.
-#[derive(Clone, Debug)]
-pub struct Slice {
-    pub metadata: ObjectMeta,
-    pub spec: ResourceSliceSpec,
-    /// For each device, the properties against which CEL selectors are evaluated.
-    pub properties: Vec<DeviceProperties>,
-}
-
-impl Typed for Slice {
-    fn read(value: Value) -> serde_json::Result<Self> {
-        let driver = value["spec"]["driver"].as_str().unwrap_or_default();
-        let devices = value["spec"]["devices"].as_array().into_iter().flatten();
-        let properties = devices
-            .map(|device| DeviceProperties::of(driver, device))
-            .collect();
-        let ResourceSlice { metadata, spec } = ResourceSlice::read(value)?;
-        Ok(Slice {
-            metadata,
-            spec,
-            properties,
-        })
-    }
-}
-
-impl Slice {
-    pub(crate) fn pool(&self) -> Pool {
-        (self.spec.driver.clone(), self.spec.pool.name.clone())
-    }
-
-    pub(crate) fn devices(&self) -> &[Device] {
-        self.spec.devices.as_deref().unwrap_or_default()
-    }
-}
+use crate::references::{consumers, used_by};
 
 type Index<K> = BTreeMap<K, BTreeSet<ObjectKey>>;
 

@@ -1,7 +1,6 @@
 //! Methods that read objects from [`View`], the controllers' cache of cluster state.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
@@ -15,17 +14,8 @@ use trireme_model::kinds::Kind;
 use trireme_model::scheduler::{self, Schedulers};
 use trireme_reconcile::ObjectKey;
 
+use super::store::in_namespace;
 use super::{NodeUsage, Object, SecretSummary, View};
-
-/// Returns the entries of a map that belong to one namespace.
-pub(crate) fn in_namespace<'a, T>(
-    map: &'a BTreeMap<ObjectKey, T>,
-    namespace: &'a str,
-) -> impl Iterator<Item = (&'a ObjectKey, &'a T)> {
-    let start = ObjectKey::new(namespace, "");
-    map.range((Bound::Included(start), Bound::Unbounded))
-        .take_while(move |(key, _)| key.namespace == namespace)
-}
 
 impl View {
     pub fn get(&self, kind: &Kind, key: &ObjectKey) -> Option<Object> {

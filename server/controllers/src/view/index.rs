@@ -13,7 +13,9 @@ use trireme_reconcile::ObjectKey;
 use super::Object;
 use super::dra::DeviceIndexes;
 use super::group::group_of;
-use crate::storage;
+use super::store::{insert_entry, remove_entry};
+use crate::pod::{is_finished, node_of};
+use crate::references;
 
 /// Label with the name of the Service to which an EndpointSlice belongs.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
@@ -63,27 +65,6 @@ pub(crate) fn controller_of(metadata: &ObjectMeta) -> Option<&OwnerReference> {
         .find(|owner| owner.controller == Some(true))
 }
 
-/// Returns the name of the node that a pod is bound to.
-pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
-    pod.spec
-        .as_ref()?
-        .node_name
-        .as_deref()
-        .filter(|name| !name.is_empty())
-}
-
-pub(crate) fn phase_of(pod: &Pod) -> &str {
-    pod.status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref())
-        .unwrap_or("")
-}
-
-/// Returns true if the pod is in a terminal phase (`Succeeded` or `Failed`), and so uses no node resources.
-pub(crate) fn is_finished(pod: &Pod) -> bool {
-    matches!(phase_of(pod), "Succeeded" | "Failed")
-}
-
 /// Returns the cluster IPs of a Service.
 pub(crate) fn cluster_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
     let all = service.spec.iter().flat_map(|spec| {
@@ -100,19 +81,6 @@ fn created(pod: &Pod) -> Option<Timestamp> {
 fn service_of(metadata: &ObjectMeta) -> Option<ObjectKey> {
     let name = metadata.labels.as_ref()?.get(SERVICE_NAME_LABEL)?;
     Some(ObjectKey::new(metadata.namespace.clone()?, name.clone()))
-}
-
-pub(super) fn insert_entry<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: K, value: V) {
-    map.entry(key).or_default().insert(value);
-}
-
-pub(super) fn remove_entry<K: Ord, V: Ord>(map: &mut BTreeMap<K, BTreeSet<V>>, key: &K, value: &V) {
-    if let Some(values) = map.get_mut(key) {
-        values.remove(value);
-        if values.is_empty() {
-            map.remove(key);
-        }
-    }
 }
 
 fn first_selector_label(service: &Service) -> Option<Label<'_>> {
@@ -265,12 +233,12 @@ impl Indexes {
                 }
             }
             Object::PersistentVolume(volume) => {
-                if let Some(claim) = storage::claim_of_volume(volume) {
+                if let Some(claim) = references::claim_of_volume(volume) {
                     insert_entry(&mut self.volumes_by_claim, claim, key.clone());
                 }
             }
             Object::VolumeAttachment(attachment) => {
-                let volume = storage::attached_volume(attachment).to_owned();
+                let volume = references::attached_volume(attachment).to_owned();
                 insert_entry(&mut self.attachments_by_volume, volume, key.clone());
             }
             _ => {}
@@ -333,12 +301,12 @@ impl Indexes {
                 }
             }
             Object::PersistentVolume(volume) => {
-                if let Some(claim) = storage::claim_of_volume(volume) {
+                if let Some(claim) = references::claim_of_volume(volume) {
                     remove_entry(&mut self.volumes_by_claim, &claim, key);
                 }
             }
             Object::VolumeAttachment(attachment) => {
-                let volume = storage::attached_volume(attachment).to_owned();
+                let volume = references::attached_volume(attachment).to_owned();
                 remove_entry(&mut self.attachments_by_volume, &volume, key);
             }
             _ => {}
@@ -346,7 +314,7 @@ impl Indexes {
     }
 
     fn add_pod(&mut self, key: &ObjectKey, pod: &Pod) {
-        for (claim, _) in storage::claims_of(pod) {
+        for (claim, _) in references::claims_of(pod) {
             insert_entry(&mut self.pods_by_claim, claim, key.clone());
         }
         if let Some(group) = group_of(pod) {
@@ -379,7 +347,7 @@ impl Indexes {
     }
 
     fn remove_pod(&mut self, key: &ObjectKey, pod: &Pod) {
-        for (claim, _) in storage::claims_of(pod) {
+        for (claim, _) in references::claims_of(pod) {
             remove_entry(&mut self.pods_by_claim, &claim, key);
         }
         if let Some(group) = group_of(pod) {

@@ -39,14 +39,12 @@ use trireme_reconcile::ObjectKey;
 use super::ViewError;
 use super::certificate::CsrSummary;
 use super::crd::CrdSummary;
-use super::dra::Slice;
-use super::get::in_namespace;
 use super::group::PodGroup;
+use super::resource_slice::Slice;
+use super::store::{Store, in_namespace};
 
 /// Name of the ConfigMap that contains the cluster's CA in every namespace.
 pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
-
-pub(crate) type Store<T> = BTreeMap<ObjectKey, Arc<T>>;
 
 /// Generates the enum [`Object`] and the struct [`Objects`], with one variant and one map for each kind that the
 /// controllers' cache stores as a typed struct. To add such a kind, add one line to the macro invocation.

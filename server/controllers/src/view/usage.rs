@@ -6,102 +6,18 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Node, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as RawQuantity;
-use trireme_model::quantity::Quantity;
 use trireme_model::resize::{self, Side};
 use trireme_reconcile::ObjectKey;
 
 use super::Object;
-use super::index::{is_finished, node_of};
-use crate::scheduler::whole_image_name;
+use super::resources::{Resources, amount};
+use crate::image;
+use crate::pod::{is_finished, node_of};
 
 /// The CPU request assumed for scoring when a container specifies no request, as in kube-scheduler. Without this
 /// default, pods without requests could all be placed on one node.
 const DEFAULT_CPU_MILLI: i64 = 100;
 const DEFAULT_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
-
-/// Amounts of a node's schedulable resources.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Resources {
-    pub cpu_milli: i64,
-    pub memory_bytes: i64,
-    pub ephemeral_storage_bytes: i64,
-    pub pods: i64,
-    /// Extended resources and huge pages, by name.
-    pub extended: BTreeMap<String, i64>,
-}
-
-fn amount(raw: &RawQuantity, milli: bool) -> i64 {
-    // The API server has validated the quantity. Treat an unparsable one as zero.
-    let Ok(quantity) = Quantity::parse(&raw.0) else {
-        return 0;
-    };
-    let amount = if milli {
-        quantity.milli()
-    } else {
-        quantity.value()
-    };
-    i64::try_from(amount).unwrap_or(i64::MAX)
-}
-
-impl Resources {
-    pub fn parse(list: Option<&BTreeMap<String, RawQuantity>>) -> Resources {
-        let mut resources = Resources::default();
-        for (name, raw) in list.into_iter().flatten() {
-            match name.as_str() {
-                "cpu" => resources.cpu_milli = amount(raw, true),
-                "memory" => resources.memory_bytes = amount(raw, false),
-                "ephemeral-storage" => resources.ephemeral_storage_bytes = amount(raw, false),
-                "pods" => resources.pods = amount(raw, false),
-                _ => {
-                    resources.extended.insert(name.clone(), amount(raw, false));
-                }
-            }
-        }
-        resources
-    }
-
-    pub fn add(&mut self, other: &Resources) {
-        self.cpu_milli = self.cpu_milli.saturating_add(other.cpu_milli);
-        self.memory_bytes = self.memory_bytes.saturating_add(other.memory_bytes);
-        self.ephemeral_storage_bytes = self
-            .ephemeral_storage_bytes
-            .saturating_add(other.ephemeral_storage_bytes);
-        self.pods += other.pods;
-        for (name, amount) in &other.extended {
-            let total = self.extended.entry(name.clone()).or_default();
-            *total = total.saturating_add(*amount);
-        }
-    }
-
-    fn subtract(&mut self, other: &Resources) {
-        self.cpu_milli = self.cpu_milli.saturating_sub(other.cpu_milli);
-        self.memory_bytes = self.memory_bytes.saturating_sub(other.memory_bytes);
-        self.ephemeral_storage_bytes = self
-            .ephemeral_storage_bytes
-            .saturating_sub(other.ephemeral_storage_bytes);
-        self.pods -= other.pods;
-        for (name, amount) in &other.extended {
-            if let Some(total) = self.extended.get_mut(name) {
-                *total = total.saturating_sub(*amount);
-                if *total == 0 {
-                    self.extended.remove(name);
-                }
-            }
-        }
-    }
-
-    fn raise_to(&mut self, other: &Resources) {
-        self.cpu_milli = self.cpu_milli.max(other.cpu_milli);
-        self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
-        self.ephemeral_storage_bytes = self
-            .ephemeral_storage_bytes
-            .max(other.ephemeral_storage_bytes);
-        for (name, amount) in &other.extended {
-            let total = self.extended.entry(name.clone()).or_default();
-            *total = (*total).max(*amount);
-        }
-    }
-}
 
 /// A host port: protocol, host IP and port number.
 pub type HostPort = (String, String, i32);
@@ -274,7 +190,7 @@ fn images_of(node: &Node) -> impl Iterator<Item = (String, i64)> {
         .flat_map(|image| {
             let size = image.size_bytes.unwrap_or(0);
             let names = image.names.iter().flatten();
-            names.map(move |name| (whole_image_name(name), size))
+            names.map(move |name| (image::normalize_name(name), size))
         })
 }
 

@@ -8,8 +8,9 @@ use k8s_openapi::api::core::v1::{
     PodSpec, PodTemplateSpec, Toleration,
 };
 
-use crate::scheduler::{allows_node, tolerates};
-use crate::view::node_of;
+use crate::node_affinity;
+use crate::pod::node_of;
+use crate::toleration::tolerates;
 
 /// A node and the DaemonSet's pods on it.
 pub(super) struct NodePlacement<'v> {
@@ -68,7 +69,7 @@ pub(super) fn daemon_pod_spec(template: &PodTemplateSpec) -> PodSpec {
 pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool) {
     let name = node.metadata.name.as_deref();
     let fixed_node = pod_spec.node_name.as_deref().filter(|it| !it.is_empty());
-    if fixed_node.is_some() && fixed_node != name || !allows_node(pod_spec, node) {
+    if fixed_node.is_some() && fixed_node != name || !node_affinity::allows(pod_spec, node) {
         return (false, false);
     }
     let tolerations = pod_spec.tolerations.as_deref().unwrap_or_default();

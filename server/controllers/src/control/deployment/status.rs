@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::bounds::Bounds;
 use super::rollout::{Member, Rollout};
-use crate::control::{nonzero, truncate_to_seconds};
+use crate::encoding::{nonzero, truncate_to_seconds};
 
 const AVAILABLE: &str = "Available";
 const PROGRESSING: &str = "Progressing";

@@ -9,6 +9,7 @@ use trireme_model::indexes::Indexes;
 
 use super::policy::{self, Action};
 use super::{backoff, is_condition_true, is_tracked};
+use crate::encoding;
 use crate::pod::{is_active, is_finished, is_ready, is_terminating, phase_of};
 
 /// Maximum number of pod UIDs in a Job's `status.uncountedTerminatedPods`, which is about 20 KB. Further terminated
@@ -244,13 +245,13 @@ impl<'v> Tally<'v> {
         };
         let text = |indexes: &Indexes| indexes.to_string();
         JobStatus {
-            active: super::super::nonzero(number(self.active.len())),
+            active: encoding::nonzero(number(self.active.len())),
             ready: Some(number(
                 self.active.iter().filter(|pod| is_ready(pod)).count(),
             )),
             terminating: Some(number(self.terminating.len())),
-            succeeded: super::super::nonzero(succeeded),
-            failed: super::super::nonzero(self.failed),
+            succeeded: encoding::nonzero(succeeded),
+            failed: encoding::nonzero(self.failed),
             completed_indexes: Some(text(&self.succeeded_indexes)).filter(|it| !it.is_empty()),
             failed_indexes: self.failed_indexes.as_ref().map(text),
             uncounted_terminated_pods: Some(UncountedTerminatedPods {

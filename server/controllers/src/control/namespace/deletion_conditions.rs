@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::NamespaceCondition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trireme_model::kinds::Kind;
 
-use crate::control::truncate_to_seconds;
+use crate::encoding::truncate_to_seconds;
 
 /// Minimum interval between updates of a terminating namespace's status conditions, however often its content changes.
 /// Most namespaces are gone before the first update is due.

@@ -8,9 +8,9 @@ use trireme_model::kinds;
 use trireme_reconcile::{Action, Intent, ObjectKey};
 
 use super::NAME;
-use crate::control::object_value;
 use crate::control::ownership::set_owners;
 use crate::control::pod_control::Parent;
+use crate::encoding::object_value;
 use crate::view::{Object, View, in_namespace};
 
 pub(super) fn templates(spec: &StatefulSetSpec) -> impl Iterator<Item = &str> {

@@ -11,7 +11,7 @@ use trireme_model::volumes::{LOCAL_PATH, PROVISIONED_BY};
 use trireme_reconcile::{Absent, Action, EventRecord, Intent, ObjectKey, Plan, Subresource};
 
 use super::{NAME, provision};
-use crate::control::object_value;
+use crate::encoding::object_value;
 use crate::pod::{is_finished, node_of};
 use crate::storage::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, annotation, candidates, capacity, class_name, class_of,

@@ -10,8 +10,9 @@ use trireme_model::volumes::{LOCAL_PATH, PROVISIONED_BY, VOLUME_PROTECTION};
 use trireme_reconcile::{Absent, Action, EventRecord, Intent, Plan, Propagation, Subresource};
 
 use super::{NAME, host_node};
-use crate::control::{object_value, truncate_to_seconds};
-use crate::storage::{BOUND_BY_CONTROLLER, annotation, claim_of_volume, reserved_uid};
+use crate::encoding::{object_value, truncate_to_seconds};
+use crate::references::claim_of_volume;
+use crate::storage::{BOUND_BY_CONTROLLER, annotation, reserved_uid};
 use crate::view::View;
 
 pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut Plan) {

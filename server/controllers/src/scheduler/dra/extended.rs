@@ -13,7 +13,7 @@ use trireme_reconcile::ObjectKey;
 
 use super::AllocationFailure;
 use crate::dra::metadata_for;
-use crate::scheduler::cluster::NodeState;
+use crate::scheduler::node_state::NodeState;
 use crate::view::{Resources, View};
 
 pub(super) const PURPOSE: &str = "extended-resources";

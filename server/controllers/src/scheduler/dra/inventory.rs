@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Raw;
 use trireme_model::dra::{DeviceProperties, results_of};
 use trireme_model::quantity::Quantity;
 
-use crate::scheduler::nodeaffinity::selector_matches;
+use crate::node_affinity::selector_matches;
 use crate::view::{Pool, Slice, View};
 
 /// An amount that a device allocation consumes from a shared counter or a device capacity. The `usize` is the index of

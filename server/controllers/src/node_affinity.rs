@@ -1,4 +1,5 @@
-//! The `NodeAffinity` plugin: matches `nodeSelector` and node affinity against nodes.
+//! Matches `nodeSelector` and node affinity against nodes, for the scheduler's `NodeAffinity` plugin, DaemonSets and
+//! PVs.
 
 use k8s_openapi::api::core::v1::{
     Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec,
@@ -65,19 +66,19 @@ fn required(affinity: Option<&NodeAffinity>) -> Option<&NodeSelector> {
     required.as_ref()
 }
 
-pub(super) fn selector_matches(selector: &NodeSelector, node: &Node) -> bool {
+pub(crate) fn selector_matches(selector: &NodeSelector, node: &Node) -> bool {
     let mut terms = selector.node_selector_terms.iter();
     terms.any(|term| term_matches(term, node))
 }
 
 /// Returns true if the node matches the scheduler profile's required `addedAffinity`.
-pub(super) fn is_allowed_by(scheduler: &Scheduler, node: &Node) -> bool {
+pub(crate) fn is_allowed_by(scheduler: &Scheduler, node: &Node) -> bool {
     required(scheduler.added_affinity.as_ref())
         .is_none_or(|selector| selector_matches(selector, node))
 }
 
 /// Returns true if the pod has a node selector or required node affinity.
-pub(super) fn has_requirements(spec: &PodSpec) -> bool {
+pub(crate) fn has_requirements(spec: &PodSpec) -> bool {
     let selector = spec.node_selector.as_ref();
     selector.is_some_and(|it| !it.is_empty()) || required(affinity(spec)).is_some()
 }
@@ -105,7 +106,7 @@ fn unmet_labels<'a>(
 
 /// Describes the parts of the pod's node selector and required node affinity that the node does not match. Node
 /// selector terms are joined with "or", because matching any one of them would be enough.
-pub(super) fn detail(spec: &PodSpec, node: &Node) -> String {
+pub(crate) fn detail(spec: &PodSpec, node: &Node) -> String {
     let labels = node.metadata.labels.as_ref();
     let has = |actual: Option<&str>| {
         actual.map_or(String::new(), |actual| format!(", node has {actual}"))
@@ -133,7 +134,7 @@ pub(super) fn detail(spec: &PodSpec, node: &Node) -> String {
 }
 
 /// Returns the total weight of the preferred terms that match the node, from both the pod and the scheduler profile.
-pub(super) fn preference(spec: &PodSpec, scheduler: &Scheduler, node: &Node) -> i64 {
+pub(crate) fn preference(spec: &PodSpec, scheduler: &Scheduler, node: &Node) -> i64 {
     [affinity(spec), scheduler.added_affinity.as_ref()]
         .into_iter()
         .flatten()
@@ -148,7 +149,7 @@ pub(super) fn preference(spec: &PodSpec, scheduler: &Scheduler, node: &Node) -> 
 }
 
 /// Returns true if the pod or the scheduler profile has a preferred term.
-pub(super) fn has_preferences(spec: &PodSpec, scheduler: &Scheduler) -> bool {
+pub(crate) fn has_preferences(spec: &PodSpec, scheduler: &Scheduler) -> bool {
     let all = [affinity(spec), scheduler.added_affinity.as_ref()];
     all.into_iter().flatten().any(|affinity| {
         let preferred = &affinity.preferred_during_scheduling_ignored_during_execution;

@@ -23,7 +23,7 @@ pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     }
 }
 
-pub(super) fn any_tolerates(tolerations: &[Toleration], taint: &Taint) -> bool {
+pub(crate) fn any_tolerates(tolerations: &[Toleration], taint: &Taint) -> bool {
     tolerations
         .iter()
         .any(|toleration| tolerates(toleration, taint))
