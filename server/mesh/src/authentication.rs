@@ -8,15 +8,16 @@ pub mod origins;
 
 use trireme_model::istio::JwtRule;
 
+use crate::policy_target::targeting;
 use crate::proto::{accesslog, extensions, hcm, http_filter, inline, protobuf, route};
 use crate::route::match_any;
 use crate::view::View;
 use crate::workload::{Role, Workload};
+use crate::workload_port::WorkloadPort;
 use crate::{access_log, claims, jwks};
 
 use extensions::filters::http::jwt_authn::v3 as jwt;
 use jwt::jwt_requirement::RequiresType;
-use origins::WorkloadPort;
 
 /// Claims that are always parsed as space-delimited lists.
 const SPACE_DELIMITED_CLAIMS: [&str; 2] = ["scope", "permission"];
@@ -44,7 +45,7 @@ pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFi
     let policy = WorkloadPort::of(view, workload, port).policy(view);
     let origins = policy.map_or(&[][..], |it| &it.spec.origins);
     let mut rules: Vec<JwtRule> = origins.iter().map(|it| it.jwt.rule()).collect();
-    for object in view.targeting(&view.request_authentications, workload) {
+    for object in targeting(view, &view.request_authentications, workload) {
         rules.extend(object.spec.jwt_rules.iter().cloned());
     }
     if rules.is_empty() {

@@ -15,6 +15,7 @@ use trireme_model::istio::{
 };
 
 use crate::authentication;
+use crate::policy_target::targeting;
 use crate::proto::{extensions, hcm, http_filter, listener, network_filter, rbac};
 use crate::view::View;
 use crate::workload::Workload;
@@ -199,7 +200,7 @@ pub fn policies<'a>(
     action: AuthorizationAction,
     dry_run: bool,
 ) -> Vec<&'a AuthorizationPolicy> {
-    let mut all = view.targeting(&view.authorization_policies, workload);
+    let mut all = targeting(view, &view.authorization_policies, workload);
     all.retain(|it| it.spec.action == action && is_dry_run(it) == dry_run);
     all
 }

@@ -16,36 +16,10 @@ use crate::service::{Origin, Service};
 pub use inbound::inbound;
 pub use outbound::{depends_on_locality, outbound, targets};
 
-/// Cluster that forwards traffic for unknown destinations to its original destination address.
-pub const PASSTHROUGH: &str = "PassthroughCluster";
-/// Cluster without endpoints, which rejects all traffic.
-pub const BLACK_HOLE: &str = "BlackHoleCluster";
-/// Cluster that forwards inbound traffic to the application on its original destination port.
-pub const INBOUND_PASSTHROUGH: &str = "InboundPassthroughCluster";
 /// Source address of a sidecar's connections to its own application.
 const INBOUND_SOURCE: &str = "127.0.0.6";
 const INBOUND_SOURCE_IPV6: &str = "::6";
 const HTTP_OPTIONS: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
-
-/// Returns an outbound cluster name: `outbound|PORT|SUBSET|HOST`.
-pub fn name(port: u32, subset: &str, host: &str) -> String {
-    format!("outbound|{port}|{subset}|{host}")
-}
-
-/// Returns an inbound cluster name: `inbound|PORT||`.
-pub fn inbound_name(port: u32) -> String {
-    format!("inbound|{port}||")
-}
-
-/// Parses an outbound cluster name into its port, subset and host.
-pub fn parse_name(name: &str) -> Option<(u32, &str, &str)> {
-    let mut parts = name.split('|');
-    if parts.next()? != "outbound" {
-        return None;
-    }
-    let parsed = (parts.next()?.parse().ok()?, parts.next()?, parts.next()?);
-    parts.next().is_none().then_some(parsed)
-}
 
 /// An Envoy cluster under construction. The HTTP options are kept separately in `http` until `finish` packs them into
 /// the cluster's `typed_extension_protocol_options`.

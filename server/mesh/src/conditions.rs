@@ -3,6 +3,7 @@
 //! message texts are Trireme's.
 
 mod addresses;
+mod gateway_api;
 mod gateways;
 mod ownership;
 mod policies;

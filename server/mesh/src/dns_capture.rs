@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use crate::dual_stack::IpFamilies;
 use crate::host;
-use crate::ip_family::IpFamilies;
 use crate::scope::Scope;
 use crate::service::{Origin, Resolution, Service};
 

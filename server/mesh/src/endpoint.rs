@@ -237,3 +237,11 @@ fn workload_of(
         cluster: CLUSTER_ID.to_owned(),
     }
 }
+
+/// Returns true if auto mTLS is enabled and every endpoint of a service accepts mTLS.
+pub fn all_accept_mtls(view: &View, service: &Service, port: &Port) -> bool {
+    let found = endpoints(view, service, port);
+    !found.is_empty()
+        && view.mesh.enable_auto_mtls != Some(false)
+        && found.iter().all(|it| it.identity.is_some())
+}

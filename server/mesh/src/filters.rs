@@ -2,7 +2,7 @@
 //! clusters of rate limit services, and set rate limits on routes and virtual hosts. All other EnvoyFilter patches have
 //! no effect.
 
-mod rate_limit;
+pub mod rate_limit;
 
 use trireme_model::istio::{
     ApplyTo, ConfigPatch, EnvoyFilter, HeaderLimits, Operation, PatchContext,
@@ -13,7 +13,7 @@ use crate::proto::{hcm, route};
 use crate::resource::Resource;
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
-use crate::{reference, validate};
+use crate::{cluster_name, reference};
 
 /// The kind of listener that a patch is being applied to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,11 +150,11 @@ pub fn routes(
     }
 }
 
-type Fields = serde_json::Map<String, serde_json::Value>;
+pub type Fields = serde_json::Map<String, serde_json::Value>;
 
 /// Returns the JSON `value` of an EnvoyFilter patch, or `None` if the patch's `match` does not select this route
 /// configuration.
-fn value<'a>(
+pub fn value<'a>(
     patch: &'a ConfigPatch,
     context: Context,
     configuration: &route::RouteConfiguration,
@@ -191,43 +191,13 @@ fn matches_virtual_host(patch: &ConfigPatch, host: &route::VirtualHost) -> bool 
     })
 }
 
-/// Checks that a proxy would accept one EnvoyFilter patch. The patch is converted to xDS on its own and run through the
-/// proxy's xDS parser.
-pub fn validate_patch(patch: &ConfigPatch) -> validate::ValidationResult {
-    let Some(value) = patch.patch.as_ref().map(|it| &it.value) else {
-        return Ok(());
-    };
-    match patch.apply_to {
-        ApplyTo::HttpFilter => {
-            rate_limit::http_filter(value).map_or(Ok(()), |it| validate::check_filter(&it))
-        }
-        ApplyTo::NetworkFilter => Ok(()),
-        ApplyTo::Cluster => rate_limit::cluster(value).map_or(Ok(()), |it| {
-            validate::summarize(trireme_proxy_xds::parse::cluster(&it))
-        }),
-        _ => {
-            let inner = rate_limit::field(value, "route").and_then(|it| it.as_object());
-            let mut action = crate::route::to_cluster(crate::cluster::BLACK_HOLE.to_owned());
-            action
-                .rate_limits
-                .extend(rate_limit::rate_limits(inner.unwrap_or(value)));
-            validate::check_route(&route::Route {
-                r#match: Some(crate::route::match_any()),
-                action: Some(route::route::Action::Route(action)),
-                typed_per_filter_config: rate_limit::overrides(value).into_iter().collect(),
-                ..route::Route::default()
-            })
-        }
-    }
-}
-
 /// Returns the hosts of the mesh services that the workload's rate limit filters call.
 pub fn rate_limit_hosts(view: &View, workload: &Workload) -> Vec<String> {
     let filters = patches(view, workload, ApplyTo::HttpFilter).into_iter();
     let names =
         filters.filter_map(|(_, patch)| rate_limit::service_cluster(&patch.patch.as_ref()?.value));
     names
-        .filter_map(|name| crate::cluster::parse_name(&name).map(|(_, _, host)| host.to_owned()))
+        .filter_map(|name| cluster_name::parse_outbound(&name).map(|(_, _, host)| host.to_owned()))
         .collect()
 }
 

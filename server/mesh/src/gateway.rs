@@ -1,12 +1,9 @@
-//! Generates the listeners and routes of gateway proxies. The configuration comes from three sources. The first is the
-//! Istio Gateways that select the gateway workload, with their VirtualServices. The second is Ingresses, which only
-//! apply to the built-in ingress gateway. The third is Gateway API listeners.
+//! Resolves the servers of a gateway proxy: its ports, hostnames and TLS settings. They come from three sources. The
+//! first is the Istio Gateways that select the gateway workload. The second is Ingresses, which only apply to the
+//! built-in ingress gateway. The third is Gateway API listeners.
 
 pub mod api;
 pub mod ingress;
-mod isolation;
-mod routes;
-mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,26 +12,12 @@ use trireme_model::istio::{self, ServerTlsMode};
 use trireme_model::kinds;
 use trireme_reconcile::ObjectKey;
 
-use crate::authorization::{TcpPort, network_filters};
-use crate::listener::{
-    Chain, ListenerClass, ManagerOptions, Routes, http, manager, name, tls_inspector, weighted,
-};
-use crate::ownership::{self, GatewayOwners, Source};
-use crate::proto::{core, listener as pb};
+use crate::ownership::{self, Source};
 use crate::protocol::{Protocol, Treatment};
-use crate::resource::Resource;
-use crate::route::Context;
-use crate::routing::{Routing, RoutingIndex};
-use crate::scope::Scope;
 use crate::service::{ANY_ADDRESS, TargetPort};
 use crate::view::{View, selects};
 use crate::workload::Workload;
 use crate::{host, reference};
-
-pub use routes::{route_names, routes};
-pub use tls::{downstream, secret_name};
-
-use isolation::Receiver;
 
 /// A Gateway server, bound to a port of the gateway workload.
 pub struct Server {
@@ -300,7 +283,7 @@ pub fn terminates_tls(server: &istio::Server) -> bool {
     })
 }
 
-fn is_tls_passthrough(server: &istio::Server) -> bool {
+pub fn is_tls_passthrough(server: &istio::Server) -> bool {
     server.tls.as_ref().is_some_and(|tls| {
         matches!(
             tls.mode,
@@ -332,257 +315,4 @@ fn can_share(old: &Server, new: &Server) -> bool {
             .collect::<Vec<_>>()
     };
     !names(old).iter().any(|one| names(new).contains(one))
-}
-
-/// Returns the hosts that a server and a VirtualService have in common, considering only host entries that admit the
-/// VirtualService's namespace.
-pub fn shared_hosts(server: &Server, routing: &Routing) -> Vec<String> {
-    let mut shared = BTreeSet::new();
-    for (host_namespace, outer) in &server.hosts {
-        if host_namespace != "*" && *host_namespace != routing.key.namespace {
-            continue;
-        }
-        for inner in &routing.hosts {
-            if host::covers(outer, inner) {
-                shared.insert(inner.clone());
-            } else if host::covers(inner, outer) {
-                shared.insert(outer.clone());
-            }
-        }
-    }
-    shared.into_iter().collect()
-}
-
-/// Returns the VirtualServices that are bound to a server and visible in the workload's namespace, oldest first.
-pub fn routings<'a>(
-    index: &'a RoutingIndex,
-    server: &Server,
-    workload: &Workload,
-) -> Vec<&'a Arc<Routing>> {
-    let bound = index.for_gateway(&server.gateway).iter();
-    bound
-        .filter(|routing| routing.visibility.includes(&workload.namespace))
-        .filter(|routing| !shared_hosts(server, routing).is_empty())
-        .collect()
-}
-
-pub fn listeners(
-    view: &View,
-    index: &RoutingIndex,
-    scope: &Scope,
-    workload: &Workload,
-) -> Vec<Resource> {
-    let owners = ownership::enforced(view, workload);
-    let mut listeners = Vec::new();
-    for ((bind, port), servers) in servers(view, workload) {
-        let mut metadata = None;
-        if let [only] = servers.as_slice()
-            && let Some(reference) = &only.reference
-        {
-            trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
-        }
-
-        let candidates: Vec<(Receiver, Chain)> = servers
-            .iter()
-            .flat_map(|server| chains_of(view, index, scope, workload, server, &owners))
-            .collect();
-        let tls = servers.iter().any(|it| it.traffic() == Traffic::Tls);
-        let chains = isolation::chains(view, &owners, port, tls, &candidates);
-        if chains.is_empty() {
-            // Omit a listener without filter chains, since it could not handle any connection.
-            continue;
-        }
-
-        let mut listener = pb::Listener {
-            name: name(&bind, port),
-            address: Some(crate::proto::address(&bind, port)),
-            traffic_direction: core::TrafficDirection::Outbound as i32,
-            metadata,
-            ..pb::Listener::default()
-        };
-        if tls {
-            listener.listener_filters.push(tls_inspector());
-        }
-        listener.filter_chains = chains.into_iter().map(Chain::build).collect();
-        listeners.push(listener);
-    }
-    crate::listener::finish(view, workload, ListenerClass::Gateway, listeners)
-}
-
-fn chains_of(
-    view: &View,
-    index: &RoutingIndex,
-    scope: &Scope,
-    workload: &Workload,
-    server: &Server,
-    owners: &GatewayOwners,
-) -> Vec<(Receiver, Chain)> {
-    let bind = server.bind.as_str();
-    let port = server.port;
-    let receiver = match server.gateway.as_str() {
-        ingress::NAME => Receiver::Ingresses,
-        _ => Receiver::Gateway(server.source.key.namespace.clone()),
-    };
-    let mut metadata = None;
-    if let Some(reference) = &server.reference {
-        trireme_proxy_xds::metadata::set_object(&mut metadata, reference);
-    }
-
-    let names: Vec<String> = server.hosts.iter().map(|(_, host)| host.clone()).collect();
-    let with_manager = |stat_prefix: String| {
-        let manager = manager(
-            view,
-            ManagerOptions {
-                class: ListenerClass::Gateway,
-                stat_prefix,
-                routes: Routes::Rds(server.route_name.clone()),
-                protocol: server.protocol,
-                port,
-                workload,
-            },
-        );
-        vec![http(&manager)]
-    };
-    if server.protocol.treatment() == Treatment::Http {
-        let chain = Chain {
-            filters: with_manager(format!("outbound_{}", name(bind, port))),
-            ..Chain::default()
-        };
-        return vec![(receiver, chain)];
-    }
-
-    let gateways = BTreeSet::from([server.gateway.clone()]);
-    let context = Context {
-        view,
-        scope,
-        workload,
-        gateways: &gateways,
-        port: server.number,
-        tls: server.server.tls.is_some(),
-    };
-    if server.listener.is_some() && server.protocol != Protocol::Https {
-        return api::chains(&context, server, owners);
-    }
-    if is_tls_passthrough(&server.server) {
-        return sni_chains(&context, index, server, owners);
-    }
-
-    let transport_socket = match (&server.certificate, &server.server.tls) {
-        (Some(secret), _) => Some(tls::with_certificate(secret, true)),
-        (None, Some(settings)) => {
-            match tls::downstream(view, settings, server.protocol == Protocol::Https) {
-                Some(socket) => Some(socket),
-                None => return Vec::new(),
-            }
-        }
-        (None, None) => None,
-    };
-    if server.protocol == Protocol::Https && terminates_tls(&server.server) {
-        let chain = Chain {
-            server_names: names,
-            filters: with_manager(match server.server.name.as_str() {
-                "" => format!("outbound_{}", name(bind, port)),
-                name => name.to_owned(),
-            }),
-            metadata,
-            transport_socket,
-            ..Chain::default()
-        };
-        return vec![(receiver, chain)];
-    }
-
-    let Some((routing, filter)) = tcp_route(&context, index, server, owners) else {
-        return Vec::new();
-    };
-    let mut metadata = None;
-    trireme_proxy_xds::metadata::set_object(&mut metadata, &routing.reference);
-
-    let chain = Chain {
-        server_names: match transport_socket.is_some() {
-            true => names,
-            false => Vec::new(),
-        },
-        filters: network_filters(view, workload, TcpPort::default(), filter),
-        metadata,
-        transport_socket,
-        ..Chain::default()
-    };
-    vec![(Receiver::Route(routing.key.namespace.clone()), chain)]
-}
-
-/// Returns the first TCP route that matches this server.
-fn tcp_route<'a>(
-    context: &Context<'_>,
-    index: &'a RoutingIndex,
-    server: &Server,
-    owners: &GatewayOwners,
-) -> Option<(&'a Arc<Routing>, pb::Filter)> {
-    for routing in routings(index, server, context.workload) {
-        let permits =
-            |host| owners.permits(context.view, &routing.key.namespace, host, server.port);
-        if !server.connection_hosts().into_iter().all(permits) {
-            continue;
-        }
-        for route in routing.spec.tcp.iter().filter(|it| !it.route.is_empty()) {
-            let mut matches = route.r#match.iter();
-            let applies = route.r#match.is_empty()
-                || matches.any(|it| {
-                    (it.port == 0 || it.port == server.number)
-                        && (it.gateways.is_empty() || it.gateways.contains(&server.gateway))
-                });
-            if applies {
-                let prefix = format!("{}.{}", routing.key.name, routing.key.namespace);
-                return Some((routing, weighted(context, &route.route, &prefix)));
-            }
-        }
-    }
-    None
-}
-
-fn sni_chains(
-    context: &Context<'_>,
-    index: &RoutingIndex,
-    server: &Server,
-    owners: &GatewayOwners,
-) -> Vec<(Receiver, Chain)> {
-    let mut chains = Vec::new();
-    for routing in routings(index, server, context.workload) {
-        for route in routing.spec.tls.iter().filter(|it| !it.route.is_empty()) {
-            for matched in &route.r#match {
-                let applies = (matched.port == 0 || matched.port == server.number)
-                    && (matched.gateways.is_empty() || matched.gateways.contains(&server.gateway));
-                let namespace = &routing.key.namespace;
-                let permits =
-                    |name: &str| owners.permits(context.view, namespace, name, server.port);
-                let mut server_names = matched.sni_hosts.clone();
-                server_names.retain(|name| permits(name));
-
-                // Skip this TLS route match if host ownership leaves it with no SNI hosts, because a filter chain
-                // without server names would match every connection. A match that never listed SNI hosts is kept only
-                // if its namespace may use the host `*`.
-                let is_denied =
-                    server_names.is_empty() && !(matched.sni_hosts.is_empty() && permits("*"));
-                if !applies || is_denied {
-                    continue;
-                }
-
-                let prefix = format!("{}.{}", routing.key.name, routing.key.namespace);
-                let mut metadata = None;
-                trireme_proxy_xds::metadata::set_object(&mut metadata, &routing.reference);
-                let chain = Chain {
-                    server_names,
-                    filters: network_filters(
-                        context.view,
-                        context.workload,
-                        TcpPort::default(),
-                        weighted(context, &route.route, &prefix),
-                    ),
-                    metadata,
-                    ..Chain::default()
-                };
-                chains.push((Receiver::Route(namespace.clone()), chain));
-            }
-        }
-    }
-    chains
 }

@@ -6,16 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster;
-use crate::host;
-use crate::proto::{address, ads, core, extensions, hcm, http_filter, listener, route as pb};
+use crate::proto::{self, address, ads, core, extensions, hcm, http_filter, listener, route as pb};
 use crate::protocol::{Protocol, Treatment};
 use crate::resource::Resource;
-use crate::route;
 use crate::scope::Scope;
 use crate::service::{Port, Resolution, Service};
 use crate::view::View;
 use crate::workload::Workload;
+use crate::{cluster_name, host, route};
 
 /// Returns the service ports that can carry gRPC.
 fn ports(scope: &Scope) -> impl Iterator<Item = (&Service, &Port)> {
@@ -38,7 +36,7 @@ fn ports(scope: &Scope) -> impl Iterator<Item = (&Service, &Port)> {
 pub fn listeners(scope: &Scope) -> Vec<Resource> {
     let mut listeners = Vec::new();
     for (service, port) in ports(scope) {
-        let routes = cluster::name(port.number, "", &service.host);
+        let routes = cluster_name::outbound(port.number, "", &service.host);
         let manager = hcm::HttpConnectionManager {
             http_filters: vec![
                 http_filter(
@@ -46,7 +44,7 @@ pub fn listeners(scope: &Scope) -> Vec<Resource> {
                     &extensions::filters::http::fault::v3::HttpFault::default(),
                 ),
                 http_filter(
-                    crate::listener::ROUTER_FILTER,
+                    proto::ROUTER_FILTER,
                     &extensions::filters::http::router::v3::Router::default(),
                 ),
             ],
@@ -84,7 +82,7 @@ pub fn listeners(scope: &Scope) -> Vec<Resource> {
 
 pub fn route_names(scope: &Scope) -> BTreeSet<String> {
     ports(scope)
-        .map(|(service, port)| cluster::name(port.number, "", &service.host))
+        .map(|(service, port)| cluster_name::outbound(port.number, "", &service.host))
         .collect()
 }
 
@@ -96,7 +94,7 @@ pub fn routes(
     workload: &Workload,
     name: &str,
 ) -> pb::RouteConfiguration {
-    let hosts = match cluster::parse_name(name) {
+    let hosts = match cluster_name::parse_outbound(name) {
         Some((port, "", host)) => route::service_virtual_hosts(view, scope, workload, host, port),
         _ => Vec::new(),
     };

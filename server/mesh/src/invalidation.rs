@@ -5,8 +5,6 @@ use std::collections::BTreeSet;
 use trireme_proxy_xds::Kind;
 use trireme_reconcile::ObjectKey;
 
-use crate::scope_cache::ScopeVersion;
-
 /// A set of xDS resource types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Types(u8);
@@ -102,5 +100,17 @@ pub struct Affected {
 impl Affected {
     pub fn is_empty(&self) -> bool {
         self.types.is_empty() && self.endpoints.is_empty()
+    }
+}
+
+/// The version of the set of services that a workload can see (its scope). The version changes only when those services
+/// change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ScopeVersion(u64);
+
+impl ScopeVersion {
+    /// Returns the version that follows this one.
+    pub(crate) fn next(self) -> ScopeVersion {
+        ScopeVersion(self.0 + 1)
     }
 }

@@ -12,23 +12,12 @@ use trireme_model::istio::JwtRule;
 
 use crate::view::View;
 
-/// The type of the JWKS Secrets, which are stored in `istio-system`.
-pub const SECRET_TYPE: &str = "mesh.trireme.io/issuer-keys";
+pub use crate::view::{CachedJwks, SECRET_TYPE};
+
 /// Path of the OIDC discovery document, which contains the issuer's JWKS URI.
 const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 /// Istio's default JWKS fetch timeout.
 const DEFAULT_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A JWKS that the leader has fetched from `url`, as stored in a Secret for all servers to read.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CachedJwks {
-    pub url: String,
-    /// The last valid JWKS, or empty if none has been fetched.
-    pub keys: String,
-    /// The error of the last fetch, if it failed. `failing_since` is when the failures began.
-    pub error: String,
-    pub failing_since: String,
-}
 
 /// Returns the URL from which to fetch a rule's JWKS, or `None` if the JWKS is inline.
 pub fn url(rule: &JwtRule) -> Option<String> {

@@ -8,8 +8,9 @@ mod outbound;
 mod service_port;
 mod tcp;
 
-use crate::ip_family::IpFamilies;
-use crate::proto::{address, boolean, core, duration, extensions, listener as pb, network_filter};
+use crate::dual_stack::IpFamilies;
+use crate::listener_class::ListenerClass;
+use crate::proto::{address, boolean, core, duration, extensions, listener as pb};
 use crate::resource::Resource;
 use crate::telemetry::Settings;
 use crate::validate;
@@ -17,17 +18,15 @@ use crate::view::View;
 use crate::workload::Workload;
 
 pub use chain::{Chain, listener_filters};
-pub use connection::{ListenerClass, ManagerOptions, ROUTER_FILTER, Routes, manager};
+pub use connection::{ManagerOptions, Routes, manager};
 pub use inbound::inbound;
 pub use outbound::{outbound, route_names};
-pub use tcp::{single, weighted};
+pub use tcp::{single, to_route_backends, weighted};
 
 pub const VIRTUAL_OUTBOUND: &str = "virtualOutbound";
 pub const VIRTUAL_INBOUND: &str = "virtualInbound";
 pub const OUTBOUND_PORT: u32 = 15001;
 pub const INBOUND_PORT: u32 = 15006;
-const HTTP_MANAGER: &str = "envoy.filters.network.http_connection_manager";
-pub const TCP_PROXY: &str = "envoy.filters.network.tcp_proxy";
 /// The application protocols that the HTTP inspector reports for plaintext HTTP/1 and HTTP/2.
 pub const PLAIN_HTTP: [&str; 3] = ["http/1.0", "http/1.1", "h2c"];
 /// How long protocol detection waits for a client's first bytes before treating the connection as TCP. Protocols in
@@ -114,11 +113,6 @@ fn original_destination() -> pb::ListenerFilter {
         "envoy.filters.listener.original_dst",
         &OriginalDst::default(),
     )
-}
-
-/// Wraps an HTTP connection manager in a network filter.
-pub fn http(manager: &crate::proto::hcm::HttpConnectionManager) -> pb::Filter {
-    network_filter(HTTP_MANAGER, manager)
 }
 
 /// Makes the listener virtual: it does not bind a socket, and only receives connections that the sidecar's

@@ -11,21 +11,21 @@ use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_reconcile::{Change, ObjectKey};
 
 use crate::assignment::{self, Client};
-use crate::cluster;
-use crate::endpoint::{endpoints, locality_of};
+use crate::dual_stack::{IpFamilies, second_address};
+use crate::endpoint::{all_accept_mtls, endpoints, locality_of};
 use crate::inbound_port::inbound_ports;
-use crate::invalidation::{Affected, Invalidation, Types};
-use crate::ip_family::{IpFamilies, second_address};
+use crate::invalidation::{Affected, Invalidation, ScopeVersion, Types};
 use crate::resource::{Resource, Subscription};
 use crate::routing::RoutingIndex;
 use crate::rules::RuleIndex;
 use crate::scope::{CacheSlot, Scope, ScopeKey};
-use crate::scope_cache::{ScopeCache, ScopeVersion};
-use crate::secret::Requester;
-use crate::service::Service;
+use crate::scope_builder::{build_scope, scope_key};
+use crate::scope_cache::ScopeCache;
+use crate::secret::{self, Requester};
+use crate::service::{Origin, Service};
 use crate::view::{MeshError, SigningCa, View, selects};
 use crate::workload::{CLUSTER_ID, Role, Workload};
-use crate::{gateway, grpc, listener, mtls, route, secret, validate};
+use crate::{cluster, cluster_name, gateway_xds, grpc, listener, mtls, route, validate};
 
 /// Maximum number of cached load assignments: enough for 5,000 services in two localities, about 40 MB at ten endpoints
 /// per service. When the cache is full, the entries with the smallest keys are evicted, and are regenerated on demand.
@@ -40,6 +40,9 @@ type AssignmentKey = (String, String, ScopeKey, String);
 #[derive(Debug, Default)]
 pub struct Mesh {
     view: View,
+    /// The headless Services that have a port on which all endpoints accept mTLS. Clients only use mTLS for a headless
+    /// Service's port if all endpoints accept it.
+    mtls_headless: BTreeSet<ObjectKey>,
     routings: OnceLock<RoutingIndex>,
     rules: OnceLock<RuleIndex>,
     scopes: Mutex<ScopeCache>,
@@ -77,7 +80,12 @@ impl Mesh {
         kind: &'static ObjectKind,
         change: Change,
     ) -> Result<Invalidation, MeshError> {
-        let invalidation = self.view.update(kind, change)?;
+        let update = self.view.update(kind, change)?;
+        let mut invalidation = update.invalidation;
+        for service in &update.endpoints_changed {
+            self.update_headless_mtls(service, &mut invalidation);
+        }
+
         let rejections = self
             .rejections
             .get_mut()
@@ -112,6 +120,25 @@ impl Mesh {
             }
         }
         Ok(invalidation)
+    }
+
+    /// Clients use mTLS for a headless Service only if all of its endpoints accept mTLS. Rechecks that for the Service
+    /// `key`, and marks the Envoy clusters as stale if the result has changed.
+    fn update_headless_mtls(&mut self, key: &ObjectKey, invalidation: &mut Invalidation) {
+        let services = self.view.registry.for_source(Origin::Kubernetes, key);
+        let Some(service) = services.iter().find(|service| service.is_headless()) else {
+            return;
+        };
+
+        let mut ports = service.ports.iter();
+        let secured = ports.any(|port| all_accept_mtls(&self.view, service, port));
+        let changed = match secured {
+            true => self.mtls_headless.insert(key.clone()),
+            false => self.mtls_headless.remove(key),
+        };
+        if changed {
+            invalidation.types = invalidation.types.union(Types::CLUSTERS);
+        }
     }
 
     /// Returns the workload for an xDS node, completed with information from its pod.
@@ -272,12 +299,12 @@ impl Mesh {
 
     /// Returns the workload's scope: the services and rules that are visible to it.
     pub fn scope(&self, workload: &Workload) -> Arc<Scope> {
-        let key = Scope::key_of(&self.view, self.routings(), self.rules(), workload);
+        let key = scope_key(&self.view, self.routings(), self.rules(), workload);
         let scopes = || self.scopes.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(scope) = scopes().get(&key) {
             return scope;
         }
-        let built = Scope::build(&self.view, self.routings(), self.rules(), workload, key);
+        let built = build_scope(&self.view, self.routings(), self.rules(), workload, key);
         scopes().insert(built)
     }
 
@@ -320,7 +347,7 @@ impl Mesh {
                 listeners
             }
             Role::Router => scope.cached(CacheSlot::GatewayListeners, "", || {
-                gateway::listeners(&self.view, self.routings(), scope, workload)
+                gateway_xds::listeners(&self.view, self.routings(), scope, workload)
             }),
             Role::Grpc => scope.cached(CacheSlot::ApiListener, "", || grpc::listeners(scope)),
         }
@@ -334,7 +361,7 @@ impl Mesh {
                 all = match workload.role {
                     Role::Sidecar => listener::route_names(&self.view, scope),
                     Role::Router => {
-                        gateway::route_names(&self.view, self.routings(), scope, workload)
+                        gateway_xds::route_names(&self.view, self.routings(), scope, workload)
                     }
                     Role::Grpc => grpc::route_names(scope),
                 };
@@ -347,7 +374,7 @@ impl Mesh {
                 let route = match workload.role {
                     Role::Sidecar => route::outbound(&self.view, scope, workload, name),
                     Role::Router => {
-                        gateway::routes(&self.view, self.routings(), scope, workload, name)
+                        gateway_xds::routes(&self.view, self.routings(), scope, workload, name)
                     }
                     Role::Grpc => grpc::routes(&self.view, scope, workload, name),
                 };
@@ -381,7 +408,7 @@ impl Mesh {
     /// Returns the load assignment of one cluster. Returns `None` if the service is not visible to the workload or does
     /// not use EDS.
     pub fn assignment(&self, scope: &Scope, workload: &Workload, name: &str) -> Option<Resource> {
-        let (number, subset, host) = cluster::parse_name(name)?;
+        let (number, subset, host) = cluster_name::parse_outbound(name)?;
         let service = scope.service(host)?;
         let port = service.port(number)?;
         let rule = scope.rule(host);
@@ -447,7 +474,7 @@ fn assignment_names(scope: &Scope, service: &Service) -> Vec<String> {
     targets
         .map(|(port, subset)| {
             let subset = subset.map_or("", |it| it.name.as_str());
-            cluster::name(port.number, subset, &service.host)
+            cluster_name::outbound(port.number, subset, &service.host)
         })
         .collect()
 }

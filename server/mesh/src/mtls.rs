@@ -9,13 +9,11 @@ use std::collections::BTreeMap;
 use trireme_model::istio::v1alpha1_security::{PeerMode, Policy};
 use trireme_model::istio::{MutualTlsMode, PeerAuthentication};
 
-use crate::authentication::origins::WorkloadPort;
-use crate::cluster::transport::{TLS_SOCKET, san, sds_config, socket, versions};
-use crate::endpoint::endpoints;
 use crate::proto::{boolean, core, matcher, tls};
 use crate::protocol::{Protocol, Treatment};
-use crate::service::{Port, Service};
+use crate::transport_socket::{TLS_SOCKET, san, sds_config, socket, versions};
 use crate::view::{Pod, View, in_namespace, selects};
+use crate::workload_port::WorkloadPort;
 
 /// SDS name of a workload's own certificate. [`ROOT_CA_SECRET`] is the SDS name of the CA bundle that it trusts.
 pub const WORKLOAD_CERT_SECRET: &str = "default";
@@ -152,14 +150,6 @@ pub fn accepts_mtls(view: &View, pod: &Pod, port: u32) -> bool {
     view.issues_identities()
         && pod.is_behind_proxy(port)
         && mode_at(view, workload_port) != Mode::Plain
-}
-
-/// Returns true if auto mTLS is enabled and every endpoint of a service accepts mTLS.
-pub fn all_accept_mtls(view: &View, service: &Service, port: &Port) -> bool {
-    let found = endpoints(view, service, port);
-    !found.is_empty()
-        && view.mesh.enable_auto_mtls != Some(false)
-        && found.iter().all(|it| it.identity.is_some())
 }
 
 fn common(alpn: &[&str], names: Vec<tls::SubjectAltNameMatcher>) -> tls::CommonTlsContext {

@@ -1,5 +1,7 @@
 //! Short aliases for Envoy's protobuf modules, and constructors for common small messages.
 
+use trireme_model::istio::{Percent, StringMatch};
+
 pub use trireme_proxy_xds::pb::envoy::config::accesslog::v3 as accesslog;
 pub use trireme_proxy_xds::pb::envoy::config::cluster::v3 as cluster;
 pub use trireme_proxy_xds::pb::envoy::config::common::matcher::v3 as predicate;
@@ -16,8 +18,6 @@ pub use trireme_proxy_xds::pb::envoy::extensions::upstreams::http::v3 as upstrea
 pub use trireme_proxy_xds::pb::envoy::r#type::matcher::v3 as matcher;
 pub use trireme_proxy_xds::pb::envoy::r#type::v3 as kind;
 pub use trireme_proxy_xds::pb::google::protobuf;
-
-use trireme_model::istio::{Percent, StringMatch};
 
 pub fn uint(value: u32) -> Option<protobuf::UInt32Value> {
     Some(protobuf::UInt32Value { value })
@@ -228,4 +228,18 @@ pub fn edit<M: prost::Message + prost::Name + Default>(
         change(&mut config);
         *any = trireme_proxy_xds::pack(&config);
     }
+}
+
+/// The name of the last HTTP filter, which forwards the request.
+pub const ROUTER_FILTER: &str = "envoy.filters.http.router";
+
+/// The name of the network filter that handles HTTP.
+const HTTP_MANAGER: &str = "envoy.filters.network.http_connection_manager";
+
+/// The name of the network filter that forwards a connection.
+pub const TCP_PROXY: &str = "envoy.filters.network.tcp_proxy";
+
+/// Wraps an HTTP connection manager in a network filter.
+pub fn http(manager: &hcm::HttpConnectionManager) -> listener::Filter {
+    network_filter(HTTP_MANAGER, manager)
 }

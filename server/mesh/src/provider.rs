@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use trireme_model::istio::Duration;
 
-use crate::cluster;
 use crate::mesh_config::Provider;
-use crate::ownership;
 use crate::proto::{core, duration};
 use crate::service::Service;
 use crate::view::View;
 use crate::workload::Role;
+use crate::{cluster_name, ownership};
 
 /// The service and port of an extension provider.
 pub struct ProviderService<'a> {
@@ -42,7 +41,7 @@ impl<'a> ProviderService<'a> {
     }
 
     fn cluster(&self) -> String {
-        cluster::name(self.port, "", &self.service.host)
+        cluster_name::outbound(self.port, "", &self.service.host)
     }
 
     pub fn grpc(&self, timeout: Duration) -> core::GrpcService {

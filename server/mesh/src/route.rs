@@ -1,6 +1,7 @@
 //! Generates the outbound route configurations (RDS) of sidecars.
 
 mod action;
+pub mod api_rule;
 mod matching;
 mod policy;
 
@@ -9,10 +10,11 @@ use std::sync::Arc;
 
 use trireme_reconcile::ObjectKey;
 
-use crate::cluster::{BLACK_HOLE, PASSTHROUGH};
+use crate::cluster_name::{self, BLACK_HOLE, PASSTHROUGH};
+use crate::gateway_name::MESH_GATEWAY;
 use crate::proto::{boolean, core, no_timeout, route as pb, uint};
 use crate::protocol::Protocol;
-use crate::routing::{MESH_GATEWAY, Routing};
+use crate::routing::Routing;
 use crate::scope::{Egress, Scope};
 use crate::service::{Origin, Port, Resolution, Service};
 use crate::view::View;
@@ -252,9 +254,7 @@ fn groups(
             groups.push(Group {
                 services: vec![((*service).clone(), (*port).clone())],
                 hosts: Vec::new(),
-                routes: scope
-                    .service_routes
-                    .http(&context, service, port)
+                routes: api_rule::service_routes(&context, service, port)
                     .unwrap_or_else(|| vec![default_route(&context, service, port)]),
                 reference: crate::cluster::service_reference(service),
             });
@@ -415,7 +415,7 @@ pub fn fallthrough(scope: &Scope, port: u32) -> String {
         None => PASSTHROUGH.to_owned(),
         Some(proxy) => {
             let to = proxy.port.as_ref().map_or(port, |it| it.number);
-            crate::cluster::name(to, &proxy.subset, &proxy.host)
+            cluster_name::outbound(to, &proxy.subset, &proxy.host)
         }
     }
 }

@@ -7,13 +7,10 @@ use jiff::Timestamp;
 use trireme_model::istio::{self, HttpMatchRequest, HttpRoute, StringMatch};
 use trireme_reconcile::ObjectKey;
 
-use crate::host;
-use crate::reference;
+use crate::gateway_name::{MESH_GATEWAY, qualify_gateways};
 use crate::service::Visibility;
 use crate::view::View;
-
-/// The reserved gateway name that stands for all sidecars.
-pub const MESH_GATEWAY: &str = "mesh";
+use crate::{host, reference};
 
 /// A VirtualService in the form that xDS generation uses: its hosts and gateway names are fully qualified, and its
 /// delegate VirtualServices are inlined.
@@ -152,13 +149,6 @@ fn preprocess(view: &View, object: &istio::VirtualService) -> Routing {
         visibility: Visibility::read(export_to.iter().map(String::as_str), namespace),
         spec,
         reference: reference("VirtualService", &ObjectKey::of(&object.metadata)),
-    }
-}
-
-/// Qualifies short gateway names with the VirtualService's namespace.
-pub(crate) fn qualify_gateways(gateways: &mut [String], namespace: &str) {
-    for gateway in gateways {
-        *gateway = istio::qualify_gateway(gateway, namespace);
     }
 }
 

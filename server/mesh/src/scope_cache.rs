@@ -4,13 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::invalidation::ScopeVersion;
 use crate::scope::{Scope, ScopeKey};
 use crate::service::Service;
-
-/// The version of the set of services that a workload can see (its scope). The version changes only when those services
-/// change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ScopeVersion(u64);
 
 /// Remembers which services each Sidecar scope contained when it was last built, in order to detect changes. If a route
 /// change makes a new service visible, all xDS resource types must be regenerated. Most route changes leave the set of
@@ -39,7 +35,7 @@ impl ScopeVersions {
         } else if self.last.len() >= MAX_CACHED_SCOPES {
             self.last.pop_first();
         }
-        self.newest = ScopeVersion(self.newest.0 + 1);
+        self.newest = self.newest.next();
         scope.version = self.newest;
         let entry = (scope.version, scope.services.clone());
         self.last.insert(scope.key.clone(), entry);

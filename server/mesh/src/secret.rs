@@ -4,16 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trireme_reconcile::ObjectKey;
 
-use crate::cluster::transport::SECRET_PREFIX;
 use crate::proto::{core, tls};
 use crate::resource::{Resource, Subscription};
 use crate::scope::Scope;
+use crate::transport_socket::SECRET_PREFIX;
 use crate::view::{Credential, View};
 use crate::workload::{Role, Workload};
-use crate::{gateway, mtls};
+use crate::{gateway, mtls, server_tls};
 
-/// Name suffix of a CA bundle Secret: `NAME-cacert` holds the CA bundle for the certificate Secret `NAME`.
-pub const CA_SECRET_SUFFIX: &str = "-cacert";
+pub use crate::transport_socket::CA_SECRET_SUFFIX;
 
 /// The authenticated client of an xDS stream.
 pub struct Requester<'a> {
@@ -91,7 +90,7 @@ pub fn secrets(
         .filter_map(|it| it.certificate.as_ref())
         .collect();
     let certificates = certificates.into_iter().filter_map(|key| {
-        let name = gateway::secret_name(key);
+        let name = server_tls::secret_name(key);
         let is_sent = names.contains(&name) && (can_be_gateway || (requester.may_read)(key));
         let credential = view.certificate(key).filter(|_| is_sent)?;
         let secret = tls::Secret {

@@ -11,8 +11,9 @@ use trireme_model::istio::{
 use trireme_proxy_xds::pb::stats;
 
 use crate::access_log;
-use crate::listener::ListenerClass;
+use crate::listener_class::ListenerClass;
 use crate::mesh_config::{BUILT_IN_ACCESS_LOG, BUILT_IN_METRICS, MeshConfig};
+use crate::policy_target::targeting;
 use crate::proto::{TcpProxy, accesslog, edit, hcm, listener as pb};
 use crate::view::View;
 use crate::workload::Workload;
@@ -49,7 +50,7 @@ pub fn is_workload_scoped(object: &Telemetry) -> bool {
 /// Returns the specs of the Telemetry resources that apply to a workload, from broadest to most specific: mesh-wide,
 /// namespace-wide, and workload-specific. If several exist at one level, only the oldest is used.
 fn levels<'a>(view: &'a View, workload: &Workload) -> Vec<&'a TelemetrySpec> {
-    let all = view.targeting(&view.telemetries, workload);
+    let all = targeting(view, &view.telemetries, workload);
     let root = view.mesh.root_namespace.as_str();
     let namespace = workload.namespace.as_str();
     let found = [(root, false), (namespace, false), (namespace, true)]

@@ -3,18 +3,16 @@
 //! therefore removes the smallest invalid part before the resource is sent. Invalid security configuration is replaced
 //! with configuration that fails closed.
 
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
-
+use trireme_model::istio::{ApplyTo, ConfigPatch};
 use trireme_proxy_xds::parse;
 
 use crate::authorization::{Rules, match_all};
-use crate::cluster::BLACK_HOLE;
-use crate::listener::{ROUTER_FILTER, TCP_PROXY, http};
+use crate::cluster_name::{self, BLACK_HOLE};
+use crate::filters::rate_limit;
 use crate::proto::{
-    self, TcpProxy, accesslog, address, core, edit, extensions, hcm, listener as pb, rbac, route,
+    self, ROUTER_FILTER, TCP_PROXY, TcpProxy, accesslog, address, core, edit, extensions, hcm,
+    http, listener as pb, rbac, route,
 };
-use crate::resource::Resource;
 use crate::route::configuration;
 use crate::service::ANY_ADDRESS;
 
@@ -31,42 +29,6 @@ pub type ValidationResult = Result<(), String>;
 /// The name of the placeholder resources that wrap a piece of configuration, so that the piece can be validated on its
 /// own.
 const PLACEHOLDER_NAME: &str = "trial";
-
-/// Maximum number of digests in the cache of xDS resources that are known to be valid. The digests take about 1 MB in
-/// total. The limit is several times the number of listeners and routes in a large mesh.
-const MAX_CACHED_DIGESTS: usize = 65_536;
-
-/// Digests of the resources that the proxy's parser has accepted. Parsing is slow because it compiles regular
-/// expressions. Most generated resources are identical to earlier resources, so this cache avoids most of the parsing.
-#[derive(Debug, Default)]
-pub struct ValidationCache(Mutex<BTreeSet<u64>>);
-
-impl ValidationCache {
-    /// Encodes `message` as an xDS resource. If the proxy's parser rejects the message, `repair` is first called to
-    /// remove or replace the invalid parts.
-    pub fn resource<M: prost::Message + prost::Name>(
-        &self,
-        name: String,
-        mut message: M,
-        repair: fn(&mut M),
-    ) -> Resource {
-        let passed = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let resource = Resource::new(name, &message);
-        if passed().contains(&resource.version) {
-            return resource;
-        }
-        if parse::resource(&resource.body).is_err() {
-            repair(&mut message);
-            return Resource::new(resource.name, &message);
-        }
-        let mut passed = passed();
-        if passed.len() >= MAX_CACHED_DIGESTS {
-            passed.clear();
-        }
-        passed.insert(resource.version);
-        resource
-    }
-}
 
 pub fn summarize<T>(read: Result<T, parse::ParseError>) -> ValidationResult {
     read.map(drop).map_err(|error| {
@@ -256,4 +218,34 @@ fn repair_rbac(rules: &mut rbac::Rbac) {
         *policy = match_all();
         denies
     });
+}
+
+/// Checks that a proxy would accept one EnvoyFilter patch. The patch is converted to xDS on its own and run through the
+/// proxy's xDS parser.
+pub fn check_patch(patch: &ConfigPatch) -> ValidationResult {
+    let Some(value) = patch.patch.as_ref().map(|it| &it.value) else {
+        return Ok(());
+    };
+    match patch.apply_to {
+        ApplyTo::HttpFilter => {
+            rate_limit::http_filter(value).map_or(Ok(()), |it| check_filter(&it))
+        }
+        ApplyTo::NetworkFilter => Ok(()),
+        ApplyTo::Cluster => rate_limit::cluster(value).map_or(Ok(()), |it| {
+            summarize(trireme_proxy_xds::parse::cluster(&it))
+        }),
+        _ => {
+            let inner = rate_limit::field(value, "route").and_then(|it| it.as_object());
+            let mut action = crate::route::to_cluster(cluster_name::BLACK_HOLE.to_owned());
+            action
+                .rate_limits
+                .extend(rate_limit::rate_limits(inner.unwrap_or(value)));
+            check_route(&route::Route {
+                r#match: Some(crate::route::match_any()),
+                action: Some(route::route::Action::Route(action)),
+                typed_per_filter_config: rate_limit::overrides(value).into_iter().collect(),
+                ..route::Route::default()
+            })
+        }
+    }
 }

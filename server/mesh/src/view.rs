@@ -19,25 +19,24 @@ use k8s_openapi::api::networking::v1 as networking;
 use serde_json::Value;
 use trireme_model::cidr::IpRange;
 use trireme_model::ingress::classes::Classes;
-use trireme_model::istio::{gateway_api, v1alpha1_security};
+use trireme_model::istio::{self, gateway_api, v1alpha1_security};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::{istio, typed};
+use trireme_model::typed;
 use trireme_reconcile::{Change, ObjectKey};
 
 use crate::invalidation::{Invalidation, Types};
-use crate::jwks::CachedJwks;
 use crate::locality::Locality;
 use crate::mesh_config::{self, MeshConfig};
-use crate::mtls;
 use crate::ownership::{Cache, Settings, Source};
 use crate::service::{Origin, Service};
+use crate::validation_cache;
 
 pub use ca::{CA_IN_USE_ANNOTATION, PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET, SigningCa};
 pub use gateways::{DIGEST_ANNOTATION, GatewayApi};
 pub use ingress::{INGRESS_GATEWAY_SERVICE, is_ingress_gateway};
 pub use ownership::address_range;
 pub use pod::{Pod, canonical};
-pub use policies::in_namespace;
+pub use policies::{CachedJwks, SECRET_TYPE, in_namespace};
 pub use registry::{Registry, selects};
 pub use slice::Slice;
 
@@ -91,10 +90,7 @@ pub struct View {
     pub role_bindings: Typed<v1alpha1_security::ServiceRoleBinding>,
     pub telemetries: Typed<istio::Telemetry>,
     pub api: GatewayApi,
-    pub(crate) validation_cache: crate::validate::ValidationCache,
-    /// The headless Services that have a port on which all endpoints accept mTLS. Clients only use mTLS for a headless
-    /// Service's port if all endpoints accept it.
-    mtls_headless: BTreeSet<ObjectKey>,
+    pub(crate) validation_cache: validation_cache::ValidationCache,
     pub ingresses: Typed<networking::Ingress>,
     pub ingress_classes: Classes,
     /// The load balancer addresses of the ingress gateway.
@@ -113,6 +109,15 @@ pub struct View {
     pub(crate) service_owners: BTreeMap<ObjectKey, (Source, Vec<String>)>,
     /// The addresses and pod CIDRs of each node.
     pub(crate) node_ranges: BTreeMap<String, Vec<IpRange>>,
+}
+
+/// The effect of one object change on a [`View`].
+#[derive(Debug)]
+pub(crate) struct Update {
+    /// The xDS resources that the change makes stale.
+    pub invalidation: Invalidation,
+    /// The Kubernetes Services whose EndpointSlices, or the pods that they list, have changed.
+    pub endpoints_changed: BTreeSet<ObjectKey>,
 }
 
 /// The kinds of objects that the mesh control plane watches in order to generate xDS configuration.
@@ -159,21 +164,22 @@ impl View {
         &WATCHED
     }
 
-    /// Applies the creation, update or deletion of one watched object to these in-memory copies. Returns the xDS
-    /// resources that the change makes stale. A malformed object changes nothing.
-    pub fn update(&mut self, kind: &Kind, change: Change) -> Result<Invalidation, MeshError> {
+    /// Applies the creation, update or deletion of one watched object to these in-memory copies. A malformed object
+    /// changes nothing.
+    pub(crate) fn update(&mut self, kind: &Kind, change: Change) -> Result<Update, MeshError> {
         let (key, value) = match change {
             Change::Upsert(value) => (key_of(&value), Some(value)),
             Change::Delete(key) => (key, None),
         };
         let affects_gateway = self.api.update_object(kind, &key, value.as_ref());
         let claimed_before = self.claims_hosts(kind, &key);
+        let mut endpoints_changed = BTreeSet::new();
         let mut invalidation = match (kind.group(), kind.kind()) {
             ("", "Service") => self.update_service(&key, read(kind, &key, value)?),
             ("discovery.k8s.io", "EndpointSlice") => {
-                self.update_slice(&key, read(kind, &key, value)?)
+                self.update_slice(&key, read(kind, &key, value)?, &mut endpoints_changed)
             }
-            ("", "Pod") => self.update_pod(&key, read(kind, &key, value)?),
+            ("", "Pod") => self.update_pod(&key, read(kind, &key, value)?, &mut endpoints_changed),
             ("", "Node") => {
                 let node = read(kind, &key, value)?;
                 let mut invalidation = self.update_node_ranges(&key.name, node.as_ref());
@@ -205,7 +211,10 @@ impl View {
                 .objects
                 .insert(format!("{} {key}", kind.kind()));
         }
-        Ok(invalidation)
+        Ok(Update {
+            invalidation,
+            endpoints_changed,
+        })
     }
 
     fn update_istio(
@@ -297,6 +306,7 @@ impl View {
         &mut self,
         key: &ObjectKey,
         slice: Option<discovery::EndpointSlice>,
+        endpoints_changed: &mut BTreeSet<ObjectKey>,
     ) -> Invalidation {
         let after = slice.as_ref().and_then(Slice::read).map(Arc::new);
         let before = self.slices.get(key).cloned();
@@ -324,7 +334,7 @@ impl View {
         let mut invalidation = Invalidation::default();
         for slice in [before, after].into_iter().flatten() {
             self.invalidate_service_endpoints(&slice.service, &mut invalidation);
-            self.update_headless_mtls(&slice.service, &mut invalidation);
+            endpoints_changed.insert(slice.service.clone());
         }
         invalidation
     }
@@ -342,7 +352,12 @@ impl View {
         pod
     }
 
-    fn update_pod(&mut self, key: &ObjectKey, pod: Option<core::Pod>) -> Invalidation {
+    fn update_pod(
+        &mut self,
+        key: &ObjectKey,
+        pod: Option<core::Pod>,
+        endpoints_changed: &mut BTreeSet<ObjectKey>,
+    ) -> Invalidation {
         let after = pod.map(|pod| Arc::new(self.share_labels(key, Pod::read(&pod))));
         let before = self.pods.get(key).cloned();
         if before == after {
@@ -379,8 +394,8 @@ impl View {
                 .collect();
             for service in &services {
                 self.invalidate_service_endpoints(service, &mut invalidation);
-                self.update_headless_mtls(service, &mut invalidation);
             }
+            endpoints_changed.extend(services);
         }
 
         for pod in [&before, &after].into_iter().flatten() {
@@ -492,24 +507,6 @@ impl View {
             conditions: changed,
             ..Invalidation::default()
         })
-    }
-
-    /// Clients use mTLS for a headless Service only if all of its endpoints accept mTLS. Rechecks that for the Service
-    /// `key`, and marks the Envoy clusters as stale if the result has changed.
-    fn update_headless_mtls(&mut self, key: &ObjectKey, invalidation: &mut Invalidation) {
-        let services = self.registry.for_source(Origin::Kubernetes, key);
-        let Some(service) = services.iter().find(|it| it.is_headless()) else {
-            return;
-        };
-        let mut ports = service.ports.iter();
-        let secured = ports.any(|port| mtls::all_accept_mtls(self, service, port));
-        let changed = match secured {
-            true => self.mtls_headless.insert(key.clone()),
-            false => self.mtls_headless.remove(key),
-        };
-        if changed {
-            invalidation.types = invalidation.types.union(Types::CLUSTERS);
-        }
     }
 
     /// Returns the EndpointSlices of a Kubernetes Service.

@@ -12,10 +12,10 @@ use trireme_reconcile::ObjectKey;
 
 use super::Policies;
 use super::rule::PolicyBuilder;
-use crate::authentication::origins::WorkloadPort;
 use crate::service::Service;
 use crate::view::{View, in_namespace};
 use crate::workload::{Role, Workload};
+use crate::workload_port::WorkloadPort;
 
 /// Returns true if `text` matches one of the patterns, which may begin or end with `*`.
 pub fn matches_any(patterns: &[String], text: &str) -> bool {

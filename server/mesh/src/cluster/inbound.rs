@@ -2,11 +2,11 @@
 
 use trireme_model::istio::TrafficPolicy;
 
-use super::{
-    ClusterBuilder, INBOUND_PASSTHROUGH, INBOUND_SOURCE, INBOUND_SOURCE_IPV6, inbound_name, policy,
-};
+use super::{ClusterBuilder, INBOUND_SOURCE, INBOUND_SOURCE_IPV6, policy};
+use crate::cluster_name::{self, INBOUND_PASSTHROUGH};
+use crate::dual_stack::IpFamilies;
 use crate::inbound_port::InboundPort;
-use crate::ip_family::{IpFamilies, IpFamily};
+use crate::ip_family::IpFamily;
 use crate::proto::{address, cluster as pb, core, endpoint};
 use crate::protocol::Protocol;
 use crate::resource::Resource;
@@ -34,7 +34,7 @@ pub fn inbound(view: &View, ports: &[InboundPort], families: IpFamilies) -> Vec<
 }
 
 fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cluster {
-    let name = inbound_name(port.number);
+    let name = cluster_name::inbound(port.number);
     let discovery = match &port.endpoint {
         Some(_) => DiscoveryType::Static,
         None => DiscoveryType::OriginalDst,

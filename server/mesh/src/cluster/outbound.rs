@@ -3,8 +3,9 @@
 use trireme_model::istio::{SimpleLb, Subset, TrafficPolicy};
 use trireme_proxy_xds::metadata;
 
-use super::{BLACK_HOLE, ClusterBuilder, PASSTHROUGH, name, policy, service_reference, transport};
+use super::{ClusterBuilder, policy, service_reference, transport};
 use crate::assignment::{self, Client};
+use crate::cluster_name::{self, BLACK_HOLE, PASSTHROUGH};
 use crate::endpoint::endpoints;
 use crate::proto::{ads, cluster as pb};
 use crate::protocol::{Protocol, Treatment};
@@ -96,7 +97,7 @@ fn build(
         .map(|it| it.policy(port.number, subset))
         .unwrap_or_default();
     let subset_name = subset.map_or("", |it| it.name.as_str());
-    let name = name(port.number, subset_name, &service.host);
+    let name = cluster_name::outbound(port.number, subset_name, &service.host);
     let simple = policy.load_balancer.as_ref().and_then(|it| it.simple);
     let discovery = match simple {
         Some(SimpleLb::Passthrough) if scope.key.role == Role::Sidecar => {

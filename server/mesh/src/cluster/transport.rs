@@ -2,24 +2,19 @@
 //! every endpoint that accepts mTLS.
 
 use trireme_model::istio::{ClientTlsMode, ClientTlsSettings, ProxyProtocolVersion, TrafficPolicy};
-
 use trireme_proxy_xds::metadata::{self, Fields};
 
 use super::ClusterBuilder;
-use crate::mtls;
-use crate::proto::{ads, cluster as pb, core, exact, extensions, tls};
+use crate::proto::{cluster as pb, core, extensions, tls};
 use crate::scope::Scope;
-use crate::secret::CA_SECRET_SUFFIX;
 use crate::service::{Origin, Port, Service};
+use crate::transport_socket::{CA_SECRET_SUFFIX, TLS_SOCKET, file, san, secret, socket, versions};
 use crate::view::View;
 use crate::workload::Role;
+use crate::{endpoint, mtls};
 
 /// Path of the system CA bundle on Debian and in the Trireme proxy image.
 pub const SYSTEM_CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
-pub const TLS_SOCKET: &str = "envoy.transport_sockets.tls";
-/// Prefix of SDS resource names that refer to Kubernetes Secrets.
-pub const SECRET_PREFIX: &str = "kubernetes://";
-
 pub fn apply(
     builder: &mut ClusterBuilder,
     view: &View,
@@ -55,7 +50,7 @@ pub fn apply(
         // A client of a headless Service connects directly to a pod address, so the proxy has no endpoint metadata with
         // which to choose mTLS per endpoint. Use mTLS only if all endpoints accept mTLS.
         None if has_identity && service.is_headless() => {
-            socket = mtls::all_accept_mtls(view, service, port).then(|| mtls_socket(&[]));
+            socket = endpoint::all_accept_mtls(view, service, port).then(|| mtls_socket(&[]));
         }
         None if has_identity
             && view.mesh.enable_auto_mtls != Some(false)
@@ -180,15 +175,6 @@ fn upstream(
     Some(socket(TLS_SOCKET, &context))
 }
 
-pub fn socket<M: prost::Message + prost::Name>(name: &str, config: &M) -> core::TransportSocket {
-    core::TransportSocket {
-        name: name.to_owned(),
-        config_type: Some(core::transport_socket::ConfigType::TypedConfig(
-            trireme_proxy_xds::pack(config),
-        )),
-    }
-}
-
 fn with_proxy_protocol(
     inner: Option<core::TransportSocket>,
     version: ProxyProtocolVersion,
@@ -208,51 +194,4 @@ fn with_proxy_protocol(
         ..proxy_protocol::v3::ProxyProtocolUpstreamTransport::default()
     };
     socket("envoy.transport_sockets.upstream_proxy_protocol", &config)
-}
-
-pub fn versions() -> tls::TlsParameters {
-    use tls::tls_parameters::TlsProtocol;
-    tls::TlsParameters {
-        tls_minimum_protocol_version: TlsProtocol::TlSv12 as i32,
-        tls_maximum_protocol_version: TlsProtocol::TlSv13 as i32,
-        ..tls::TlsParameters::default()
-    }
-}
-
-pub fn san(name: &str) -> tls::SubjectAltNameMatcher {
-    use tls::subject_alt_name_matcher::SanType;
-    let kind = match (name.contains("://"), name.parse::<std::net::IpAddr>()) {
-        (true, _) => SanType::Uri,
-        (false, Ok(_)) => SanType::IpAddress,
-        (false, Err(_)) => SanType::Dns,
-    };
-    tls::SubjectAltNameMatcher {
-        san_type: kind as i32,
-        matcher: Some(exact(name)),
-        ..tls::SubjectAltNameMatcher::default()
-    }
-}
-
-/// Returns the SDS config for a Kubernetes Secret.
-pub fn secret(name: &str) -> tls::SdsSecretConfig {
-    match name.starts_with(SECRET_PREFIX) {
-        true => sds_config(name.to_owned()),
-        false => sds_config(format!("{SECRET_PREFIX}{name}")),
-    }
-}
-
-/// Returns an SDS config that requests the secret `name` over the ADS stream. The name is used as is, without adding
-/// the `kubernetes://` prefix.
-pub fn sds_config(name: String) -> tls::SdsSecretConfig {
-    tls::SdsSecretConfig {
-        name,
-        sds_config: Some(ads()),
-    }
-}
-
-pub fn file(path: &str) -> core::DataSource {
-    core::DataSource {
-        specifier: Some(core::data_source::Specifier::Filename(path.to_owned())),
-        ..core::DataSource::default()
-    }
 }

@@ -10,7 +10,7 @@ use super::{Concern, Finding, Findings};
 use crate::host;
 use crate::mesh::Mesh;
 use crate::protocol::{Protocol, Treatment};
-use crate::secret::CA_SECRET_SUFFIX;
+use crate::transport_socket::CA_SECRET_SUFFIX;
 use crate::view::selects;
 
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {

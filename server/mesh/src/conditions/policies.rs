@@ -7,7 +7,6 @@ use trireme_reconcile::ObjectKey;
 
 use super::gateways::check_selector;
 use super::{Concern, Finding, Findings};
-use crate::authentication::origins::target_matches;
 use crate::authorization::{self, roles};
 use crate::gateway::api::ManagedGateway;
 use crate::mesh::Mesh;
@@ -16,6 +15,7 @@ use crate::provider::ProviderService;
 use crate::service::Origin;
 use crate::telemetry::is_workload_scoped;
 use crate::view::{Typed, View, in_namespace};
+use crate::workload_port::target_matches;
 use crate::{access_log, jwks, validate};
 
 pub fn policy_kind(key: &ObjectKey) -> &'static str {

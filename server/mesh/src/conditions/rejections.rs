@@ -16,7 +16,7 @@ use crate::route::{Context, translate};
 use crate::scope::Scope;
 use crate::view::{Typed, View};
 use crate::workload::Workload;
-use crate::{authorization, cluster, filters, gateway, host, validate};
+use crate::{authorization, cluster, host, server_tls, validate};
 
 fn rejection_findings<T>(
     mesh: &Mesh,
@@ -52,7 +52,7 @@ fn items<T>(
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let view = mesh.view();
     let tls = |settings: Option<&ServerTlsSettings>| {
-        validate::check_socket(settings.and_then(|it| gateway::downstream(view, it, true)))
+        validate::check_socket(settings.and_then(|it| server_tls::downstream(view, it, true)))
     };
     let all = [
         rejection_findings(mesh, "VirtualService", &view.virtual_services, |it| {
@@ -73,7 +73,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 "configPatches",
                 &it.spec.config_patches,
                 "is omitted",
-                filters::validate_patch,
+                validate::check_patch,
             )
         }),
         rejection_findings(

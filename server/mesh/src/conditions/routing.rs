@@ -7,8 +7,9 @@ use trireme_model::istio::{Destination, HttpMatchRequest, HttpRoute};
 use trireme_reconcile::ObjectKey;
 
 use super::{Concern, Finding, Findings, service};
+use crate::gateway_name::MESH_GATEWAY;
 use crate::mesh::Mesh;
-use crate::routing::{MESH_GATEWAY, Routing};
+use crate::routing::Routing;
 use crate::service::Visibility;
 use crate::{host, ownership};
 

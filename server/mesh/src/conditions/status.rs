@@ -12,7 +12,7 @@ use trireme_reconcile::{
     Action, EventKind, EventRecord, Intent, ObjectKey, Plan, Regarding, Subresource,
 };
 
-use super::{Concern, Finding, by_object};
+use super::{Concern, Finding, by_object, gateway_api};
 use crate::mesh::Mesh;
 
 /// A status that must be written to an Istio object to reflect the results of configuration analysis, and the Warning
@@ -138,7 +138,7 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
     }
 
     plan.intents.extend(super::addresses::intents(mesh.view()));
-    plan.intents.extend(crate::gateway::api::intents(mesh, now));
+    plan.intents.extend(gateway_api::intents(mesh, now));
     plan
 }
 

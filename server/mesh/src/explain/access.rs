@@ -15,12 +15,13 @@ use trireme_proxy_xds::parse::{self, Parsed};
 use trireme_reconcile::ObjectKey;
 
 use super::{Explanation, Request};
-use crate::authentication::origins::WorkloadPort;
 use crate::authorization::{self, roles};
 use crate::conditions::policy_kind;
 use crate::mesh::Mesh;
+use crate::policy_target::targeting;
 use crate::resource::Subscription;
 use crate::workload::Workload;
+use crate::workload_port::WorkloadPort;
 use crate::{Kind, gateway, listener};
 
 /// Simulates the authentication and authorization of a request at a workload's proxy.
@@ -273,9 +274,7 @@ impl<'a> AccessCheck<'a> {
     /// Returns the names of the objects that define the workload's trusted JWT issuers.
     fn issuers(&self) -> String {
         let view = self.mesh.view();
-        let all = view
-            .targeting(&view.request_authentications, self.host)
-            .into_iter();
+        let all = targeting(view, &view.request_authentications, self.host).into_iter();
         let names = all.map(|it| format!("RequestAuthentication {}", ObjectKey::of(&it.metadata)));
         let legacy = legacy_policy(self.mesh, WorkloadPort::of(view, self.host, self.port));
         names.chain(legacy).collect::<Vec<_>>().join(", ")

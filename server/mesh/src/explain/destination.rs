@@ -5,7 +5,7 @@ use trireme_proxy_xds::metadata;
 
 use super::{Explanation, format_duration};
 use crate::Kind;
-use crate::cluster::{BLACK_HOLE, PASSTHROUGH};
+use crate::cluster_name::{BLACK_HOLE, PASSTHROUGH};
 use crate::mesh::Mesh;
 use crate::proto::{cluster as pb, core, endpoint, protobuf, route};
 use crate::resource::Subscription;

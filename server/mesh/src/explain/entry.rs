@@ -12,7 +12,7 @@ use crate::resource::Subscription;
 use crate::scope::Scope;
 use crate::service::{ANY_ADDRESS, Resolution, Service};
 use crate::workload::{Role, Workload};
-use crate::{Kind, cluster, gateway, host};
+use crate::{Kind, cluster, cluster_name, gateway, host};
 
 /// How a proxy's listener handles the connection that `trireme explain route` is tracing.
 pub enum Entry {
@@ -36,7 +36,9 @@ pub fn find(
         Role::Grpc => {
             let service = resolve_service(scope, workload, &request.host);
             return match service {
-                Some(service) => Entry::Routes(cluster::name(request.port, "", &service.host)),
+                Some(service) => {
+                    Entry::Routes(cluster_name::outbound(request.port, "", &service.host))
+                }
                 None => Entry::Unhandled(format!("no service is named {}", request.host)),
             };
         }

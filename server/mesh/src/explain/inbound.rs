@@ -9,13 +9,13 @@ use trireme_proxy_core::route::MatchedRoute;
 
 use super::access::{AccessCheck, address, legacy_policy};
 use super::{Explanation, Request, object_name};
-use crate::authentication::origins::WorkloadPort;
-use crate::cluster;
 use crate::endpoint::{Endpoint, endpoints};
 use crate::mesh::Mesh;
 use crate::mtls::{self, Mode};
 use crate::view::{Pod, selects};
 use crate::workload::Workload;
+use crate::workload_port::WorkloadPort;
+use crate::{cluster, cluster_name};
 
 /// Maximum number of pod groups that `trireme explain route` checks per service. Pods are in the same group if they
 /// have the same labels, and either all have a sidecar or none has. Checking a group requires generating its Envoy
@@ -49,7 +49,7 @@ pub fn at_cluster(
     name: &str,
     explanation: &mut Explanation,
 ) -> Option<String> {
-    let (number, subset_name, host) = cluster::parse_name(name)?;
+    let (number, subset_name, host) = cluster_name::parse_outbound(name)?;
     let scope = mesh.scope(client);
     let Some((service, port)) = scope
         .service(host)

@@ -6,13 +6,9 @@
 //! gateway's Service, and any other Gateway gets a Service of its own. Proxy configuration and status are derived from
 //! the same validation, so they always agree.
 
-mod attachment;
-mod deployment;
-mod features;
-mod hosts;
-mod rule;
-mod service_routes;
-mod status;
+pub mod attachment;
+pub mod deployment;
+pub mod service_routes;
 
 use std::collections::BTreeMap;
 
@@ -29,29 +25,28 @@ use crate::service::{ANY_ADDRESS, Origin, Service};
 use crate::view::{INGRESS_GATEWAY_SERVICE, View, in_namespace, selects};
 use crate::workload::{Role, Workload};
 
-pub use hosts::{chains, destinations, hosts, routes_of};
+pub use attachment::{destinations, routes_of};
 pub use service_routes::ServiceRoutes;
-pub use status::intents;
 
 /// The GatewayClass whose Gateways share the cluster's ingress gateway.
-const SHARED_CLASS: &str = "trireme";
+pub const SHARED_CLASS: &str = "trireme";
 /// Ports that the proxy reserves for its own endpoints.
 const RESERVED_PORTS: [u32; 4] = [15000, 15020, 15021, 15090];
 
 /// The `reason` and `message` of a status condition that reports a failure. The reason is one of the values that the
 /// Gateway API defines.
-type ConditionError = (&'static str, String);
+pub type ConditionError = (&'static str, String);
 
 /// A Gateway whose class is managed by this controller.
 pub struct ManagedGateway<'a> {
-    object: &'a Gateway,
+    pub object: &'a Gateway,
     /// The Service that exposes the Gateway.
     pub service: ObjectKey,
     /// True if the Gateway has its own Service and proxy Deployment, instead of using an existing Service such as that
     /// of the ingress gateway.
-    is_dedicated: bool,
+    pub is_dedicated: bool,
     /// Set if the whole Gateway is invalid and is not served.
-    error: Option<ConditionError>,
+    pub error: Option<ConditionError>,
 }
 
 impl<'a> ManagedGateway<'a> {
@@ -121,7 +116,7 @@ impl<'a> ManagedGateway<'a> {
     }
 
     /// Returns all managed Gateways, oldest first.
-    fn all(view: &'a View) -> Vec<ManagedGateway<'a>> {
+    pub fn all(view: &'a View) -> Vec<ManagedGateway<'a>> {
         let mut all: Vec<ManagedGateway<'a>> = view
             .api
             .gateways
@@ -132,11 +127,11 @@ impl<'a> ManagedGateway<'a> {
         all
     }
 
-    fn key(&self) -> ObjectKey {
+    pub fn key(&self) -> ObjectKey {
         ObjectKey::of(&self.object.metadata)
     }
 
-    fn backing_service<'v>(&self, view: &'v View) -> Option<&'v Service> {
+    pub fn backing_service<'v>(&self, view: &'v View) -> Option<&'v Service> {
         view.registry
             .for_source(Origin::Kubernetes, &self.service)
             .first()
@@ -144,7 +139,7 @@ impl<'a> ManagedGateway<'a> {
     }
 
     /// Returns the label selector of the Gateway's proxies.
-    fn selector(&self, view: &View) -> Option<BTreeMap<String, String>> {
+    pub fn selector(&self, view: &View) -> Option<BTreeMap<String, String>> {
         match self.is_dedicated {
             true => Some(deployment::selector(self.object)),
             false => Some(self.backing_service(view)?.selector.clone()).filter(|it| !it.is_empty()),
@@ -160,7 +155,7 @@ impl<'a> ManagedGateway<'a> {
     }
 
     /// Returns the reason why a listener is not accepted, if any.
-    fn listener_error(&self, view: &View, listener: &Listener) -> Option<ConditionError> {
+    pub fn listener_error(&self, view: &View, listener: &Listener) -> Option<ConditionError> {
         let port = listener.port;
         let protocol = &listener.protocol;
         let is_port_missing = !self.is_dedicated
@@ -226,7 +221,7 @@ impl<'a> ManagedGateway<'a> {
     }
 
     /// Returns the listener's certificate Secret, or `None` if the listener does not terminate TLS.
-    fn certificate(
+    pub fn certificate(
         &self,
         view: &View,
         listener: &Listener,
@@ -258,7 +253,7 @@ impl<'a> ManagedGateway<'a> {
 }
 
 /// Returns the route kinds that a listener's protocol supports.
-fn route_kinds(listener: &Listener) -> &'static [&'static str] {
+pub fn route_kinds(listener: &Listener) -> &'static [&'static str] {
     match listener.protocol.as_str() {
         "HTTP" | "HTTPS" => &["HTTPRoute", "GRPCRoute"],
         "TLS" => &["TLSRoute"],
@@ -267,7 +262,7 @@ fn route_kinds(listener: &Listener) -> &'static [&'static str] {
     }
 }
 
-fn hostname(listener: &Listener) -> &str {
+pub fn hostname(listener: &Listener) -> &str {
     if listener.hostname.is_empty() {
         "*"
     } else {

@@ -1,8 +1,6 @@
 //! Kubernetes Ingress support. All Ingresses act as one additional Gateway on the ingress gateway workload, with an
 //! HTTP server for all hosts and an HTTPS server per certificate.
 
-mod hosts;
-
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::networking::v1 as networking;
@@ -21,8 +19,6 @@ use crate::service::{ANY_ADDRESS, Origin};
 use crate::view::{INGRESS_GATEWAY_SERVICE, View, is_ingress_gateway};
 use crate::workload::{Role, Workload};
 
-pub use hosts::{Host, hosts};
-
 /// The placeholder Gateway name for the gateway servers that are generated from Ingresses. It cannot collide with a
 /// real Gateway, because real Gateways are named `namespace/name`.
 pub const NAME: &str = "ingress";
@@ -30,18 +26,18 @@ pub const HTTP_PORT: u32 = 80;
 pub const HTTPS_PORT: u32 = 443;
 /// The route configuration shared by all Ingress HTTPS servers.
 const HTTPS_ROUTES: &str = "https.443.ingress";
-const ANY: &str = "*";
+pub const ANY: &str = "*";
 
 /// An Ingress that no other Ingress controller is responsible for.
 pub struct Ingress<'a> {
     pub key: &'a ObjectKey,
     pub object: &'a networking::Ingress,
-    annotations: Annotations<'a>,
+    pub annotations: Annotations<'a>,
     /// Set if the gateway does not serve this Ingress.
     pub not_served: Option<NotServedReason<'a>>,
     /// True if the Ingress has unsupported access-control annotations. The gateway then returns 403 for the Ingress's
     /// paths, so that a broader rule cannot expose those paths without access control.
-    is_blocked: bool,
+    pub is_blocked: bool,
 }
 
 /// The reason why an Ingress is not served.
@@ -80,24 +76,24 @@ impl Ingress<'_> {
         hosts.map(|it| it.unwrap_or(ANY)).chain(default)
     }
 
-    fn reference(&self) -> String {
+    pub fn reference(&self) -> String {
         let ObjectKey { namespace, name } = self.key;
         let group = "networking.k8s.io";
         trireme_proxy_xds::metadata::object_reference(group, "v1", "Ingress", namespace, name)
     }
 
-    fn rules(&self) -> impl Iterator<Item = &networking::IngressRule> {
+    pub fn rules(&self) -> impl Iterator<Item = &networking::IngressRule> {
         let spec = self.object.spec.iter();
         spec.flat_map(|it| it.rules.iter().flatten())
     }
 
     /// Returns the hosts that are set explicitly in the Ingress's rules.
-    fn hosts(&self) -> impl Iterator<Item = &str> {
+    pub fn hosts(&self) -> impl Iterator<Item = &str> {
         let hosts = self.rules().filter_map(|it| it.host.as_deref());
         hosts.filter(|host| !host.is_empty())
     }
 
-    fn default_backend(&self) -> Option<&networking::IngressBackend> {
+    pub fn default_backend(&self) -> Option<&networking::IngressBackend> {
         self.object.spec.as_ref()?.default_backend.as_ref()
     }
 
@@ -107,7 +103,7 @@ impl Ingress<'_> {
     }
 
     /// Returns true if plaintext requests for the host are redirected to HTTPS.
-    fn redirects(&self, host: &str) -> bool {
+    pub fn redirects(&self, host: &str) -> bool {
         let has_certificate = self.tls().any(|it| match it.hosts.as_deref() {
             None | Some([]) => true,
             Some(names) => host == ANY || names.iter().any(|name| host::covers(name, host)),

@@ -1,29 +1,18 @@
 //! Builds the HTTP connection manager (HCM) of an HTTP filter chain.
 
-use crate::access_log;
-use crate::app_unreachable;
-use crate::authentication;
-use crate::authorization;
 use crate::filters::{self, Context};
+use crate::listener_class::ListenerClass;
 use crate::mesh_config::{ForwardClientCertDetails, Normalization};
 use crate::proto::{
-    ads, boolean, core, duration, extensions, hcm, http_filter, no_timeout, route, uint,
+    ROUTER_FILTER, ads, boolean, core, duration, extensions, hcm, http_filter, no_timeout, route,
+    uint,
 };
 use crate::protocol::Protocol;
 use crate::view::View;
 use crate::workload::Workload;
+use crate::{access_log, app_unreachable, authentication, authorization};
 
 use hcm::http_connection_manager as options;
-
-pub const ROUTER_FILTER: &str = "envoy.filters.http.router";
-
-/// The kind of listener that a connection manager belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ListenerClass {
-    Outbound,
-    Inbound,
-    Gateway,
-}
 
 /// The parameters of a connection manager.
 pub struct ManagerOptions<'a> {

@@ -1,22 +1,23 @@
 //! Inbound listeners of a sidecar.
 
 use super::{
-    Chain, INBOUND_PORT, ListenerClass, ManagerOptions, Routes, VIRTUAL_INBOUND, base,
-    detection_timeout, http, http_inspector, listener_filters, manager, name, original_destination,
-    single, tls_inspector,
+    Chain, INBOUND_PORT, ManagerOptions, Routes, VIRTUAL_INBOUND, base, detection_timeout,
+    http_inspector, listener_filters, manager, name, original_destination, single, tls_inspector,
 };
-use crate::authentication::origins::WorkloadPort;
 use crate::authorization::{TcpPort, network_filters};
-use crate::cluster::{self, BLACK_HOLE, INBOUND_PASSTHROUGH};
+use crate::cluster_name::{self, BLACK_HOLE, INBOUND_PASSTHROUGH};
 use crate::inbound_port::{InboundPort, inbound_ports};
+use crate::listener_class::ListenerClass;
 use crate::mtls::{self, Mode};
-use crate::proto::{boolean, core, kind, listener as pb, no_timeout, route};
+use crate::proto::{boolean, core, http, kind, listener as pb, no_timeout, route};
 use crate::protocol::{Protocol, Treatment};
 use crate::resource::Resource;
 use crate::scope::Scope;
+use crate::server_tls;
 use crate::service::ANY_ADDRESS;
 use crate::view::View;
 use crate::workload::Workload;
+use crate::workload_port::WorkloadPort;
 
 /// A placeholder with port number 0. It stands for all inbound ports of a workload that no Service or Sidecar resource
 /// declares.
@@ -224,7 +225,7 @@ fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chai
     let is_http = port.protocol.treatment() == Treatment::Http;
     let transport_socket = match &port.tls {
         None => None,
-        Some(settings) => match crate::gateway::downstream(view, settings, is_http) {
+        Some(settings) => match server_tls::downstream(view, settings, is_http) {
             Some(socket) => Some(socket),
             // The Sidecar resource requests TLS termination on this port, but there is no certificate. Generate no
             // filter chains for the port.
@@ -233,7 +234,7 @@ fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chai
     };
 
     let treatment = port.protocol.treatment();
-    let tcp_filters = single(view, &cluster::inbound_name(port.number));
+    let tcp_filters = single(view, &cluster_name::inbound(port.number));
     let tcp_port = TcpPort {
         port: port.number,
         detects_http: treatment == Treatment::Auto,
@@ -264,7 +265,7 @@ fn port_manager(
     workload: &Workload,
     port: &InboundPort,
 ) -> crate::proto::hcm::HttpConnectionManager {
-    let cluster = cluster::inbound_name(port.number);
+    let cluster = cluster_name::inbound(port.number);
     let host = port
         .services
         .first()

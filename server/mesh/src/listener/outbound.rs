@@ -10,17 +10,19 @@ use trireme_proxy_xds::metadata::{DNS_CAPTURE_PORT, DNS_LISTENER, set_dns_names}
 use super::service_port::{ServicePort, tcp_chains};
 use super::tcp::single;
 use super::{
-    Chain, ListenerClass, ManagerOptions, OUTBOUND_PORT, Routes, VIRTUAL_OUTBOUND, base,
-    detection_timeout, http, listener_filters, manager, name, unbound,
+    Chain, ManagerOptions, OUTBOUND_PORT, Routes, VIRTUAL_OUTBOUND, base, detection_timeout,
+    listener_filters, manager, name, unbound,
 };
-use crate::cluster::BLACK_HOLE;
+use crate::cluster_name::BLACK_HOLE;
 use crate::endpoint::endpoints;
+use crate::gateway_name::MESH_GATEWAY;
+use crate::listener_class::ListenerClass;
 use crate::ownership;
-use crate::proto::{boolean, core, listener as pb, no_timeout};
+use crate::proto::{boolean, core, http, listener as pb, no_timeout};
 use crate::protocol::{SERVER_FIRST_PORTS, Treatment};
 use crate::resource::Resource;
 use crate::route::{Context, fallthrough};
-use crate::routing::{MESH_GATEWAY, Routing};
+use crate::routing::Routing;
 use crate::scope::{Egress, Scope};
 use crate::service::{ANY_ADDRESS, Port, Service};
 use crate::view::View;

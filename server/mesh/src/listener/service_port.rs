@@ -4,14 +4,13 @@
 use std::sync::Arc;
 
 use super::{Chain, tcp};
-use crate::host;
-use crate::ownership;
 use crate::proto::{core, listener as pb};
 use crate::protocol::Protocol;
 use crate::route::Context;
 use crate::routing::Routing;
 use crate::service::{ANY_ADDRESS, Port, Service};
 use crate::view::selects;
+use crate::{host, ownership};
 
 /// One port of a service, together with the address and port of the sidecar's outbound listener that handles its
 /// traffic.
@@ -196,14 +195,15 @@ fn may_capture(context: &Context<'_>, routing: &Routing, subnets: &[String]) -> 
 }
 
 fn default_tcp_proxy(context: &Context<'_>, service_port: &ServicePort<'_>) -> pb::Filter {
-    if let Some(filter) =
+    let attached =
         context
             .scope
             .service_routes
-            .tcp(context, service_port.service, service_port.port)
-    {
-        return filter;
+            .attached(service_port.service, service_port.port, true);
+    if let Some(oldest) = attached.first() {
+        return tcp::to_route_backends(*oldest, context);
     }
+
     let port = match service_port.service.ports.as_slice() {
         [single] => single.number,
         _ => service_port.port.number,

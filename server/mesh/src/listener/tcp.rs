@@ -2,12 +2,11 @@
 
 use trireme_model::istio::RouteDestination;
 
-use super::TCP_PROXY;
-use crate::access_log;
-use crate::cluster;
-use crate::proto::{duration, extensions, kind, listener as pb, network_filter};
-use crate::route::Context;
+use crate::gateway::api::attachment::AnyRoute;
+use crate::proto::{TCP_PROXY, duration, extensions, kind, listener as pb, network_filter};
+use crate::route::{Context, api_rule};
 use crate::view::View;
+use crate::{access_log, cluster_name};
 
 use extensions::filters::network::tcp_proxy::v3 as tcp;
 
@@ -28,7 +27,7 @@ pub fn single(view: &View, cluster: &str) -> pb::Filter {
 
 /// Builds a TCP proxy to one cluster of a service, with the timeouts and hash policy of its DestinationRule.
 pub fn to_service(context: &Context<'_>, port: u32, subset: &str, host: &str) -> pb::Filter {
-    let name = cluster::name(port, subset, host);
+    let name = cluster_name::outbound(port, subset, host);
     let mut proxy = tcp::TcpProxy {
         stat_prefix: name.clone(),
         access_log: access_log::access_logs(&context.view.mesh),
@@ -63,7 +62,7 @@ pub fn weighted(
 ) -> pb::Filter {
     if let [only] = routes {
         let name = crate::route::destination_cluster(&only.destination, context);
-        if let Some((port, subset, host)) = cluster::parse_name(&name) {
+        if let Some((port, subset, host)) = cluster_name::parse_outbound(&name) {
             return to_service(context, port, subset, host);
         }
     }
@@ -83,7 +82,7 @@ pub fn weighted(
         })
         .collect();
     if clusters.is_empty() {
-        return single(context.view, cluster::BLACK_HOLE);
+        return single(context.view, cluster_name::BLACK_HOLE);
     }
 
     let specifier =
@@ -98,5 +97,28 @@ pub fn weighted(
             cluster_specifier: Some(specifier),
             ..tcp::TcpProxy::default()
         },
+    )
+}
+
+/// Returns the filter that forwards connections to the backends of a TLSRoute or TCPRoute.
+pub fn to_route_backends(route: AnyRoute<'_>, context: &Context<'_>) -> pb::Filter {
+    let backends = route
+        .object
+        .spec
+        .rules
+        .iter()
+        .flat_map(|it| &it.backend_refs);
+    let destinations = backends
+        .filter(|it| it.weight > 0)
+        .map(|it| RouteDestination {
+            destination: route
+                .destination(context.view, &it.to)
+                .unwrap_or_else(|_| api_rule::invalid_backend()),
+            weight: it.weight as i32,
+        });
+    weighted(
+        context,
+        &destinations.collect::<Vec<_>>(),
+        route.object.name(),
     )
 }

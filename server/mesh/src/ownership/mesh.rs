@@ -9,9 +9,9 @@ use trireme_reconcile::ObjectKey;
 
 use super::owners::{Claim, Owners, assignment, is_catch_all, is_too_broad};
 use super::{Claimant, DenialReason, Source, Violation, gateway_owners, includes, mesh_owners};
+use crate::gateway_name::MESH_GATEWAY;
 use crate::host::{self, CLUSTER_DOMAIN};
 use crate::protocol::Treatment;
-use crate::routing::MESH_GATEWAY;
 use crate::service::{ANY_ADDRESS, Origin, Service, Visibility};
 use crate::view::{View, address_range};
 use crate::workload::Role;

@@ -8,7 +8,6 @@ use trireme_model::istio::{
 };
 
 use super::{matching, policy};
-use crate::cluster;
 use crate::proto::{
     boolean, core, duration, fractional_percent, hundred_percent, matcher, no_timeout, regex,
     route as pb, runtime_fraction, uint,
@@ -18,6 +17,7 @@ use crate::scope::Scope;
 use crate::service::{Port, Service};
 use crate::view::View;
 use crate::workload::{Role, Workload};
+use crate::{cluster, cluster_name};
 
 use pb::route_action::{ClusterSpecifier, HostRewriteSpecifier};
 
@@ -264,7 +264,9 @@ fn weighted(
     if clusters.is_empty() {
         // Envoy rejects an empty list of weighted clusters, which would invalidate all routes of the port. Use the
         // black hole cluster instead.
-        action.cluster_specifier = Some(ClusterSpecifier::Cluster(cluster::BLACK_HOLE.to_owned()));
+        action.cluster_specifier = Some(ClusterSpecifier::Cluster(
+            cluster_name::BLACK_HOLE.to_owned(),
+        ));
         return;
     }
 
@@ -306,7 +308,7 @@ pub fn destination_cluster(destination: &Destination, context: &Context<'_>) -> 
         Some(service) if !service.external_name.is_empty() => &service.external_name,
         _ => &destination.host,
     };
-    cluster::name(port, &destination.subset, host)
+    cluster_name::outbound(port, &destination.subset, host)
 }
 
 fn service_of<'a>(destination: &Destination, context: &'a Context<'_>) -> Option<&'a Service> {
@@ -364,7 +366,7 @@ pub fn to_cluster(cluster: String) -> pb::RouteAction {
 
 /// Builds the default route for a service that has no VirtualService.
 pub fn default_route(context: &Context<'_>, service: &Service, port: &Port) -> pb::Route {
-    let mut action = to_cluster(cluster::name(port.number, "", &service.host));
+    let mut action = to_cluster(cluster_name::outbound(port.number, "", &service.host));
     action.timeout = no_timeout();
     match context.workload.role {
         Role::Grpc => {}
@@ -440,7 +442,7 @@ fn operation(route: &pb::Route, routing: &str, port: u32) -> String {
     };
     if let Some(pb::route::Action::Route(action)) = &route.action
         && let Some(ClusterSpecifier::Cluster(name)) = &action.cluster_specifier
-        && let Some((port, _, host)) = cluster::parse_name(name)
+        && let Some((port, _, host)) = cluster_name::parse_outbound(name)
     {
         return format!("{host}:{port}{path}");
     }

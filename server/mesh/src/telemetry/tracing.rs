@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use trireme_model::istio::{CustomTag, Duration, TelemetrySpec};
 use trireme_proxy_xds::pb::envoy::config::trace::v3 as trace;
-use trireme_proxy_xds::pb::envoy::r#type::tracing::v3 as tags;
+use trireme_proxy_xds::pb::envoy::r;
 
 use super::mode_applies;
-use crate::listener::ListenerClass;
+use crate::listener_class::ListenerClass;
 use crate::mesh_config::{BUILT_IN_TRACING, Collector};
 use crate::proto::{core, hcm, kind, uint};
 use crate::provider::{ProviderService, header};

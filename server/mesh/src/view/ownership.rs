@@ -14,9 +14,9 @@ use trireme_reconcile::ObjectKey;
 
 use super::View;
 use super::ingress::GATEWAY_TYPES;
+use crate::gateway_name::MESH_GATEWAY;
 use crate::invalidation::{Invalidation, Types};
 use crate::ownership::{Cache, Settings, Source, shares};
-use crate::routing::MESH_GATEWAY;
 
 /// Parses a CIDR, or an IP address as a single-address CIDR.
 pub fn address_range(text: &str) -> Option<IpRange> {

@@ -3,16 +3,12 @@
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
-use trireme_model::istio::{Object, Targeted};
 use trireme_model::kinds::Kind;
 use trireme_reconcile::ObjectKey;
 
-use super::{MeshError, Typed, View, read, selects, store_object};
-use crate::gateway::api::ManagedGateway;
+use super::{MeshError, Typed, View, read, store_object};
 use crate::invalidation::{Invalidation, Types};
-use crate::jwks::{CachedJwks, SECRET_TYPE};
 use crate::mesh_config::NAMESPACE;
-use crate::workload::Workload;
 
 /// The xDS resource types that become stale when mTLS settings change. The settings affect the listeners of the
 /// receiving proxy, and the clusters and endpoints of its clients.
@@ -27,31 +23,6 @@ pub fn in_namespace<'a, T>(objects: &'a Typed<T>, namespace: &str) -> impl Itera
 }
 
 impl View {
-    /// Returns the policies in `objects` whose selector or target references apply to `workload`. Only the Istio root
-    /// namespace and the workload's own namespace are searched.
-    pub(crate) fn targeting<'a, S: Default + Targeted>(
-        &self,
-        objects: &'a Typed<Object<S>>,
-        workload: &Workload,
-    ) -> Vec<&'a Object<S>> {
-        let mut candidates: Vec<_> = in_namespace(objects, &self.mesh.root_namespace).collect();
-        if workload.namespace != self.mesh.root_namespace {
-            candidates.extend(in_namespace(objects, &workload.namespace));
-        }
-        candidates.retain(|it| match it.spec.targets().as_slice() {
-            [] => it
-                .spec
-                .labels()
-                .is_none_or(|it| selects(it, &workload.labels)),
-            targets => targets.iter().any(|target| {
-                let gateway =
-                    ManagedGateway::lookup(self, &ObjectKey::new(it.namespace(), &target.name));
-                gateway.is_some_and(|it| it.is_run_by(self, workload))
-            }),
-        });
-        candidates
-    }
-
     pub(super) fn update_policy(
         &mut self,
         kind: &Kind,
@@ -113,4 +84,18 @@ impl View {
             ..Invalidation::when(has_changed, Types::LISTENERS)
         })
     }
+}
+
+/// The type of the JWKS Secrets, which are stored in `istio-system`.
+pub const SECRET_TYPE: &str = "mesh.trireme.io/issuer-keys";
+
+/// A JWKS that the leader has fetched from `url`, as stored in a Secret for all servers to read.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct CachedJwks {
+    pub url: String,
+    /// The last valid JWKS, or empty if none has been fetched.
+    pub keys: String,
+    /// The error of the last fetch, if it failed. `failing_since` is when the failures began.
+    pub error: String,
+    pub failing_since: String,
 }

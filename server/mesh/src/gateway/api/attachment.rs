@@ -7,9 +7,11 @@ use trireme_model::selector::LabelSelector;
 use trireme_reconcile::ObjectKey;
 
 use super::{ConditionError, hostname, resolve_reference, route_kinds};
+use crate::gateway::{Server, servers};
 use crate::host;
 use crate::service::Origin;
 use crate::view::View;
+use crate::workload::Workload;
 
 /// An HTTPRoute, GRPCRoute or TLSRoute.
 #[derive(Clone, Copy)]
@@ -189,4 +191,31 @@ impl<'a> AnyRoute<'a> {
             port: Some(PortSelector { number }),
         })
     }
+}
+
+pub fn listener_of<'a>(view: &'a View, server: &Server) -> Option<(&'a Gateway, &'a Listener)> {
+    let (key, index) = server.listener.as_ref()?;
+    let gateway: &Gateway = view.api.gateways.get(key)?;
+    Some((gateway, gateway.spec.listeners.get(*index)?))
+}
+
+/// Returns the routes attached to a server's listener, each with its hostnames on that listener.
+pub fn routes_of<'a>(view: &'a View, server: &Server) -> Vec<(AnyRoute<'a>, Vec<&'a str>)> {
+    let listener = listener_of(view, server);
+    listener.map_or_else(Vec::new, |(gateway, listener)| {
+        attached(view, gateway, listener)
+    })
+}
+
+/// Returns the hosts of all backend Services of a workload's routes.
+pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
+    let all = servers(view, workload).into_values().flatten();
+    let listeners = all.filter_map(|it| listener_of(view, &it));
+    let routes = listeners.flat_map(|(gateway, listener)| attached(view, gateway, listener));
+    let found = routes.flat_map(|(route, _)| {
+        route
+            .backends()
+            .filter_map(move |it| route.destination(view, it).ok())
+    });
+    found.map(|it| it.host).collect()
 }

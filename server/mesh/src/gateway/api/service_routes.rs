@@ -1,7 +1,6 @@
 //! Routes whose parent is a Service. They configure the Service's clients in the mesh: all clients if the route is in the
 //! Service's namespace (a producer route), and otherwise those in the route's namespace (a consumer route).
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -9,11 +8,9 @@ use trireme_model::istio::gateway_api::{Reference, Route};
 use trireme_model::kinds::{self, Kind};
 use trireme_reconcile::ObjectKey;
 
+use super::ConditionError;
 use super::attachment::AnyRoute;
-use super::{ConditionError, hosts, rule};
-use crate::proto::{listener, route as pb};
 use crate::protocol::Treatment;
-use crate::route::Context;
 use crate::service::{Origin, Port, Resolution, Service};
 use crate::view::View;
 use crate::workload::{Role, Workload};
@@ -40,7 +37,7 @@ impl Attachment {
 pub struct ServiceRoutes(BTreeMap<String, Vec<Attachment>>);
 
 /// Returns the Service and the ports to which a parent reference attaches a route.
-pub(super) fn resolve_parent<'a>(
+pub fn resolve_parent<'a>(
     view: &'a View,
     kind: &Kind,
     route: &Route,
@@ -128,7 +125,7 @@ impl ServiceRoutes {
     }
 
     /// Returns the routes of a port, oldest first. Consumer routes replace producer routes.
-    fn attached(&self, service: &Service, port: &Port, is_tcp: bool) -> Vec<AnyRoute<'_>> {
+    pub fn attached(&self, service: &Service, port: &Port, is_tcp: bool) -> Vec<AnyRoute<'_>> {
         let all = self.0.get(&service.host).into_iter().flatten();
         let mut routes: Vec<_> = all
             .filter(|it| it.ports.contains(&port.number) && (it.kind == kinds::TCP_ROUTE) == is_tcp)
@@ -140,32 +137,5 @@ impl ServiceRoutes {
         }
         routes.sort_by_key(|it| it.object.creation_order());
         routes
-    }
-
-    pub fn http(
-        &self,
-        context: &Context<'_>,
-        service: &Service,
-        port: &Port,
-    ) -> Option<Vec<pb::Route>> {
-        let mut ranked: Vec<_> = self
-            .attached(service, port, false)
-            .into_iter()
-            .flat_map(|it| rule::routes(it, context))
-            .collect();
-        ranked.sort_by_key(|(rank, _)| Reverse(*rank));
-        (!ranked.is_empty()).then(|| ranked.into_iter().map(|(_, route)| route).collect())
-    }
-
-    pub fn tcp(
-        &self,
-        context: &Context<'_>,
-        service: &Service,
-        port: &Port,
-    ) -> Option<listener::Filter> {
-        Some(hosts::tcp_proxy(
-            *self.attached(service, port, true).first()?,
-            context,
-        ))
     }
 }

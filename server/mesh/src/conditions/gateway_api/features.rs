@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::SHARED_CLASS;
+use crate::gateway::api::SHARED_CLASS;
 
 const COMMON_FEATURES: [&str; 35] = [
     "GRPCRoute",

@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ingress::{self, Host};
-use super::{Server, isolation, routings, servers, shared_hosts};
+use super::binding::{routings, shared_hosts};
+use super::ingress_hosts::{self, Host};
+use super::{api_hosts, isolation};
+use crate::gateway::{Server, ingress, servers};
 use crate::ownership;
 use crate::proto::route as pb;
 use crate::route::{Context, configuration, is_catch_all, routes as routes_of};
@@ -120,7 +122,7 @@ pub fn routes(
             port: server.number,
             tls: server.server.tls.is_some(),
         };
-        for (host, built) in ingress::hosts(&context, &owners, server.port) {
+        for (host, built) in ingress_hosts::hosts(&context, &owners, server.port) {
             let Host {
                 deep_subdomain_routes: subdomain_routes,
                 mut routes,
@@ -150,8 +152,7 @@ pub fn routes(
         }
     }
 
-    for (host, (routes, namespaces)) in super::api::hosts(view, scope, workload, &servers, &owners)
-    {
+    for (host, (routes, namespaces)) in api_hosts::hosts(view, scope, workload, &servers, &owners) {
         receivers
             .entry(host.clone())
             .or_default()

@@ -4,36 +4,21 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use trireme_model::istio::RouteDestination;
 use trireme_model::istio::gateway_api::{Gateway, Listener};
 
-use super::attachment::{AnyRoute, attached};
-use super::{hostname, rule};
+use super::isolation::Receiver;
 use crate::authorization::{TcpPort, network_filters};
-use crate::gateway::isolation::Receiver;
-use crate::gateway::{Server, servers, tls};
-use crate::host;
-use crate::listener::{Chain, weighted};
+use crate::gateway::Server;
+use crate::gateway::api::attachment::{attached, listener_of};
+use crate::gateway::api::hostname;
+use crate::listener::{Chain, tcp};
 use crate::ownership::GatewayOwners;
 use crate::proto::route as pb;
-use crate::route::{Context, is_catch_all, match_any, respond_with};
+use crate::route::{Context, api_rule, is_catch_all, match_any, respond_with};
 use crate::scope::Scope;
 use crate::view::View;
 use crate::workload::Workload;
-
-fn listener_of<'a>(view: &'a View, server: &Server) -> Option<(&'a Gateway, &'a Listener)> {
-    let (key, index) = server.listener.as_ref()?;
-    let gateway: &Gateway = view.api.gateways.get(key)?;
-    Some((gateway, gateway.spec.listeners.get(*index)?))
-}
-
-/// Returns the routes attached to a server's listener, each with its hostnames on that listener.
-pub fn routes_of<'a>(view: &'a View, server: &Server) -> Vec<(AnyRoute<'a>, Vec<&'a str>)> {
-    let listener = listener_of(view, server);
-    listener.map_or_else(Vec::new, |(gateway, listener)| {
-        attached(view, gateway, listener)
-    })
-}
+use crate::{host, server_tls};
 
 /// Returns the hostnames of all listeners on the same port as `listener`, including its own.
 fn hostnames_on_port<'a>(
@@ -51,19 +36,6 @@ fn hostnames_on_port<'a>(
 fn owns(gateway: &Gateway, listener: &Listener, name: &str) -> bool {
     let covering = hostnames_on_port(gateway, listener).filter(|it| host::covers(it, name));
     covering.min_by(|one, other| host::by_specificity(one, other)) == Some(hostname(listener))
-}
-
-/// Returns the hosts of all backend Services of a workload's routes.
-pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
-    let all = servers(view, workload).into_values().flatten();
-    let listeners = all.filter_map(|it| listener_of(view, &it));
-    let routes = listeners.flat_map(|(gateway, listener)| attached(view, gateway, listener));
-    let found = routes.flat_map(|(route, _)| {
-        route
-            .backends()
-            .filter_map(move |it| route.destination(view, it).ok())
-    });
-    found.map(|it| it.host).collect()
 }
 
 /// Builds the Envoy routes for Gateway API listeners, keyed by hostname. Each value holds the routes in precedence
@@ -116,7 +88,7 @@ pub fn hosts(
                 listener,
                 route,
                 names,
-                rule::routes(route, &context),
+                api_rule::routes(route, &context),
             ));
         }
     }
@@ -157,13 +129,13 @@ pub fn chains(
     };
     let mut chains = Vec::new();
     for (route, names) in attached(view, gateway, listener) {
-        let last = tcp_proxy(route, context);
+        let last = tcp::to_route_backends(route, context);
         let mut chain = Chain {
             filters: network_filters(view, context.workload, TcpPort::default(), last),
             transport_socket: server
                 .certificate
                 .as_ref()
-                .map(|it| tls::with_certificate(it, false)),
+                .map(|it| server_tls::with_certificate(it, false)),
             ..Chain::default()
         };
         trireme_proxy_xds::metadata::set_object(&mut chain.metadata, &route.reference());
@@ -178,30 +150,4 @@ pub fn chains(
         }
     }
     chains
-}
-
-/// Returns the filter that forwards connections to the backends of a TLSRoute or TCPRoute.
-pub(super) fn tcp_proxy(
-    route: AnyRoute<'_>,
-    context: &Context<'_>,
-) -> crate::proto::listener::Filter {
-    let backends = route
-        .object
-        .spec
-        .rules
-        .iter()
-        .flat_map(|it| &it.backend_refs);
-    let destinations = backends
-        .filter(|it| it.weight > 0)
-        .map(|it| RouteDestination {
-            destination: route
-                .destination(context.view, &it.to)
-                .unwrap_or_else(|_| rule::invalid_backend()),
-            weight: it.weight as i32,
-        });
-    weighted(
-        context,
-        &destinations.collect::<Vec<_>>(),
-        route.object.name(),
-    )
 }

@@ -1,6 +1,8 @@
 //! Gateway API reconciliation: computes the status of managed GatewayClasses, Gateways and routes, and deploys
 //! dedicated gateway proxies.
 
+mod features;
+
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use trireme_model::istio::Object;
@@ -10,11 +12,11 @@ use trireme_reconcile::{
     Action, EventKind, EventRecord, Intent, ObjectKey, Regarding, Subresource,
 };
 
-use super::attachment::{AnyRoute, attached, kinds_of};
-use super::{ConditionError, ManagedGateway, deployment, features, route_kinds, rule};
+use crate::gateway::api::attachment::{AnyRoute, attached, kinds_of};
+use crate::gateway::api::{ConditionError, ManagedGateway, deployment, route_kinds};
 use crate::gateway::servers;
 use crate::mesh::Mesh;
-use crate::route::Context;
+use crate::route::{Context, api_rule};
 use crate::view::View;
 use crate::workload::Workload;
 use crate::{ownership, validate};
@@ -365,7 +367,8 @@ fn dropped_rules(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
         route.kind.kind(),
         &ObjectKey::of(&route.object.metadata),
         || {
-            let generated = Context::isolated(mesh.view(), |context| rule::routes(route, context));
+            let generated =
+                Context::isolated(mesh.view(), |context| api_rule::routes(route, context));
             let rejected = generated
                 .iter()
                 .filter_map(|(_, it)| validate::check_route(it).err());
@@ -374,14 +377,14 @@ fn dropped_rules(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
                 .spec
                 .rules
                 .iter()
-                .filter_map(rule::unsupported_filter)
+                .filter_map(api_rule::unsupported_filter)
                 .chain(
                     route
                         .object
                         .spec
                         .rules
                         .iter()
-                        .filter_map(rule::ignored_fields),
+                        .filter_map(api_rule::ignored_fields),
                 )
                 .chain(rejected)
                 .collect()
@@ -415,7 +418,7 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
     let mut managed = object.spec.parent_refs.iter().filter_map(|parent| {
         let route = AnyRoute { in_mesh: parent.is_service(), ..route };
         let rejection = if route.in_mesh {
-            super::service_routes::resolve_parent(view, route.kind, object, parent).err()
+            crate::gateway::api::service_routes::resolve_parent(view, route.kind, object, parent).err()
         } else {
             let gateway = ManagedGateway::lookup(view, &route.gateway(parent)?)?;
             route.rejection(view, gateway.object, parent).or_else(|| not_owned(view, &gateway, route))

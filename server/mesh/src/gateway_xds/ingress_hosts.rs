@@ -9,7 +9,7 @@ use k8s_openapi::api::networking::v1 as networking;
 use trireme_model::ingress::Rewrite;
 use trireme_model::istio::StringMatch;
 
-use super::{ANY, Ingress, for_workload};
+use crate::gateway::ingress::{ANY, Ingress, for_workload};
 use crate::host;
 use crate::ownership::GatewayOwners;
 use crate::proto::{matcher, regex, route as pb, string_match};

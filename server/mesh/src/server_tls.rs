@@ -1,12 +1,13 @@
-//! TLS termination at gateways.
+//! TLS termination at gateways and at the ingress listeners of a Sidecar resource.
 
 use trireme_model::istio::{ServerTlsMode, ServerTlsSettings, TlsProtocol};
 use trireme_reconcile::ObjectKey;
 
-use crate::cluster::transport::{TLS_SOCKET, file, san, sds_config, secret, socket};
 use crate::mtls;
 use crate::proto::{boolean, core, tls};
-use crate::secret::CA_SECRET_SUFFIX;
+use crate::transport_socket::{
+    CA_SECRET_SUFFIX, TLS_SOCKET, file, san, sds_config, secret, socket,
+};
 use crate::view::View;
 
 use tls::common_tls_context::{CombinedCertificateValidationContext, ValidationContextType};

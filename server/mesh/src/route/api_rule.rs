@@ -1,6 +1,7 @@
 //! Translates HTTPRoute and GRPCRoute rules into Envoy routes. Rules are converted to VirtualService routes first, and
 //! features that a VirtualService cannot express are then set directly.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use trireme_model::istio::gateway_api::{
@@ -10,9 +11,10 @@ use trireme_model::istio::gateway_api::{
 use trireme_model::istio::{self, Destination, Duration, HttpMatchRequest, HttpRoute, StringMatch};
 use trireme_model::kinds;
 
-use super::attachment::AnyRoute;
+use super::{Context, route_match, translate};
+use crate::gateway::api::attachment::AnyRoute;
 use crate::proto::{escape_regex, matcher, regex, route as pb, wildcard_regex};
-use crate::route::{Context, route_match, translate};
+use crate::service::{Port, Service};
 
 use pb::redirect_action::PathRewriteSpecifier;
 use pb::route::Action;
@@ -363,4 +365,20 @@ fn replacement(modifier: &PathModifier, prefix: &str) -> matcher::RegexMatchAndS
 pub fn ignored_fields(rule: &Rule) -> Option<String> {
     (rule.retry.is_some() || rule.session_persistence.is_some())
         .then(|| "retry and sessionPersistence have no effect, but their rule is served".to_owned())
+}
+
+/// Returns the Envoy routes for the HTTPRoutes and GRPCRoutes that are attached to a Service port, in precedence order.
+/// Returns `None` if there are none.
+pub fn service_routes(
+    context: &Context<'_>,
+    service: &Service,
+    port: &Port,
+) -> Option<Vec<pb::Route>> {
+    let attached = context.scope.service_routes.attached(service, port, false);
+    let mut ranked: Vec<_> = attached
+        .into_iter()
+        .flat_map(|route| routes(route, context))
+        .collect();
+    ranked.sort_by_key(|(rank, _)| Reverse(*rank));
+    (!ranked.is_empty()).then(|| ranked.into_iter().map(|(_, route)| route).collect())
 }

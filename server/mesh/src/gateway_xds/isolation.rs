@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::BLACK_HOLE;
+use crate::cluster_name::BLACK_HOLE;
 use crate::host;
 use crate::listener::{Chain, single};
 use crate::ownership::GatewayOwners;
