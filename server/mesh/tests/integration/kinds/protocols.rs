@@ -3,8 +3,9 @@
 use trireme_proxy_core::config::HttpProtocol;
 use trireme_proxy_xds::parse::{self, Parsed};
 
-use crate::scenarios::workload;
-use crate::{cluster, support};
+use super::cluster;
+use super::scenarios::workload;
+use crate::support;
 
 const UNNAMED: &str = "
 kind: Service

@@ -15,7 +15,8 @@ use trireme_mesh::explain::{Request, route};
 use trireme_mesh::{Mesh, Workload};
 use trireme_proxy_core::head::RequestHead;
 
-use crate::{file, mesh_of, objects, support};
+use super::{file, mesh_of, objects};
+use crate::support;
 
 pub fn workload(mesh: &Mesh, name: &str) -> Workload {
     let key = mesh

@@ -1,10 +1,9 @@
 //! Tests that certificates are sent only to the gateways that need them.
 
-mod support;
-
-use support::{apply, delete, documents, mesh, workload};
 use trireme_mesh::{Kind, Mesh, Subscription, Types};
 use trireme_proxy_xds::parse;
+
+use crate::support::{apply, delete, documents, mesh, workload};
 
 const OBJECTS: &str = "
 kind: Gateway

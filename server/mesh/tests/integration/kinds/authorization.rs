@@ -10,7 +10,7 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::rbac::{RbacContext, denial_details};
 use trireme_proxy_xds::parse::{self, Parsed};
 
-const BASE: &str = include_str!("../golden/base.yaml");
+const BASE: &str = include_str!("../../golden/base.yaml");
 
 /// Applies the YAML `policies` to the base test cluster, and returns the inbound filter chains of a sidecar with the
 /// label `app=reviews` in namespace `default`.

@@ -5,12 +5,13 @@ use serde_json::{Value, json};
 use trireme_mesh::{Change, Kind, MeshConfig};
 use trireme_model::kinds;
 
-use crate::scenarios::workload;
-use crate::{file, mesh_of, objects, support};
+use super::scenarios::workload;
+use super::{file, mesh_of, objects};
+use crate::support;
 
 const TYPES: [&str; 2] = [
-    include_str!("../../../../lib/model/src/istio/mesh_config.rs"),
-    include_str!("../../../../lib/model/src/istio/mesh_config/providers.rs"),
+    include_str!("../../../../../lib/model/src/istio/mesh_config.rs"),
+    include_str!("../../../../../lib/model/src/istio/mesh_config/providers.rs"),
 ];
 
 /// Recursively appends every object field in `value` to `found`. Each field is recorded as the JSON pointer of its
@@ -115,7 +116,7 @@ fn rarely_used_fields_affect_configuration() {
         ("web", service, "internalTrafficPolicy: Local"),
     ] {
         let [with, without] = [field, ""].map(|field| {
-            let mesh = crate::cluster(&object.replace("FIELD", field));
+            let mesh = super::cluster(&object.replace("FIELD", field));
             let found = trireme_mesh::conditions::findings(&mesh);
             assert!(
                 found.iter().all(|it| it.reason != "RefusedByProxies"),
@@ -137,7 +138,7 @@ spec: {hosts: [known.test], resolution: DNS, ports: [{number: 443, name: tls, pr
     // This closure inserts `field` into the Sidecar resource. It returns the names of the generated listeners and
     // routes that send HTTP, TLS or TCP traffic directly to `PassthroughCluster`.
     let direct = |field: &str| -> Vec<String> {
-        let mesh = crate::cluster(&sidecar.replace("FIELD", field));
+        let mesh = super::cluster(&sidecar.replace("FIELD", field));
         let sent = support::all_resources(&mesh, &workload(&mesh, "web")).into_iter();
         sent.filter(|(kind, it)| {
             let text = String::from_utf8_lossy(&it.body.value).replace("InboundPassthrough", "");

@@ -4,7 +4,7 @@
 
 use trireme_model::ingress::is_access_control;
 
-use crate::{file, scenarios};
+use super::{file, scenarios};
 
 /// Abbreviations for the `.scenarios` test files. Each `$NAME` is replaced with its YAML text before a scenario is
 /// parsed.

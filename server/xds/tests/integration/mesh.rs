@@ -1,13 +1,9 @@
 //! Tests for [`MeshSource`]. After any sequence of object changes, a client of either protocol variant must have the
 //! same configuration that a freshly built mesh generates, and the proxy's parser must accept that configuration.
 
-#[allow(dead_code)]
-mod client;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::Client;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use trireme_mesh::{Change, Mesh, ObjectKey, Subscription};
@@ -17,6 +13,8 @@ use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_proxy_xds::{Kind, parse};
 use trireme_server_xds::session::Protocol;
 use trireme_server_xds::{MeshSource, Resource, Source, Workload};
+
+use crate::client::Client;
 
 fn kind(name: &str) -> &'static kinds::Kind {
     let mut watched = Mesh::watched().iter().copied();

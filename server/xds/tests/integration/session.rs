@@ -1,9 +1,5 @@
 //! Tests for the xDS session without a network: both protocol variants, ACKs and NACKs, reconnection and ordering.
 
-#[allow(dead_code)]
-mod client;
-
-use client::{Client, World};
 use proptest::prelude::*;
 use trireme_proxy_xds::Kind;
 use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
@@ -12,6 +8,8 @@ use trireme_proxy_xds::pb::envoy::service::discovery::v3::{
 use trireme_proxy_xds::pb::google::rpc;
 use trireme_server_xds::KindState;
 use trireme_server_xds::session::{Protocol, Response, Session, SessionError};
+
+use crate::client::{Client, World};
 
 const BOTH: [Protocol; 2] = [Protocol::StateOfTheWorld, Protocol::Delta];
 

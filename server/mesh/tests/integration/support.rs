@@ -1,6 +1,5 @@
 //! Builds a test cluster from YAML. In addition to ordinary objects, `kind: Pods` expands to running pods and to the
 //! EndpointSlices of every Service that selects them.
-#![allow(dead_code)]
 
 pub mod render;
 

@@ -1,13 +1,10 @@
 //! Checks that stock Envoy accepts the configuration generated for every golden file. The Envoy binary comes from the
 //! `ENVOY` environment variable or from `scripts/peers.sh`. The test is skipped if the binary is missing.
 
-mod support;
-
 use std::path::Path;
 use std::process::Command;
 
 use prost::Message;
-use support::{all_resources, mesh, workload};
 use trireme_mesh::{Kind, Mesh, Role, Workload};
 use trireme_proxy_xds::pb::envoy::config::bootstrap::v3::{Bootstrap, bootstrap};
 use trireme_proxy_xds::pb::envoy::config::cluster::v3::{Cluster, cluster};
@@ -16,6 +13,8 @@ use trireme_proxy_xds::pb::envoy::config::listener::v3::{Listener, filter::Confi
 use trireme_proxy_xds::pb::envoy::config::route::v3::RouteConfiguration;
 use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
 use trireme_proxy_xds::{pack, unpack};
+
+use crate::support::{all_resources, mesh, workload};
 
 /// Builds a static Envoy bootstrap from the xDS resources that are generated for `client`. Route configurations are
 /// inlined in their listeners, and endpoints are inlined in their clusters.

@@ -6,8 +6,8 @@ use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_
 use trireme_proxy_xds::pb::stats::PluginConfig;
 use trireme_proxy_xds::unpack;
 
-use crate::cluster;
-use crate::scenarios::workload;
+use super::cluster;
+use super::scenarios::workload;
 
 const LEVELS: &str = "
 kind: Telemetry

@@ -1,13 +1,12 @@
 //! Golden tests for the output of `trireme explain route`. Set `MESH_GOLDEN=write` to regenerate `golden/explain.txt`.
 
-mod support;
-
 use http::{HeaderName, HeaderValue};
-use support::{mesh, workload};
 use trireme_mesh::explain::{Request, route};
 use trireme_proxy_core::head::RequestHead;
 
-const BASE: &str = include_str!("golden/base.yaml");
+use crate::support::{mesh, workload};
+
+const BASE: &str = include_str!("../golden/base.yaml");
 const OBJECTS: &str = "
 kind: VirtualService
 metadata: {name: reviews}

@@ -1,12 +1,11 @@
 //! Tests that the cost of endpoint and route changes does not grow with the number of services or proxies.
 
-mod support;
-
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use support::{apply, slice, workload};
 use trireme_mesh::{Kind, Mesh, Subscription, Types, Workload};
+
+use crate::support::{apply, slice, workload};
 
 const ENDPOINTS: usize = 10;
 /// Number of object changes that each test times. The tests compare the median duration, so that a busy machine does

@@ -5,17 +5,16 @@
 //! show: routes 80` selects the resources to render, by resource type and full or partial name. Set `MESH_GOLDEN=write`
 //! to regenerate the text files.
 
-mod support;
-
 use std::path::Path;
 
 use serde_json::json;
-use support::{all_resources, mesh, render::render, workload};
 use trireme_mesh::{Kind, Mesh};
 use trireme_proxy_xds::pb::envoy::config::cluster::v3::Cluster;
 use trireme_proxy_xds::pb::envoy::config::core::v3::address::Address;
 use trireme_proxy_xds::pb::envoy::config::listener::v3::Listener;
 use trireme_proxy_xds::unpack;
+
+use crate::support::{self, all_resources, mesh, render::render, workload};
 
 fn render_case(text: &str, yaml: &str) -> String {
     let mesh = mesh(yaml);

@@ -1,15 +1,14 @@
 //! Tests of mesh configuration analysis. They check the problems that are reported for objects with unresolved
 //! references, conflicts or no effect. They also check that status updates stop once the status is up to date.
 
-mod support;
-
 use jiff::Timestamp;
 use serde_json::json;
-use support::{apply, documents, mesh};
 use trireme_mesh::conditions::{findings, pending_updates, plan};
 use trireme_reconcile::Action;
 
-const BASE: &str = include_str!("golden/base.yaml");
+use crate::support::{apply, documents, mesh};
+
+const BASE: &str = include_str!("../golden/base.yaml");
 
 fn finding_messages(yaml: &str) -> Vec<String> {
     let all = findings(&mesh(&format!("{BASE}\n---\n{yaml}")));

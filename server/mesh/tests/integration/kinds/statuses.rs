@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use trireme_mesh::conditions::plan;
 use trireme_reconcile::Action;
 
-use crate::{mesh_of, objects};
+use super::{mesh_of, objects};
 
 const DEDICATED_GATEWAY: &str = "
 kind: GatewayClass

@@ -1,16 +1,15 @@
 //! Tests for mTLS: PeerAuthentication modes and the proxy configuration generated from them.
 
-mod support;
-
 use std::collections::BTreeMap;
 
-use support::{KINDS, apply, documents, mesh, workload};
 use trireme_mesh::mtls::{Mode, mode};
 use trireme_mesh::{Kind, Mesh, Subscription};
 use trireme_proxy_core::config::{Filter, FilterChain};
 use trireme_proxy_xds::parse::{self, Parsed};
 
-const BASE: &str = include_str!("golden/base.yaml");
+use crate::support::{self, KINDS, apply, documents, mesh, workload};
+
+const BASE: &str = include_str!("../golden/base.yaml");
 /// A mesh CA Secret with dummy content. These tests never parse the certificate or key.
 const CA_SECRET: &str = "
 kind: Secret

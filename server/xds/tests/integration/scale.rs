@@ -1,13 +1,9 @@
 //! Measures how long the xDS server takes to process an object change in a mesh with many services and workloads. The
 //! tests print the timings, but assert only on ratios within one run, which do not depend on the machine.
 
-#[allow(dead_code)]
-mod client;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use client::Client;
 use serde_json::{Value, json};
 use trireme_mesh::{Change, Mesh};
 use trireme_model::kinds;
@@ -15,6 +11,8 @@ use trireme_proxy_xds::pb::envoy::config::core::v3::Node;
 use trireme_proxy_xds::{Kind, parse};
 use trireme_server_xds::session::Protocol;
 use trireme_server_xds::{MeshSource, Resource, Source, Workload};
+
+use crate::client::Client;
 
 fn kind(name: &str) -> &'static kinds::Kind {
     let mut watched = Mesh::watched().iter().copied();

@@ -6,8 +6,6 @@ mod options;
 mod protocols;
 mod scenarios;
 mod statuses;
-#[path = "../support/mod.rs"]
-mod support;
 mod telemetry;
 
 use serde_json::{Value, json};
@@ -15,8 +13,13 @@ use trireme_mesh::Mesh;
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::{defaults, validate};
 
+use crate::support;
+
 fn file(name: &str) -> String {
-    let path = format!("{}/tests/kinds/{name}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!(
+        "{}/tests/integration/kinds/{name}",
+        env!("CARGO_MANIFEST_DIR")
+    );
     std::fs::read_to_string(path).expect(name)
 }
 

@@ -1,19 +1,18 @@
 //! Property tests for xDS generation. They apply randomly generated Kubernetes and Istio objects to the mesh in random
 //! order.
 
-mod support;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use support::{all_resources, apply, delete, workload};
 use trireme_mesh::{Kind, Mesh, Workload};
 use trireme_proxy_xds::pb::envoy::config::cluster::v3::Cluster;
 use trireme_proxy_xds::pb::envoy::config::listener::v3::{Listener, filter::ConfigType};
 use trireme_proxy_xds::pb::envoy::config::route::v3 as route;
 use trireme_proxy_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
 use trireme_proxy_xds::{parse, unpack};
+
+use crate::support::{self, all_resources, apply, delete, workload};
 
 const NAMESPACES: [&str; 2] = ["default", "other"];
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
