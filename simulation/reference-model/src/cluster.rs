@@ -24,7 +24,7 @@ use trireme_controllers::{
 use trireme_model::cidr::Ipv6;
 use trireme_model::kinds::{self, Kind};
 
-use crate::scenario;
+use crate::golden_script;
 
 pub(crate) use api::merge;
 pub use machines::{Machines, RunningPod, Task};
@@ -100,7 +100,7 @@ pub struct World {
     /// statuses in the API, for example during a network partition.
     pub machines: Option<Machines>,
     /// A log of the controllers' writes. Each entry holds the controller's name and a one-line description of the
-    /// write, as it appears in the expected output of scenario tests.
+    /// write, as it appears in the expected output of golden scripts.
     pub log: Vec<(&'static str, String)>,
     /// Number of writes by each controller.
     pub writes_by_controller: BTreeMap<&'static str, u64>,
@@ -309,7 +309,7 @@ impl World {
 
             let before = self.revision;
             let written = if self.deterministic {
-                scenario::describe(intent, self.subject(intent))
+                golden_script::describe(intent, self.subject(intent))
             } else {
                 None
             };

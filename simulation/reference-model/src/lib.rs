@@ -5,7 +5,7 @@
 //! - [`cluster`]: a simulated cluster that runs the real scheduler and controllers, driven by a random seed. Its API
 //!   server follows Kubernetes' rules. Its watches can lag, drop events and repeat events. Its leader can crash after
 //!   any write. It also simulates node agents. Tests inspect it after each step with [`cluster::invariants`].
-//! - [`scenario`]: golden text files that contain a controller's expected writes.
+//! - [`golden_script`]: runs text files that list user actions and a controller's expected writes.
 //!
 //! The crate is used by the tests of `server/state` and `server/controllers`, and by the simulator. No product code
 //! depends on it.
@@ -16,5 +16,5 @@
 #![forbid(unsafe_code)]
 
 pub mod cluster;
-pub mod scenario;
+pub mod golden_script;
 pub mod store;

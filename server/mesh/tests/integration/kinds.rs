@@ -4,7 +4,7 @@ mod authorization;
 mod exposure;
 mod options;
 mod protocols;
-mod scenarios;
+mod scripts;
 mod statuses;
 mod telemetry;
 

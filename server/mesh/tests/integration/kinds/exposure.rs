@@ -1,12 +1,12 @@
-//! Scenario tests for two features: host ownership (which namespace may route a hostname), and the refusal to serve
-//! certain Ingresses. In the scenarios, the namespace `default` owns the hosts, and the namespace `away` tries to use
+//! Scripted tests for two features: host ownership (which namespace may route a hostname), and the refusal to serve
+//! certain Ingresses. In the scripts, the namespace `default` owns the hosts, and the namespace `away` tries to use
 //! them.
 
 use trireme_model::ingress::is_access_control;
 
-use super::{file, scenarios};
+use super::{file, scripts};
 
-/// Abbreviations for the `.scenarios` test files. Each `$NAME` is replaced with its YAML text before a scenario is
+/// Abbreviations for the `.script` test files. Each `$NAME` is replaced with its YAML text before a case is
 /// parsed.
 const MACROS: [(&str, &str); 10] = [
     (
@@ -36,15 +36,15 @@ const MACROS: [(&str, &str); 10] = [
     ),
 ];
 
-fn run_scenarios(name: &str) {
+fn run_script(name: &str) {
     let mut text = file(name);
     for (name, value) in MACROS {
         text = text.replace(name, value);
     }
     let mut all_failures = Vec::new();
-    for scenario in text.split("=== ").skip(1) {
-        let (title, rest) = scenario.split_once('\n').unwrap();
-        let failures = scenarios::run_scenario(rest).into_iter();
+    for case in text.split("=== ").skip(1) {
+        let (title, rest) = case.split_once('\n').unwrap();
+        let failures = scripts::run_case(rest).into_iter();
         all_failures.extend(failures.map(|it| format!("=== {title}\n{it}")));
     }
     assert!(all_failures.is_empty(), "{}", all_failures.join("\n"));
@@ -52,17 +52,17 @@ fn run_scenarios(name: &str) {
 
 #[test]
 fn protected_and_orphaned_ingresses_are_not_served() {
-    run_scenarios("unserved-ingress.scenarios");
+    run_script("unserved-ingress.script");
 }
 
 #[test]
 fn hosts_in_the_mesh_belong_to_their_namespace() {
-    run_scenarios("mesh-ownership.scenarios");
+    run_script("mesh-ownership.script");
 }
 
 #[test]
 fn hosts_on_a_gateway_belong_to_the_first_claim() {
-    run_scenarios("gateway-ownership.scenarios");
+    run_script("gateway-ownership.script");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use trireme_mesh::{Change, Kind, MeshConfig};
 use trireme_model::kinds;
 
-use super::scenarios::workload;
+use super::scripts::workload;
 use super::{file, mesh_of, objects};
 use crate::support;
 

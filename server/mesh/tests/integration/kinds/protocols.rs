@@ -4,7 +4,7 @@ use trireme_proxy_core::config::HttpProtocol;
 use trireme_proxy_xds::parse::{self, Parsed};
 
 use super::cluster;
-use super::scenarios::workload;
+use super::scripts::workload;
 use crate::support;
 
 const UNNAMED: &str = "

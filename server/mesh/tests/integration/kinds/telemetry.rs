@@ -7,7 +7,7 @@ use trireme_proxy_xds::pb::stats::PluginConfig;
 use trireme_proxy_xds::unpack;
 
 use super::cluster;
-use super::scenarios::workload;
+use super::scripts::workload;
 
 const LEVELS: &str = "
 kind: Telemetry

@@ -1,31 +1,31 @@
-//! Runs the `.scenarios` files that are stored next to the controllers.
+//! Runs the golden scripts (`*.script`) that are stored next to the controllers.
 
 use std::path::{Path, PathBuf};
 
-use trireme_reference_model::scenario;
+use trireme_reference_model::golden_script;
 
 fn files() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/control");
-    let entries = std::fs::read_dir(folder).expect("failed to list the scenario directory");
+    let entries = std::fs::read_dir(folder).expect("failed to list the golden scripts");
     let mut files: Vec<PathBuf> = entries
         .map(|entry| entry.expect("failed to read a directory entry").path())
-        .filter(|path| path.extension().is_some_and(|it| it == "scenarios"))
+        .filter(|path| path.extension().is_some_and(|it| it == "script"))
         .collect();
     files.sort();
     assert!(!files.is_empty());
     files
 }
 
-/// Checks that the controllers' writes match the expected output in each `.scenarios` file. With `UPDATE=1` in the
+/// Checks that the controllers' writes match the expected output in each golden script. With `UPDATE=1` in the
 /// environment, the test writes the actual output back to the files instead, for review with `git diff`.
 #[test]
-fn controller_writes_match_scenarios() {
+fn controller_writes_match_golden_scripts() {
     for file in files() {
-        let expected = std::fs::read_to_string(&file).expect("failed to read a scenario file");
+        let expected = std::fs::read_to_string(&file).expect("failed to read a golden script");
         let name = file.display();
-        let found = scenario::run(&expected).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let found = golden_script::run(&expected).unwrap_or_else(|error| panic!("{name}: {error}"));
         if std::env::var_os("UPDATE").is_some() {
-            std::fs::write(&file, found).expect("failed to write a scenario file");
+            std::fs::write(&file, found).expect("failed to write a golden script");
         } else {
             assert!(
                 found == expected,
@@ -38,18 +38,18 @@ fn controller_writes_match_scenarios() {
 #[test]
 fn leader_change_after_any_write_converges_to_same_state() {
     for file in files() {
-        let text = std::fs::read_to_string(&file).expect("failed to read a scenario file");
-        let writes =
-            scenario::crashes(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        let text = std::fs::read_to_string(&file).expect("failed to read a golden script");
+        let writes = golden_script::crashes(&text)
+            .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         assert!(writes > 0, "{}: nothing was written", file.display());
     }
 }
 
 #[test]
-fn every_controller_has_scenarios() {
+fn every_controller_has_a_golden_script() {
     let texts: Vec<String> = files()
         .iter()
-        .map(|file| std::fs::read_to_string(file).expect("failed to read a scenario file"))
+        .map(|file| std::fs::read_to_string(file).expect("failed to read a golden script"))
         .collect();
     let covered: Vec<&str> = texts
         .iter()
@@ -62,5 +62,5 @@ fn every_controller_has_scenarios() {
         .map(|it| it.name())
         .filter(|name| !covered.contains(name))
         .collect();
-    assert!(missing.is_empty(), "no scenarios for {missing:?}");
+    assert!(missing.is_empty(), "no golden script for {missing:?}");
 }

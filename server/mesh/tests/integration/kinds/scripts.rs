@@ -1,4 +1,4 @@
-//! Runs the mesh tests in the `.scenarios` files. Each scenario starts with `=== NAME`, followed by YAML objects and
+//! Runs the mesh tests in the `.script` files. Each case starts with `=== NAME`, followed by YAML objects and
 //! these assertions:
 //!
 //! - `> POD METHOD URL [HEADER=VALUE]... => TEXT`: the output of `trireme explain route` for this request contains the
@@ -8,7 +8,7 @@
 //! - `refused: TEXT`: admission rejects the objects with an error that contains the text.
 //!
 //! `$NAME` expands to the entry of that name in `tokens.txt`. `$STARS` expands to a pattern that is too large to
-//! compile. Every scenario also checks that the proxy accepts all generated resources.
+//! compile. Every case also checks that the proxy accepts all generated resources.
 
 use trireme_mesh::conditions::{findings, plan, warnings};
 use trireme_mesh::explain::{Request, route};
@@ -57,8 +57,8 @@ fn explain_request(mesh: &Mesh, request_line: &str) -> String {
     route(mesh, &workload(mesh, expected[0]), &request).to_string()
 }
 
-/// Runs one scenario and returns its failed assertions.
-pub fn run_scenario(text: &str) -> Vec<String> {
+/// Runs one case and returns its failed assertions.
+pub fn run_case(text: &str) -> Vec<String> {
     let (assertions, yaml): (Vec<&str>, Vec<&str>) = text
         .lines()
         .partition(|it| it.starts_with(['>', '!']) || it.starts_with("refused: "));
@@ -104,10 +104,10 @@ pub fn run_scenario(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn scenarios_pass() {
+fn scripts_pass() {
     let mut failures = Vec::new();
     for name in ["tokens", "legacy-istio-apis", "rejected-config", "routes"] {
-        let mut text = file(&format!("{name}.scenarios")).replace("$STARS", &"a*".repeat(600));
+        let mut text = file(&format!("{name}.script")).replace("$STARS", &"a*".repeat(600));
         for (name, value) in file("tokens.txt")
             .lines()
             .filter(|it| it.starts_with('$'))
@@ -116,10 +116,10 @@ fn scenarios_pass() {
             text = text.replace(name, value);
         }
         assert!(text.starts_with("=== "), "{name}");
-        for scenario in text.split("=== ").skip(1) {
-            let (title, rest) = scenario.split_once('\n').unwrap();
+        for case in text.split("=== ").skip(1) {
+            let (title, rest) = case.split_once('\n').unwrap();
             failures.extend(
-                run_scenario(rest)
+                run_case(rest)
                     .into_iter()
                     .map(|it| format!("=== {name}: {title}\n{it}")),
             );

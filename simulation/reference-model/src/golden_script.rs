@@ -1,6 +1,6 @@
-//! Text-based controller scenarios: each step is a user action followed by the controller's expected writes.
+//! Golden scripts for controllers: each step is a user action followed by the controller's expected writes.
 //!
-//! A scenario file is stored next to its controller. Blank lines separate the steps:
+//! A golden script (`KIND.script`) is stored next to its controller. Blank lines separate the steps:
 //!
 //! ```text
 //! controller replication-controller
@@ -37,9 +37,9 @@ use crate::cluster::{Rejection, World, merge};
 /// Separator between a step and its expected output.
 const SEPARATOR: &str = "----";
 
-/// The reason that a scenario fails.
+/// The reason that a script fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ScenarioError {
+pub enum ScriptError {
     #[error("{0}")]
     Step(String),
     #[error(
@@ -53,13 +53,13 @@ pub enum ScenarioError {
     },
 }
 
-/// Runs a scenario and returns its text with the expected output of each step replaced by the actual output.
-pub fn run(text: &str) -> Result<String, ScenarioError> {
-    let mut scenario = Scenario::default();
+/// Runs a script and returns its text with the expected output of each step replaced by the actual output.
+pub fn run(text: &str) -> Result<String, ScriptError> {
+    let mut runner = Runner::default();
     let mut blocks = Vec::new();
     for block in text.trim_end().split("\n\n") {
         let step = block.split_once(SEPARATOR).map_or(block, |(step, _)| step);
-        let outcome = scenario.run_step(step).map_err(ScenarioError::Step)?;
+        let outcome = runner.run_step(step).map_err(ScriptError::Step)?;
         blocks.push(match outcome {
             None => block.to_owned(),
             Some(outcome) => format!("{}\n{SEPARATOR}\n{outcome}", step.trim_end()),
@@ -68,25 +68,25 @@ pub fn run(text: &str) -> Result<String, ScenarioError> {
     Ok(blocks.join("\n\n") + "\n")
 }
 
-/// Tests that a scenario tolerates leader changes. The scenario is run once for each write that the controllers make in
+/// Tests that a script tolerates leader changes. The script is run once for each write that the controllers make in
 /// it, with a leader change after that write. Every run must end in the same state as a run without a leader change.
 /// Returns the number of writes.
-pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
+pub fn crashes(text: &str) -> Result<u64, ScriptError> {
     let end = |crash_after: Option<u64>| {
-        let mut scenario = Scenario::default();
-        scenario.world.crash_after = crash_after;
+        let mut runner = Runner::default();
+        runner.world.crash_after = crash_after;
         for block in text.trim_end().split("\n\n") {
-            scenario
+            runner
                 .run_step(block.split_once(SEPARATOR).map_or(block, |(step, _)| step))
-                .map_err(ScenarioError::Step)?;
+                .map_err(ScriptError::Step)?;
         }
-        Ok::<_, ScenarioError>((summary(&scenario.world), scenario.world.writes))
+        Ok::<_, ScriptError>((summary(&runner.world), runner.world.writes))
     };
     let (undisturbed, writes) = end(None)?;
     for write in 1..=writes {
         let (crashed, _) = end(Some(write))?;
         if crashed != undisturbed {
-            return Err(ScenarioError::Diverged {
+            return Err(ScriptError::Diverged {
                 write,
                 crashed,
                 undisturbed,
@@ -96,28 +96,28 @@ pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
     Ok(writes)
 }
 
-struct Scenario {
+struct Runner {
     world: World,
-    /// The name of the controller under test. Only its writes appear in the scenario's output.
+    /// The name of the controller under test. Only its writes appear in the script's output.
     controller: String,
 }
 
-impl Default for Scenario {
-    fn default() -> Scenario {
+impl Default for Runner {
+    fn default() -> Runner {
         let mut world = World::new(0);
         world.deterministic = true;
         world.validates = true;
         world.add_namespace("default");
         world.settle();
-        Scenario {
+        Runner {
             world,
             controller: String::new(),
         }
     }
 }
 
-impl Scenario {
-    /// Runs one step of a scenario file, and returns the text that lists the controller's resulting writes. Returns
+impl Runner {
+    /// Runs one step of a script, and returns the text that lists the controller's resulting writes. Returns
     /// `None` for a step that only sets up the test, such as `node a`.
     fn run_step(&mut self, step: &str) -> Result<Option<String>, String> {
         let mut lines = step.lines().filter(|line| !line.starts_with('#'));
@@ -276,7 +276,7 @@ fn stable_name(object: &Value) -> String {
     }
 }
 
-/// Formats a controller's planned write (intent) as a line of a scenario's expected output. `current` is the target
+/// Formats a controller's planned write (intent) as a line of a script's expected output. `current` is the target
 /// object before the write.
 pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<String> {
     let qualified_name = |namespace: &str, name: &str| match namespace {
